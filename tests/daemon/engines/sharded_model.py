@@ -1,8 +1,11 @@
 """A two-rank model whose loader fuses, shards, transposes, pads and repacks as the engines' loaders do."""
 
+import contextlib
+
 import torch
 from safetensors.torch import save_file
 
+from patchswarm.daemon.engines.drafts import Draft, Drafts
 from patchswarm.daemon.engines.worker import MappedCheckpoint, Worker
 
 SHAPES = {"embed": (30, 16), "q": (16, 16), "kv": (8, 16), "experts": (3, 16, 24), "packed": (16, 16), "decay": (16,)}
@@ -78,3 +81,51 @@ class ModelWorker(Worker):
 
     def refresh(self):
         self.reloaded = []
+
+
+class DraftModel(torch.nn.Module):
+    """It shares the target's embedding, and would also load the target's `q`."""
+
+    def __init__(self, target, name):
+        super().__init__()
+        self.embed, self.own, self.names = target.embed, layer(16, 16), {"copy": "embed", name: "own"}
+
+    def load_weights(self, tensors):
+        for name, tensor in tensors:
+            if name in self.names:
+                getattr(self, self.names[name]).weight.copy_(tensor)
+
+
+class DraftWorker(ModelWorker):
+    def reload(self, path, names):
+        self.model.load_weights(item for item in self.open(path).items() if names is None or item[0] in names)
+
+
+class DraftRank(ModelWorker):
+    def __init__(self, rank, origin, name):
+        super().__init__(Model(rank, checkpoint(9)))
+        self.draft = DraftModel(self.model, name)
+        self.drafts = Drafts(self, [Draft(DraftWorker(self.draft), origin, "/base", contextlib.nullcontext)])
+
+    def handle(self, message):
+        return self.drafts.handle(message, lambda: ModelWorker.handle(self, message))
+
+
+def weights(version):
+    """Only version 3 changes the repacked tensors."""
+    return checkpoint(version) | {name: checkpoint(version // 3)[name] for name in ("packed", "decay")}
+
+
+class Deriving(Model):
+    """Its post-processing keeps a copy of one weight in a module without weights, where no trace sees it."""
+
+    def reload(self, tensors):
+        super().reload(tensors)
+        if "q" in tensors:
+            self.qkv.add_module("kernel", torch.nn.Module())
+            self.qkv.kernel.absorbed = self.qkv.weight.view(torch.int16).t().clone()
+
+
+def new_workers():
+    """Two ranks that hold no published version."""
+    return [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from support.deltas import delta_between  # noqa: E402
+from daemon.engines.references import delta  # noqa: E402
 from support.pretend_cuda import pretend_cuda  # noqa: E402
 from support.relative import relative_delta  # noqa: E402
 
@@ -19,7 +19,6 @@ from patchswarm.daemon.engines.placement.tracing import Axis, Field, Placement, 
 from patchswarm.daemon.engines.relative import RelativeMap, Stepping  # noqa: E402
 from patchswarm.protocol.codec.hashing.element_sum import range_sums  # noqa: E402
 
-NAMES = {torch.bfloat16: "BF16", torch.float32: "F32", torch.uint8: "U8", torch.float16: "F16"}
 KINDS = {
     "plain": (torch.bfloat16, torch.bfloat16, [None]),
     "bytes": (torch.uint8, torch.uint8, [None]),
@@ -62,13 +61,6 @@ def rank(seed, kind, device="cpu"):
     weights = WeightMap(model, versions[0])
     weights.direct, weights.repacked, weights.revision = direct, set(), weights.revision + 1
     return weights, *versions
-
-
-def delta(old, new):
-    def stored(tensors):
-        return {n: (NAMES[t.dtype], tuple(t.shape), as_integers(t).numpy().tobytes()) for n, t in tensors.items()}
-
-    return delta_between(stored(old), stored(new))
 
 
 def differing(weights, tensors):

@@ -10,7 +10,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from daemon.engines.test_relative import Repacking, flip, rig  # noqa: E402, F401
+from daemon.engines.rig import Repacking, flip  # noqa: E402
 
 from patchswarm.daemon.engines import relative  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
@@ -77,7 +77,7 @@ def checkpoint(seed):
 
 
 @pytest.mark.parametrize("files", [True, False])
-async def test_new_scales_are_patched_and_what_follows_from_them_is_verified(rig, files, monkeypatch):  # noqa: F811
+async def test_new_scales_are_patched_and_what_follows_from_them_is_verified(rig, files, monkeypatch):
     monkeypatch.setattr(relative, "SMALL_KEPT_BYTES", 0)
     versions = [checkpoint(seed) for seed in range(3)]
     engine = Engine(fold, versions[0])
@@ -103,7 +103,7 @@ class Reloading(Repacking):
                 getattr(self.model.layers[layer], name).data = getattr(fresh.layers[layer], name).data
 
 
-async def test_a_module_whose_new_scales_take_another_branch_is_reloaded_alone(rig):  # noqa: F811
+async def test_a_module_whose_new_scales_take_another_branch_is_reloaded_alone(rig):
     versions = [checkpoint(0), *(checkpoint(seed) | {"1.2.1.scale_2": torch.tensor(3.0)} for seed in (1, 2))]
     worker = Reloading(engine := Engine(fold, versions[0]))
     await rig.start([worker], versions)

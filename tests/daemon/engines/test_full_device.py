@@ -9,11 +9,10 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
+from daemon.engines.rig import Repacking, drifting
 from daemon.engines.sharded_model import layer
-from daemon.engines.test_relative import Repacking, drifting, rig  # noqa: F401
-from support.pretend_cuda import pretend_cuda
 
-from daemon.engines import test_repacking as repacking
+from daemon.engines import repacking
 from patchswarm.daemon.engines.drafts import Drafts
 from patchswarm.daemon.engines.placement import module_state
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
@@ -21,12 +20,6 @@ from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect
 
 TRANSPOSE = repacking.on_weight(lambda weight: weight.mT.contiguous())
 LAYER_BYTES = repacking.EXPERTS * 2 * repacking.ROWS * repacking.COLUMNS * 2
-
-
-@pytest.fixture
-def cuda():
-    with pretend_cuda() as device:
-        yield device
 
 
 class Model(repacking.Engine):
@@ -64,7 +57,7 @@ class Lending(Repacking):
         self.model.load_state_dict(Model(self.open(path)).state_dict())
 
 
-async def test_a_probe_is_repeated_until_it_fits_and_its_layout_is_checked(rig, cuda, caplog, monkeypatch):  # noqa: F811
+async def test_a_probe_is_repeated_until_it_fits_and_its_layout_is_checked(rig, cuda, caplog, monkeypatch):
     monkeypatch.setattr(module_state, "_WORDS", 64)
     versions = drifting(lambda seed: repacking.checkpoint(seed) | {"head": torch.randn(4, 4).bfloat16()}, 6)
     rank, rig.loader._delta_check, rig.loader.on_demand = Lending(versions[0], cuda), True, False

@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from daemon.engines.test_relative import Repacking, flip, rig  # noqa: E402, F401
+from daemon.engines.rig import Repacking, flip  # noqa: E402
 
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
@@ -90,7 +90,7 @@ def checkpoint(seed, peak=96.0, at=(ROWS, 0)):
 
 @pytest.mark.parametrize("files", [True, False])
 @pytest.mark.parametrize(("convert", "peaks"), [(with_gain, (96, 112, 60)), (without_gain, (96, 448, 20))])
-async def test_block_scales_are_patched_and_verified(rig, convert, peaks, files):  # noqa: F811
+async def test_block_scales_are_patched_and_verified(rig, convert, peaks, files):
     versions = [checkpoint(seed, peak) for seed, peak in enumerate(peaks)]
     worker = Reloading(engine := Engine(convert, versions[0]))
     await rig.start([Reloading(Engine(convert, versions[0], 0)), worker], versions)
@@ -106,7 +106,7 @@ async def test_block_scales_are_patched_and_verified(rig, convert, peaks, files)
 @pytest.mark.parametrize(
     ("peak", "at"), [(120, (ROWS, 0)), (56, (ROWS, 0)), (448, (2 * ROWS - 1, 3)), (96, (ROWS + 1, 1))]
 )
-async def test_a_delta_that_may_change_the_gain_reloads_its_module_once(rig, peak, at, delta_check):  # noqa: F811
+async def test_a_delta_that_may_change_the_gain_reloads_its_module_once(rig, peak, at, delta_check):
     versions = [checkpoint(0), checkpoint(1, peak, at), checkpoint(2, peak, at)]
     worker = Reloading(engine := Engine(with_gain, versions[0]))
     await rig.start([Reloading(Engine(with_gain, versions[0], 0)), worker], versions)

@@ -6,8 +6,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
+from daemon.engines.rig import drifting, two_ranks
 from daemon.engines.sharded_model import checkpoint
-from daemon.engines.test_relative import drifting, rig, two_ranks  # noqa: F401
 
 from patchswarm.daemon.client import errors
 from patchswarm.daemon.engines import worker
@@ -17,7 +17,7 @@ from patchswarm.daemon.engines.plugin_protocol import Reload
 @pytest.mark.parametrize(
     "kind", [errors.UnavailableError, errors.UnknownVersionError, errors.VersionNotReadyError, errors.NotRunningError]
 )
-async def test_a_delta_that_the_daemon_cannot_give_is_a_reason_and_no_failure(rig, monkeypatch, caplog, kind):  # noqa: F811
+async def test_a_delta_that_the_daemon_cannot_give_is_a_reason_and_no_failure(rig, monkeypatch, caplog, kind):
     def fetch(_):
         raise kind("the step is not here")
 
@@ -29,7 +29,7 @@ async def test_a_delta_that_the_daemon_cannot_give_is_a_reason_and_no_failure(ri
     assert caplog.records == []
 
 
-async def test_a_delta_of_another_dtype_is_a_reason_and_no_failure(rig, caplog):  # noqa: F811
+async def test_a_delta_of_another_dtype_is_a_reason_and_no_failure(rig, caplog):
     versions = drifting(checkpoint, 2)
     await rig.start(two_ranks(versions), versions)
     rig.versions = [each | {"q": each["q"].half()} for each in versions]
@@ -38,7 +38,7 @@ async def test_a_delta_of_another_dtype_is_a_reason_and_no_failure(rig, caplog):
     assert caplog.records == []
 
 
-async def test_only_an_unexpected_error_is_logged_with_its_traceback(rig, caplog):  # noqa: F811
+async def test_only_an_unexpected_error_is_logged_with_its_traceback(rig, caplog):
     versions = drifting(checkpoint, 2)
     await rig.start(two_ranks(versions), versions)
     rank = rig.workers[0]
@@ -50,7 +50,7 @@ async def test_only_an_unexpected_error_is_logged_with_its_traceback(rig, caplog
     assert caplog.records[0].exc_info[0] is ZeroDivisionError
 
 
-async def test_a_forbidden_update_has_its_kind_and_its_text(rig):  # noqa: F811
+async def test_a_forbidden_update_has_its_kind_and_its_text(rig):
     versions = drifting(checkpoint, 2)
     await rig.start(two_ranks(versions), versions)
     rig.workers[1].forbidden = "it is wrapped"

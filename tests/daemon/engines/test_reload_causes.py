@@ -5,7 +5,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from daemon.engines.test_repacking import FP8, Engine, calibrated, checkpoint, on_weight, pack_exponents, rename
+from daemon.engines.repacking import FP8, Engine, calibrated, checkpoint, on_weight, pack_exponents, rename
 from support.pretend_cuda import pretend_cuda
 
 from daemon.engines import sharded_model

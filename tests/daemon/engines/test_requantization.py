@@ -7,8 +7,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-# ruff: noqa: E402, F811
-from daemon.engines.test_relative import Repacking, rig  # noqa: F401
+# ruff: noqa: E402
+from daemon.engines.rig import Repacking
 
 from patchswarm.daemon.engines import relative
 from patchswarm.daemon.engines.placement.causes import Cause

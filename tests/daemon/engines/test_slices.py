@@ -7,6 +7,8 @@ import pytest
 
 pytest.importorskip("torch")
 
+from support.timing import PATIENCE_S
+
 from patchswarm.daemon.engines.slices import Job, aside, breathe, due
 
 
@@ -40,7 +42,7 @@ def test_work_aside_holds_nobody_up_and_then_waits_for_its_turn():
     job = Job(work)
     assert not job.advance(0.001)
     release.set()
-    assert left.wait(30)
+    assert left.wait(PATIENCE_S)
     assert steps == []
     assert job.advance(math.inf)
     assert steps == ["model"]

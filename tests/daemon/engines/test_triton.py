@@ -11,7 +11,7 @@ if not os.environ.get("TRITON_INTERPRET"):
     pytest.skip("needs Triton: run scripts/test_triton", allow_module_level=True)
 
 from benchmarks import engine_device
-from daemon.engines.test_devices import adjacent, compare_with_the_definition, cuda  # noqa: F401
+from daemon.engines.references import adjacent, compare_with_the_definition
 
 from patchswarm.daemon.engines.placement import verification
 from patchswarm.daemon.engines.placement.sums import triton_kernel
@@ -52,7 +52,7 @@ def test_both_passes_find_a_wrong_bit_without_a_fallback(layout, caplog):
     assert not caplog.messages
 
 
-def test_many_tensors_and_many_steps_of_the_host_take_one_launch(cuda, monkeypatch):  # noqa: F811
+def test_many_tensors_and_many_steps_of_the_host_take_one_launch(cuda, monkeypatch):
     monkeypatch.setattr(verification, "_STEP_ELEMENTS", 64)
     monkeypatch.setattr("patchswarm.daemon.engines.placement.sums.sweep._ROW_COST", 1)
     weights, tensors = adjacent(cuda, 20)
@@ -63,7 +63,7 @@ def test_many_tensors_and_many_steps_of_the_host_take_one_launch(cuda, monkeypat
     assert launch.call_count == 1
 
 
-def test_a_kernel_with_wrong_results_is_not_used(cuda, monkeypatch, caplog):  # noqa: F811
+def test_a_kernel_with_wrong_results_is_not_used(cuda, monkeypatch, caplog):
     monkeypatch.setattr(triton_kernel, "_VALUES", 1 << 20)  # too few programs start
     weights, tensors = adjacent(cuda)
     assert (weights.device_path, weights.verify(tensors).mismatched) == ("cuda: torch sums, flat view", ())

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+from functools import partial
 
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.single import head_of
 
 from daemon.gateway import host, simulated
 
@@ -65,3 +67,45 @@ async def gateway(open_gateway, node, sglang):
     running = await open_gateway(sglang)
     await running.at(1)
     return running
+
+
+@pytest.fixture
+async def head(root, request):
+    async with head_of(root, slots=getattr(request, "param", 2)) as running:
+        yield running
+
+
+@pytest.fixture
+def serve(head, vllm):
+    """Opens gateways beside the head, for the plugin's real workers."""
+    from daemon.engines.sharded_model import new_workers  # torch is optional
+
+    vllm.workers = new_workers()
+    return partial(
+        host.gateway, head.config.local.socket, engine="vllm", engine_url=vllm.url, watch_s=host.PLUGIN_WATCH_S
+    )
+
+
+@pytest.fixture
+def step(head, vllm, root):
+    from daemon.engines.sharded_model import Model, save, weights
+
+    async def publish(gateway, version):
+        await head.publish(host.STREAM, save(root / str(version), weights(version)))
+        status = await gateway.at(version)
+        for rank, worker in enumerate(vllm.workers):
+            assert worker.model.bits() == Model(rank % 2, weights(version)).bits()
+        return status.moves[-1]
+
+    return publish
+
+
+@pytest.fixture
+async def idle(root, vllm):
+    """Version 1 is on a host that rebuilds on demand, and no gateway runs."""
+    from daemon.gateway.plugin_host import PluginHost
+
+    async with PluginHost.running(root, vllm, rebuild="on_demand", slots=1, pending_share=1000.0) as made:
+        await made.publish(1)
+        await made.member.settled(host.STREAM, 1)
+        yield made

@@ -11,12 +11,16 @@ from typing import Any
 
 import aiohttp
 import msgspec
+import numpy as np
 from daemon.gateway.drivers.contract_engine import write_weights
+from safetensors.numpy import save_file
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.api.server import LocalConfig, serve_local
 from patchswarm.daemon.client.errors import LeaseGoneError, UnknownLeaseError, UnknownStreamError, UnknownVersionError
 from patchswarm.daemon.client.fleet import Controllers
 from patchswarm.daemon.client.schemas import (
+    Doubt,
     HeadInfo,
     LeaseInfo,
     NodeStatus,
@@ -31,8 +35,10 @@ from patchswarm.daemon.gateway.status import Status
 from patchswarm.protocol.ids import digest
 
 STREAM = "qwen"
-WATCH_S = 0.05
+WATCH_S = 50 * MS
 """On the real clock, a gateway watches its engine more often than it would."""
+PLUGIN_WATCH_S = 250 * MS
+"""With real workers, tests are long and rarely wait for a poll, so frequent ones would only cost CPU."""
 
 
 @dataclass
@@ -115,7 +121,7 @@ class MemoryDaemon:
             self.changed.notify_all()
 
     async def until(self, condition: Any) -> None:
-        async with self.changed, asyncio.timeout(20):
+        async with self.changed, asyncio.timeout(PATIENCE_S):
             await self.changed.wait_for(condition)
 
     # -- LocalService -------------------------------------------------------------------------------------------
@@ -208,6 +214,10 @@ class MemoryDaemon:
         self.ended.add(lease)
         await self._say(f"released {stream} {info.version}")
 
+    def cast_doubt(self, version: int, stream: str = STREAM) -> None:
+        status, doubt = self.status, Doubt(id="1", first=(0, 0), last=(1, version), at=0.0, reason="wrong bytes")
+        self.status = lambda name: msgspec.structs.replace(status(name), doubts=[doubt] if name == stream else [])
+
     def end_leases(self) -> None:
         """Take every lease away, as a withdrawal or a run-out one does."""
         self.ended |= set(self.leases)
@@ -295,10 +305,7 @@ class Gateway:
 
     async def until(self, condition: Any) -> Status:
         """Wait until the status fulfils `condition`. The gateway has no event for it that a client could wait on."""
-        async with asyncio.timeout(20):
-            while not condition(self.status):  # noqa: ASYNC110 -- as its clients do
-                await asyncio.sleep(WATCH_S / 10)
-        return self.status
+        return await until(lambda: condition(status := self.status) and status, PATIENCE_S)
 
     async def at(self, version: int) -> Status:
         return await self.until(lambda s: s.applied is not None and s.applied.version == version and s.state == "idle")
@@ -319,3 +326,10 @@ async def gateway(socket: Path, **settings: Any):
     defaults = {"engine": "sglang", "listen": ("127.0.0.1", 0), "socket": socket, "stream": STREAM, "watch_s": WATCH_S}
     async with serve_gateway(GatewayConfig(**{**defaults, **settings})) as running, aiohttp.ClientSession() as session:
         yield Gateway(f"http://127.0.0.1:{running.address[1]}", session, running.status, running)
+
+
+def checkpoint(folder, number):
+    folder.mkdir(parents=True)
+    save_file({"w": np.full(4096, number, np.float32)}, folder / "model.safetensors")
+    (folder / "weights.txt").write_text(str(number))
+    return folder

@@ -14,13 +14,14 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from aiohttp import web
-from daemon.gateway.drivers.contract_engine import ContractEngine
 from gateway_simulator.loop import PROCESS, Process, VirtualLoop
 from gateway_simulator.network import Call, Session, handle
 from gateway_simulator.seams import Seams
 from gateway_simulator.world import World
+from support import timing
 
 from daemon.gateway import host
+from daemon.gateway.drivers import contract_engine
 from patchswarm.daemon.api import server as api
 from patchswarm.daemon.client import aio_client
 from patchswarm.daemon.gateway import server
@@ -167,6 +168,9 @@ def simulation(folder):
         patch.setattr(server, "serve_http", serve_http)
         patch.setattr(host, "serve_local", serve_local)
         patch.setattr(host, "WATCH_S", server.WATCH_S)
-        patch.setattr(ContractEngine, "_listen", listen)
+        patch.setattr(timing, "time", SimpleNamespace(monotonic=world.loop.time))
+        for module in host, contract_engine:
+            patch.setattr(module, "PATIENCE_S", 20)
+        patch.setattr(contract_engine.ContractEngine, "_listen", listen)
         yield
     print(*world.trace, sep="\n")

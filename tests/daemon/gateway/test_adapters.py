@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from daemon.gateway.simulated import simulated
 from safetensors.numpy import save_file
+from support.timing import PATIENCE_S
 
 
 @pytest.fixture(params=["sglang", "vllm"])
@@ -40,7 +41,7 @@ async def test_an_adapter_is_loaded_under_its_name_and_replaced(gateway, node, e
 async def test_requests_for_the_adapter_name_its_versions_others_the_models(gateway, node):
     await node.announce(12, stream="poet")
     asked = asyncio.create_task(
-        gateway.generate("/v1/completions", model="poet", weight_version={"min_version": 12, "wait_s": 20})
+        gateway.generate("/v1/completions", model="poet", weight_version={"min_version": 12, "wait_s": PATIENCE_S})
     )
     assert (await gateway.generate("/v1/completions", model="model")).json()["weight_version_end"] == 1
     await node.commit(12, stream="poet")
@@ -217,3 +218,17 @@ async def test_an_adapters_retry_leaves_the_embeddings_of_a_running_request(open
     await adapter_at(gateway, 12)
     await vllm.allow(None)
     assert ((await request).status, vllm.count("/reset_encoder_cache")) == (200, 0)
+
+
+async def test_a_doubt_about_an_adapter_ends_its_requests_and_reloads_it_alone(open_gateway, node, vllm):
+    await node.commit(1)
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
+    await gateway.until(lambda status: status.ready and status.state == "idle")
+    await vllm.allow(0)
+    running = asyncio.create_task(gateway.generate("/v1/completions", model="poet"))
+    await vllm.until(lambda: vllm.running)
+    node.cast_doubt(11, "poet")
+    assert (await running).status == 503
+    status = await gateway.until(lambda status: len(status.moves) == 3)
+    assert [move.stream for move in status.moves] == ["qwen", "poet", "poet"]

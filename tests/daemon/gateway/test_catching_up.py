@@ -7,13 +7,11 @@ import pytest
 
 pytest.importorskip("torch")
 
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
-from daemon.gateway.test_on_demand import Fleet
-from daemon.single import head_of, member_of
+from daemon.gateway.plugin_host import PluginHost
 from msgspec.structs import replace
 from safetensors.torch import save_file
 from support.checkpoints import files_of
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.config.units import Size
@@ -22,7 +20,7 @@ from patchswarm.daemon.gateway.update.context import UpdateContext
 from patchswarm.daemon.gateway.update.switch import VersionSwitch
 
 
-class Rearranging(Fleet):
+class Rearranging(PluginHost):
     async def publish(self, version, side=None):
         folder, tensors, shards = self.root / str(version), self.weights(version), 1 + version % 3
         folder.mkdir()
@@ -36,22 +34,11 @@ class Rearranging(Fleet):
             (folder / name).write_text(json.dumps(value))
         await self.head.publish(host.STREAM, folder, version=version)
 
-    def moves(self):
-        return [(each.version, each.method) for each in self.gateway.status.moves]
-
 
 @contextlib.asynccontextmanager
 async def fleet_of(root, vllm, rebuild="on_demand", limit_bytes=0):
-    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
-    async with (
-        head_of(root, min_interval_s=0.0) as head,
-        member_of(head, root, rebuild=rebuild, max_delta_bytes=Size(limit_bytes)) as member,
-        contextlib.AsyncExitStack() as stack,
-    ):
-        fleet = Rearranging(root, head, member, vllm, stack)
-        await fleet.publish(1)
-        await member.committed(host.STREAM, 1)
-        await until(head.node.service.peers)
+    async with Rearranging.running(root, vllm, rebuild=rebuild, max_delta_bytes=Size(limit_bytes)) as fleet:
+        await fleet.commit(1)
         await fleet.start()
         await fleet.serving(1)
         yield fleet
@@ -68,7 +55,7 @@ async def test_rearranged_files_cost_no_reload_but_a_new_tokenizer_or_config_is_
         for version in 2, 3, 5:
             move = await fleet.step(version)
             assert (move.method, move.relative, move.files_reason) == ("delta", rebuild == "on_demand", "")
-            await fleet.member.node.service.wait(host.STREAM, version, 60)
+            await fleet.member.node.service.wait(host.STREAM, version, PATIENCE_S)
             assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
         move = await fleet.step(6, {"tokenizer.json": {}})
         assert (move.method, "tokenizer.json" in move.files_reason) == ("delta", rebuild == "on_demand")

@@ -7,9 +7,8 @@ import pytest
 
 pytest.importorskip("torch")
 
-# ruff: noqa: F811
 from daemon.engines.sharded_model import save
-from daemon.gateway.test_doubts import IN_STEP_2, STREAM, fleet_of, weights  # noqa: F401
+from daemon.gateway.damaged_host import IN_STEP_2, STREAM, fleet_of, weights
 from support.timing import until
 
 from patchswarm.daemon.engines.worker import Worker
@@ -37,7 +36,7 @@ async def start(fleet, damaged=""):
     await fleet.settled(1)
     if damaged:
         flip(fleet, damaged)
-    await fleet.serve()
+    await fleet.start()
     await fleet.gateway.at(1)
     slots = fleet.replica.slots
     await until(lambda: not any(map(slots.leases.is_leased, slots.slots())))  # the calibration reads them too
@@ -63,8 +62,8 @@ async def step(fleet, version):
         ("on_demand", "merges.txt", True, 1),
     ],
 )
-async def test_only_what_the_sums_cannot_vouch_for_costs_a_reload(fleet_of, rebuild, name, is_loaded, reloads):
-    async with fleet_of(rebuild=rebuild, slots=1) as fleet:
+async def test_only_what_the_sums_cannot_vouch_for_costs_a_reload(vllm, rebuild, name, is_loaded, reloads):
+    async with fleet_of(vllm, rebuild=rebuild, slots=1) as fleet:
         await start(fleet, name * is_loaded)
         if not is_loaded:
             flip(fleet, name)
@@ -78,34 +77,34 @@ async def test_only_what_the_sums_cannot_vouch_for_costs_a_reload(fleet_of, rebu
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("rebuild", "slots"), [("on_demand", 1), ("each_step", 1), ("each_step", 2)])
-async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(fleet_of, rebuild, slots):
-    async with fleet_of(rebuild=rebuild, slots=slots) as fleet:
+async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(vllm, rebuild, slots):
+    async with fleet_of(vllm, rebuild=rebuild, slots=slots) as fleet:
         await start(fleet)
         flip(fleet, "experts")
         for version in 2, 3:
             await step(fleet, version)
-        async with fleet.node.node.service.open_version(STREAM, 3):
+        async with fleet.member.node.service.open_version(STREAM, 3):
             assert fleet.doubts
         assert await step(fleet, 4) == 0
         assert fleet.holds(4)
 
 
-async def test_a_new_gateway_clears_the_doubt_of_an_engine_that_is_behind(fleet_of):
-    async with fleet_of(rebuild="on_demand") as fleet:
+async def test_a_new_gateway_clears_the_doubt_of_an_engine_that_is_behind(vllm):
+    async with fleet_of(vllm, rebuild="on_demand") as fleet:
         await start(fleet)
         await fleet.stack.aclose()
         await publish(fleet, 2)
-        await fleet.node.node.service.wait(STREAM, 2, 20)
+        await fleet.settled(2)
         flip(fleet, "experts")
         await fleet.verify()
-        await fleet.serve()
+        await fleet.start()
         assert [move.relative for move in (await fleet.gateway.at(2)).moves] == [True]
         assert (fleet.holds(2), fleet.replica.pending.base().version) == (True, 1)
 
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("is_loaded", "status"), [(False, 200), (True, 503)])
-async def test_an_answer_is_held_back_until_the_sums_have_decided(fleet_of, monkeypatch, is_loaded, status):
+async def test_an_answer_is_held_back_until_the_sums_have_decided(vllm, monkeypatch, is_loaded, status):
     go, clear_doubt = asyncio.Event(), Loader.clear_doubt
 
     async def held(*given):
@@ -113,7 +112,7 @@ async def test_an_answer_is_held_back_until_the_sums_have_decided(fleet_of, monk
         return await clear_doubt(*given)
 
     monkeypatch.setattr(Loader, "clear_doubt", held)
-    async with fleet_of(rebuild="on_demand") as fleet:
+    async with fleet_of(vllm, rebuild="on_demand") as fleet:
         await start(fleet, "experts" * is_loaded)
         flip(fleet, "q")
         await fleet.verify()
@@ -128,7 +127,7 @@ async def test_an_answer_is_held_back_until_the_sums_have_decided(fleet_of, monk
         assert (await running).status == status
 
 
-async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_their_check(fleet_of, monkeypatch):
+async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_their_check(vllm, monkeypatch):
     async def cache_version():
         return (await fleet.gateway.generate("/v1/completions", cache_salt="a")).headers["X-Weight-Version-Cache"]
 
@@ -141,7 +140,7 @@ async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_thei
             running.append(asyncio.create_task(fleet.gateway.generate("/v1/completions", cache_salt="a")))
             await until(lambda: updater.gate.running)
 
-    async with fleet_of() as fleet:
+    async with fleet_of(vllm) as fleet:
         await fleet.load_damaged(IN_STEP_2)
         updater, running, updating = fleet.gateway.updater, [], []
         paused = updater.switch._paused
@@ -155,21 +154,21 @@ async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_thei
         assert await cache_version() == "2"
 
 
-async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(fleet_of):
-    async with fleet_of(rebuild="on_demand") as fleet:
+async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(vllm):
+    async with fleet_of(vllm, rebuild="on_demand") as fleet:
         for version in 1, 2:
             await publish(fleet, version)
-            await fleet.node.node.service.wait(STREAM, version, 20)
+            await fleet.settled(version)
         flip(fleet, "experts")
-        await fleet.serve()
+        await fleet.start()
         assert [(move.version, move.method) for move in (await fleet.gateway.at(2)).moves] == [(1, "full"), (2, "full")]
         assert fleet.holds(2)
 
 
-async def test_an_engine_with_an_older_plugin_is_reloaded(fleet_of, monkeypatch):
+async def test_an_engine_with_an_older_plugin_is_reloaded(vllm, monkeypatch):
     describe = Worker._describe
     monkeypatch.setattr(Worker, "_describe", lambda self: msgspec.structs.replace(describe(self), clears_doubts=False))
-    async with fleet_of(rebuild="on_demand") as fleet:
+    async with fleet_of(vllm, rebuild="on_demand") as fleet:
         await start(fleet)
         flip(fleet, "experts")
         await fleet.verify()

@@ -1,21 +1,18 @@
 """The `patchswarm gateway` command and the [gateway] section, beside a real daemon."""
 
+import asyncio
 import contextlib
 import http.client
 import json
-import shutil
 import subprocess
-import tempfile
 import threading
-import time
-from pathlib import Path
 
-import numpy as np
 import pytest
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
-from safetensors.numpy import save_file
+from daemon.gateway.host import checkpoint
+from local_fleet import COMMAND, clean_environment, free_port
+from support.timing import PATIENCE_S, wait_until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
@@ -26,29 +23,15 @@ from patchswarm.daemon.gateway.main import configured
 STREAM = "qwen"
 
 
-def checkpoint(folder, number):
-    folder.mkdir(parents=True)
-    save_file({"w": np.full(4096, number, np.float32)}, folder / "model.safetensors")
-    (folder / "weights.txt").write_text(str(number))
-    return folder
-
-
 @pytest.fixture
-def node():
-    root = Path(tempfile.mkdtemp(prefix="patchswarm-"))  # short: a socket's path has at most 107 bytes
-    try:
-        with LocalFleet(root) as fleet:
-            yield fleet.add_head()
-    finally:
-        shutil.rmtree(root, ignore_errors=True)
+def node(own_fleet):
+    return own_fleet.head
 
 
 class EngineThread:
     """A contract engine on a loop of its own, for tests that block."""
 
     def __enter__(self):
-        import asyncio
-
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._thread.start()
@@ -61,9 +44,7 @@ class EngineThread:
         return engine
 
     def run(self, coroutine):
-        import asyncio
-
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(PATIENCE_S)
 
     def __exit__(self, *_):
         self.run(self.engine.stop())
@@ -93,18 +74,6 @@ def generate(port, **constraint):
     return ask(port, "/generate", {"text": "hi", "weight_version": {"wait_s": 60, **constraint}})
 
 
-def wait_until_healthy(port):
-    """A gateway that has just started refuses requests until it knows the engine's weights."""
-    deadline_s = time.monotonic() + 60
-    while True:
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
-            connection.request("GET", "/health")
-            if connection.getresponse().status == 200:
-                return
-        assert time.monotonic() < deadline_s
-        time.sleep(0.05)
-
-
 def test_the_command_brings_the_engine_to_what_is_published(node, engine, tmp_path):
     port = free_port()
     line = [COMMAND, "gateway", "--engine", "sglang", "--engine-url", engine.url, "--stream", STREAM]
@@ -117,7 +86,7 @@ def test_the_command_brings_the_engine_to_what_is_published(node, engine, tmp_pa
         for number in (1, 2):
             node.publish(checkpoint(tmp_path / str(number), number), STREAM)
             if number == 1:
-                wait_until_healthy(port)
+                wait_until(lambda: ask(port, "/health")[0] == 200)
             status, answer = generate(port, min_version=number)
             assert status == 200
             assert set(answer["output_ids"]) == {number}
@@ -125,7 +94,7 @@ def test_the_command_brings_the_engine_to_what_is_published(node, engine, tmp_pa
         status, info = ask(port, "/server_info")
         assert info["applied"]["version"] == 2
         process.terminate()
-        assert process.wait(30) == 0
+        assert process.wait(PATIENCE_S) == 0
     finally:
         process.kill()
         process.wait()
@@ -140,7 +109,7 @@ def test_the_daemon_serves_the_gateway_that_its_configuration_names(node, engine
     config.write_text(config.read_text().replace("[gateway]", section))
     node.start()
     node.publish(checkpoint(tmp_path / "1", 1), STREAM)
-    wait_until_healthy(port)
+    wait_until(lambda: ask(port, "/health")[0] == 200)
     status, answer = generate(port, exact_version=1)
     assert (status, set(answer["output_ids"])) == (200, {1})
     engine.allowed = 0
@@ -153,11 +122,6 @@ def test_the_daemon_serves_the_gateway_that_its_configuration_names(node, engine
 
 def run(*arguments):
     return CliRunner().invoke(main, ["gateway", *arguments])
-
-
-@pytest.fixture
-def home(tmp_path):
-    return tmp_path / "home"
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ import json
 
 import msgspec
 import pytest
+from daemon.gateway.strategies import constraints, versions
 from hypothesis import assume, given
 from hypothesis import strategies as st
 from multidict import CIMultiDict
@@ -14,16 +15,6 @@ from patchswarm.daemon.gateway.errors import (
     ContradictoryConstraintError,
     InvalidConstraintError,
     WeightVersionNotReadyError,
-)
-
-versions = st.integers(0, 12)
-maybe = st.none() | versions
-constraints = st.builds(
-    Constraint,
-    min_version=maybe,
-    exact_version=maybe,
-    max_version=maybe,
-    any_of=st.none() | st.lists(versions, min_size=1, max_size=4).map(tuple),
 )
 
 

@@ -1,33 +1,24 @@
 """Whichever stage between the signed chunk and the engine is damaged, a finding takes the label back.
 
-The daemons and the plugin's workers are real. On tmpfs, a write through a mapping changes no timestamp.
+The daemons and the plugin's workers are real.
 """
 
 import asyncio
 import contextlib
 import os
-import tempfile
-from pathlib import Path
 
-import msgspec
 import pytest
 
 torch = pytest.importorskip("torch")
 
-# ruff: noqa: E402, F811
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.gateway.test_group import both, leader, member, second  # noqa: F401
-from daemon.single import Single, head_of, member_of
-from support.timing import until
+# ruff: noqa: E402
+from daemon.gateway.damaged_host import IN_STEP_2, STREAM, UNTOUCHED, fleet_of, weights
+from support.timing import PATIENCE_S, until
 
-from daemon.gateway import host
-from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, LocalError, UnknownVersionError
-from patchswarm.daemon.config.schema import Stream
-from patchswarm.daemon.gateway.core.events import Compared
+from patchswarm import AsyncClient, Client, LoadInFullError, LocalError, UnknownVersionError
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
-from patchswarm.daemon.replica import bootstrap, schedule
-from patchswarm.daemon.replica.block_reader import BlockReader
+from patchswarm.daemon.replica import bootstrap
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.service.delta_cache import DeltaCache
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
@@ -36,115 +27,10 @@ from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.patch.encoder import PatchEncoder
 from patchswarm.storage.slots.manager import StreamSlots
 
-STREAM = host.STREAM
-UNTOUCHED, IN_STEP_2 = 500, 2
-"""Elements of the tensor `experts`: one that no step changes, and the one that version 2 changes."""
-
-
-def weights(version):
-    tensors = checkpoint(0)
-    tensors["experts"].view(-1)[: version + 1] += 1
-    return tensors
-
-
-class Fleet:
-    """A head, and an engine beside `node`."""
-
-    def __init__(self, root, head, node, vllm, stack):
-        self.root, self.head, self.node, self.vllm, self.stack = root, head, node, vllm, stack
-        self.gateway = None
-
-    @property
-    def replica(self):
-        return self.node.node.replicas[STREAM]
-
-    @property
-    def doubts(self):
-        return self.node.node.service.status(STREAM).doubts
-
-    async def publish(self, version):
-        await self.head.publish(STREAM, save(self.root / str(version), weights(version)))
-
-    async def commit(self, version):
-        await self.publish(version)
-        await self.settled(version)
-
-    async def settled(self, version):
-        await self.node.committed(STREAM, version)
-        await until(lambda: not self.replica.schedule.standby_chain and not self.replica.building_lock.locked())
-
-    async def serve(self, **settings):
-        socket = self.node.config.local.socket
-        self.gateway = await self.stack.enter_async_context(
-            host.gateway(socket, engine="vllm", engine_url=self.vllm.url, **{"delta_check": False} | settings)
-        )
-
-    async def restart_daemon(self):
-        await self.node.stop()
-        self.node = await self.stack.enter_async_context(Single(self.node.home, self.node.config).running())
-        await until(lambda: STREAM in self.node.node.replicas)
-
-    async def step(self, version):
-        """Return how the engine got to a version, which must be exact."""
-        await self.commit(version)
-        status = await self.gateway.at(version)
-        assert self.holds(version)
-        return status.moves[-1].method
-
-    def holds(self, version):
-        return [worker.model.bits() for worker in self.vllm.workers] == [
-            Model(rank, weights(version)).bits() for rank in (0, 1)
-        ]
-
-    async def repaired(self, version):
-        await self.gateway.until(lambda status: status.ready and status.state == "idle" and self.holds(version))
-        await self.gateway.at(version)
-
-    def damage(self, element=UNTOUCHED, *, twin=False):
-        slot = [each for each in self.replica.slots.slots() if each.twin == twin][-1]
-        regions = [region for file in slot.layout.files for region in file.regions]
-        with self.replica.slots.hold(slot) as files:
-            files.resolve([region.name for region in regions].index("experts"), 2 * element, 2)[0] ^= 4
-
-    async def load_damaged(self, element=UNTOUCHED):
-        await self.commit(1)
-        self.damage(element)
-        await self.serve()
-        await self.gateway.at(1)
-        assert not self.holds(1)
-
-    async def read_block(self):
-        return await BlockReader(self.node.node.replicas).read(self.replica.current().manifest, 0)
-
-    async def verify(self):
-        return await self.node.node.service.verify(STREAM, repair=True)
-
-
-@pytest.fixture
-def fleet_of(vllm, monkeypatch):
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
-    monkeypatch.setattr(bootstrap, "LOOK_S", 0.01)
-    monkeypatch.setattr("patchswarm.daemon.gateway.update.follower.LOOK_S", 0.2)
-    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
-
-    @contextlib.asynccontextmanager
-    async def make(*, on_head=False, **storage):
-        with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-            root = Path(folder)
-            async with (
-                head_of(root, min_interval_s=0.0, **storage) as head,
-                member_of(head, root) as rollout,
-                contextlib.AsyncExitStack() as stack,
-            ):
-                head.config.stream[STREAM] = Stream(bands=1)
-                yield Fleet(root, head, head if on_head else rollout, vllm, stack)
-
-    return make
-
 
 async def follow_by_deltas(fleet):
     await fleet.commit(1)
-    await fleet.serve()
+    await fleet.start()
     await fleet.gateway.at(1)
     assert await fleet.step(2) == "delta"
     await until(lambda: fleet.replica.deltas._stage_until_s)
@@ -177,8 +63,8 @@ async def commits_held(monkeypatch):
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("storage", [{"slots": 1}, {"slots": 2}, {"verify": "on_read"}], ids=str)
-async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(fleet_of, storage):
-    async with fleet_of(**storage) as fleet:
+async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(vllm, storage):
+    async with fleet_of(vllm, **storage) as fleet:
         await fleet.load_damaged()
         fleet.vllm.calls.clear()
         assert sum(slot.bad for slot in await fleet.verify()) == 1
@@ -192,9 +78,9 @@ async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(fleet_of, stora
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("on_head", [False, True])
 @pytest.mark.parametrize("slots", [1, 2])
-async def test_a_later_step_that_finds_the_damage_reloads_the_engine(fleet_of, slots, on_head):
+async def test_a_later_step_that_finds_the_damage_reloads_the_engine(vllm, slots, on_head):
     """With two slots, the damaged one has become the standby of another version by then."""
-    async with fleet_of(slots=slots, on_head=on_head) as fleet:
+    async with fleet_of(vllm, slots=slots, on_head=on_head) as fleet:
         await fleet.load_damaged()
         for version in (2, 3):
             await fleet.commit(version)
@@ -203,24 +89,24 @@ async def test_a_later_step_that_finds_the_damage_reloads_the_engine(fleet_of, s
         assert await fleet.step(4) == "delta"
 
 
-async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_standby_slot(fleet_of):
-    async with fleet_of() as fleet:
+async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_standby_slot(vllm):
+    async with fleet_of(vllm) as fleet:
         await fleet.commit(1)
         for element in (UNTOUCHED, IN_STEP_2):
             fleet.damage(element)
-        await fleet.serve()
+        await fleet.start()
         await fleet.gateway.at(1)
-        async with AsyncClient(fleet.node.config.local.socket) as client:
+        async with AsyncClient(fleet.socket) as client:
             await client.next_delta(STREAM, 1, 0.0)
         await fleet.commit(2)
         await fleet.repaired(2)
 
 
-async def test_damage_that_a_rollback_repairs_reloads_the_engine_when_the_patch_proves_good(fleet_of):
-    async with fleet_of() as fleet:
+async def test_damage_that_a_rollback_repairs_reloads_the_engine_when_the_patch_proves_good(vllm):
+    async with fleet_of(vllm) as fleet:
         await fleet.commit(1)
         fleet.damage()
-        await fleet.serve()
+        await fleet.start()
         await fleet.gateway.at(1)
         await fleet.stack.aclose()  # no delta is staged, so the failed build casts no doubt on one
         for version in (2, 3):
@@ -228,25 +114,25 @@ async def test_damage_that_a_rollback_repairs_reloads_the_engine_when_the_patch_
         assert any(doubt.covers(1, 1) for doubt in fleet.doubts)
 
 
-async def test_damage_that_a_peers_request_meets_reloads_the_engine(fleet_of):
-    async with fleet_of() as fleet:
+async def test_damage_that_a_peers_request_meets_reloads_the_engine(vllm):
+    async with fleet_of(vllm) as fleet:
         await fleet.load_damaged()
         assert await fleet.read_block() is None
         await fleet.repaired(1)
 
 
-async def test_a_finding_outlasts_the_daemon_and_a_new_gateway_does_not_adopt_the_engine(fleet_of):
-    async with fleet_of() as fleet:
+async def test_a_finding_outlasts_the_daemon_and_a_new_gateway_does_not_adopt_the_engine(vllm):
+    async with fleet_of(vllm) as fleet:
         await fleet.load_damaged()
         await fleet.stack.aclose()
         await fleet.verify()
-        await fleet.restart_daemon()
-        await fleet.serve()
-        await fleet.repaired(1)
+        async with fleet.restarted():
+            await fleet.start()
+            await fleet.repaired(1)
 
 
 @pytest.mark.extended
-async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_reload(fleet_of, monkeypatch):
+async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_reload(vllm, monkeypatch):
     apply_delta = Loader.apply_delta
 
     async def late(loader, *given):
@@ -254,16 +140,16 @@ async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_re
         await fleet.gateway.until(lambda status: status.applied is None)
         await apply_delta(loader, *given)
 
-    async with fleet_of() as fleet:
-        await fleet.serve()
+    async with fleet_of(vllm) as fleet:
+        await fleet.start()
         await fleet.step(1)
         monkeypatch.setattr(Loader, "apply_delta", late)
         assert await fleet.step(2) == "full"
         assert [move.loads for move in fleet.gateway.status.moves] == [1, 2]
 
 
-async def test_a_program_gets_no_delta_for_weights_that_it_loaded_before_a_finding(fleet_of):
-    async with fleet_of() as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+async def test_a_program_gets_no_delta_for_weights_that_it_loaded_before_a_finding(vllm):
+    async with fleet_of(vllm) as fleet, AsyncClient(fleet.socket) as client:
         await fleet.commit(1)
         fleet.damage()
         async with client.lease(STREAM):
@@ -276,32 +162,32 @@ async def test_a_program_gets_no_delta_for_weights_that_it_loaded_before_a_findi
                 await ask
         doubts = (await client.status(STREAM)).doubts
         for known in (doubts, [doubts[0].id], doubts[0].id):
-            assert list(await client.delta(STREAM, 1, wait_s=1, after_doubts=known)) == ["experts"]
+            assert list(await client.delta(STREAM, 1, wait_s=PATIENCE_S, after_doubts=known)) == ["experts"]
         await fleet.commit(3)
         assert list(await client.delta(STREAM, 2)) == ["experts"]
 
 
-async def test_the_export_after_a_finding_is_a_full_checkpoint(fleet_of):
+async def test_the_export_after_a_finding_is_a_full_checkpoint(vllm):
     def export():
-        with Exporter(Client(fleet.node.config.local.socket), STREAM, fleet.root / "out", Options()) as exporter:
-            return exporter.step(20).full
+        with Exporter(Client(fleet.socket), STREAM, fleet.root / "out", Options()) as exporter:
+            return exporter.step(PATIENCE_S).full
 
-    async with fleet_of(slots=4) as fleet:
+    async with fleet_of(vllm, slots=4) as fleet:
         await fleet.commit(1)
         fleet.damage()
         assert await asyncio.to_thread(export)
         await fleet.verify()
-        async with AsyncClient(fleet.node.config.local.socket) as client:
+        async with AsyncClient(fleet.socket) as client:
             for version, full in [(2, True), (3, False)]:
                 async with client.lease(STREAM):  # it keeps the slot that a delta needs
                     await fleet.publish(version)
-                    await fleet.node.committed(STREAM, version)
+                    await fleet.member.committed(STREAM, version)
                     assert await asyncio.to_thread(export) is full
 
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("failed_hashes", [0, 1])
-async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(fleet_of, monkeypatch, failed_hashes):
+async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(vllm, monkeypatch, failed_hashes):
     errors, repair = [LocalError("the daemon is restarting")] * failed_hashes, Group.repair
 
     async def failing(*given):
@@ -310,24 +196,24 @@ async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(fl
         await repair(*given)
 
     monkeypatch.setattr(Group, "repair", failing)
-    async with fleet_of() as fleet:
-        await fleet.serve()
+    async with fleet_of(vllm) as fleet:
+        await fleet.start()
         await fleet.step(1)
         await fleet.stack.aclose()
         await fleet.commit(2)
         fleet.damage()
-        await fleet.serve(delta_check=True)
+        await fleet.start(delta_check=True)
         await fleet.gateway.at(2)
         assert fleet.holds(2)
         assert (len(fleet.doubts), errors) == (1, [])
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(fleet_of, restart):
-    async with fleet_of() as fleet:
+async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(vllm, restart):
+    async with fleet_of(vllm) as fleet:
         await fleet.commit(1)
-        await fleet.node.stop()
-        with contextlib.closing(Catalog(fleet.node.home.catalog)) as catalog:
+        await fleet.member.stop()
+        with contextlib.closing(Catalog(fleet.member.home.catalog)) as catalog:
             slots = StreamSlots(fleet.replica.slots.directory, STREAM, catalog)
             slots.open()
             os.utime(slots.leases.take(None, 1, now=0).path / "model.safetensors", (1, 1))
@@ -345,8 +231,8 @@ async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(flee
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
-async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(fleet_of, slots, monkeypatch):
-    async with fleet_of(slots=slots) as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(vllm, slots, monkeypatch):
+    async with fleet_of(vllm, slots=slots) as fleet, AsyncClient(fleet.socket) as client:
         await follow_by_deltas(fleet)
         with monkeypatch.context() as patch:
             patch.setattr(bootstrap.Bootstrap, "_can_join", lambda _: False)
@@ -365,8 +251,8 @@ async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("found_by", ["verify", "a peer"])
-async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(fleet_of, found_by):
-    async with fleet_of(verify="on_read") as fleet:
+async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(vllm, found_by):
+    async with fleet_of(vllm, verify="on_read") as fleet:
         await follow_by_deltas(fleet)
         with losing_chunks():
             await fleet.commit(3)
@@ -382,24 +268,23 @@ async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_su
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("restart", [False, True])
-async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(fleet_of, monkeypatch, restart):
+async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(vllm, monkeypatch, restart):
     def full(*_):
         raise NoSpaceError("the disk is full")
 
-    async with fleet_of() as fleet:
+    async with fleet_of(vllm) as fleet:
         await follow_by_deltas(fleet)
         monkeypatch.setattr(VersionBuilder, "rebuild", full)
         async with commits_held(monkeypatch):
             with losing_chunks():
                 await fleet.publish(3)
             await fleet.gateway.at(3)
-        if restart:
-            await fleet.restart_daemon()
-        fleet.node.driver.mark_bad(STREAM, next(iter(fleet.replica.deltas._handed_out)))
-        await fleet.repaired(3)
+        async with fleet.restarted() if restart else contextlib.nullcontext():
+            fleet.member.driver.mark_bad(STREAM, next(iter(fleet.replica.deltas._handed_out)))
+            await fleet.repaired(3)
 
 
-async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(fleet_of, monkeypatch):
+async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(vllm, monkeypatch):
     make = DeltaCache._make
 
     async def damaged(*given):
@@ -408,7 +293,7 @@ async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(fleet_of, mo
             os.pwrite(writable.fileno(), b"\1", os.fstat(file.fileno()).st_size - 1)
         return file
 
-    async with fleet_of() as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+    async with fleet_of(vllm) as fleet, AsyncClient(fleet.socket) as client:
         await follow_by_deltas(fleet)
         with monkeypatch.context() as patch:
             patch.setattr(DeltaCache, "_make", damaged)
@@ -425,8 +310,8 @@ async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(fleet_of, mo
 # what costs no reload
 
 
-async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_reload(fleet_of, monkeypatch):
-    async with fleet_of() as fleet:
+async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_reload(vllm, monkeypatch):
+    async with fleet_of(vllm) as fleet:
         await follow_by_deltas(fleet)
         for version in (3, 4):
             async with commits_held(monkeypatch):  # so that the gateway takes no lease
@@ -443,9 +328,9 @@ async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_r
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
-async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(fleet_of, slots):
-    async with fleet_of(slots=slots) as fleet:
-        await fleet.serve(update="full")
+async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(vllm, slots):
+    async with fleet_of(vllm, slots=slots) as fleet:
+        await fleet.start(update="full")
         for version in (1, 2):
             await fleet.step(version)
         with losing_chunks():
@@ -455,13 +340,13 @@ async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(fl
 
 
 @pytest.mark.parametrize("while_read", [False, True])
-async def test_a_touched_slot_that_is_replaced_casts_a_doubt_only_if_it_was_being_read(fleet_of, while_read):
-    async with fleet_of() as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+async def test_a_touched_slot_that_is_replaced_casts_a_doubt_only_if_it_was_being_read(vllm, while_read):
+    async with fleet_of(vllm) as fleet, AsyncClient(fleet.socket) as client:
         await fleet.commit(1)
-        async with fleet.node.node.upkeeps[STREAM]._lock:  # as if hashing took longer than a step
+        async with fleet.member.node.upkeeps[STREAM]._lock:  # as if hashing took longer than a step
             lease = await client.lease(STREAM).__aenter__()
             await fleet.publish(2)
-            await fleet.node.committed(STREAM, 2)
+            await fleet.member.committed(STREAM, 2)
             async with fleet.replica.building_lock:
                 if while_read:
                     os.utime(lease.path / "model.safetensors", (1, 1))
@@ -469,48 +354,3 @@ async def test_a_touched_slot_that_is_replaced_casts_a_doubt_only_if_it_was_bein
                 os.utime(lease.path / "model.safetensors", (2, 2))
             await fleet.commit(3)
         assert len(fleet.doubts) == while_read
-
-
-# adapters and other hosts, with a daemon in memory
-
-
-def cast_doubt(node, version, stream=STREAM):
-    status, doubt = node.status, Doubt(id="1", first=(0, 0), last=(1, version), at=0.0, reason="wrong bytes")
-    node.status = lambda name: msgspec.structs.replace(status(name), doubts=[doubt] if name == stream else [])
-
-
-async def test_a_doubt_about_an_adapter_ends_its_requests_and_reloads_it_alone(open_gateway, node, vllm):
-    await node.commit(1)
-    await node.commit(11, stream="poet")
-    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
-    await gateway.until(lambda status: status.ready and status.state == "idle")
-    await vllm.allow(0)
-    running = asyncio.create_task(gateway.generate("/v1/completions", model="poet"))
-    await vllm.until(lambda: vllm.running)
-    cast_doubt(node, 11, "poet")
-    assert (await running).status == 503
-    status = await gateway.until(lambda status: len(status.moves) == 3)
-    assert [move.stream for move in status.moves] == [STREAM, "poet", "poet"]
-
-
-async def test_a_doubt_on_another_host_of_the_engine_reloads_it_once(leader, node, second):
-    await both(node, second, 1)
-    await leader.at(1)
-    cast_doubt(second[0], 1)
-    await leader.until(lambda status: len(status.moves) == 2)
-    await both(node, second, 2)
-    assert [move.version for move in (await leader.at(2)).moves] == [1, 1, 2]
-
-
-async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(leader, node, second):
-    async def verify(_stream, *, repair):
-        hashed.append((repair, len(leader.status.moves)))
-        return []
-
-    hashed = []
-    node.verify = second[0].verify = verify
-    await both(node, second, 1)
-    await leader.at(1)
-    leader.updater.gate.dispatch(Compared("files", "a tensor differs"))
-    await leader.until(lambda status: len(status.moves) == 2)
-    assert hashed == [(True, 1)] * 2

@@ -1,6 +1,5 @@
 """A gateway on a rollout host takes a step's delta before the daemon has written or hashed the version's files."""
 
-import json
 import threading
 
 import pytest
@@ -8,9 +7,9 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.single import head_of, member_of
-from support.timing import until
+from daemon.engines.sharded_model import Model, checkpoint
+from daemon.gateway.plugin_host import PluginHost
+from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.replica.building.builder import VersionBuilder
@@ -21,39 +20,14 @@ def weights(version):
     return checkpoint(version) | {name: checkpoint(version // 5)[name] for name in ("packed", "decay")}
 
 
-class Fleet:
-    def __init__(self, root, head, member, gateway, vllm):
-        self.root, self.head, self.member, self.gateway, self.vllm = root, head, member, gateway, vllm
-
-    async def publish(self, version, config=None):
-        folder = save(self.root / str(version), weights(version))
-        (folder / "config.json").write_text(json.dumps(config or {"rms_norm_eps": 0.1}))
-        await self.head.publish(host.STREAM, folder)
-
-    async def step(self, version):
-        await self.publish(version)
-        status = await self.gateway.at(version)
-        assert [worker.model.bits() for worker in self.vllm.workers] == [
-            Model(n, weights(version)).bits() for n in (0, 1)
-        ]
-        return status.moves[-1]
-
-    @property
-    def replica(self):
-        return self.member.node.replicas[host.STREAM]
-
-
 @pytest.fixture
 async def fleet(root, vllm, request):
     """An engine that has had a full load and a first delta, and whose gateway waits for the next."""
-    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
-    async with (
-        head_of(root, slots=1, min_interval_s=0.0, verify=getattr(request, "param", "background")) as head,
-        member_of(head, root) as member,
-        host.gateway(member.config.local.socket, engine="vllm", engine_url=vllm.url, delta_check=False) as gateway,
-    ):
-        made = Fleet(root, head, member, gateway, vllm)
+    async with PluginHost.running(root, vllm, {"slots": 1, "verify": getattr(request, "param", "background")}) as made:
+        made.weights = weights
+        await made.start()
         assert [(await made.step(version)).method for version in (1, 2)] == ["full", "delta"]
+        await made.member.settled(host.STREAM, 2)  # or `go` could hold back this commit too
         await until(lambda: made.replica.deltas._stage_until_s)
         yield made
 
@@ -63,7 +37,7 @@ def go(monkeypatch):
     """Hold back commits while the event is clear."""
     event, rebuild = threading.Event(), VersionBuilder.rebuild
     event.set()
-    monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: event.wait(30) and rebuild(*given))
+    monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: event.wait(PATIENCE_S) and rebuild(*given))
     yield event
     event.set()
 

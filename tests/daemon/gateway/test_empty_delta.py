@@ -4,14 +4,12 @@ import pytest
 
 pytest.importorskip("torch")
 
-from daemon.engines.sharded_model import ModelWorker, checkpoint, save
+from daemon.engines.sharded_model import Deriving, ModelWorker, checkpoint, save, weights
 
 from daemon.gateway import host
 
-from .test_loader import Deriving, head, serve, step, weights  # noqa: F401
 
-
-async def test_the_delta_check_waits_for_a_step_that_changes_a_weight(serve, step, head, root, monkeypatch):  # noqa: F811
+async def test_the_delta_check_waits_for_a_step_that_changes_a_weight(serve, step, head, root, monkeypatch):
     refreshed = []
     monkeypatch.setattr(ModelWorker, "refresh", lambda worker: refreshed.append(worker))  # noqa: PLW0108
     async with serve() as gateway:
@@ -22,7 +20,7 @@ async def test_the_delta_check_waits_for_a_step_that_changes_a_weight(serve, ste
         assert (await step(gateway, 3)).checked
 
 
-async def test_an_engine_with_a_stale_module_reloads_nothing_for_it(serve, step, head, root, vllm):  # noqa: F811
+async def test_an_engine_with_a_stale_module_reloads_nothing_for_it(serve, step, head, root, vllm):
     vllm.workers = [ModelWorker(Deriving(rank, checkpoint(9))) for rank in (0, 1)]
     async with serve() as gateway:
         await step(gateway, 1)

@@ -1,11 +1,13 @@
 """An engine that misbehaves: one clear error or the documented fall-back, never wrong weights under a right label."""
 
 import asyncio
+import contextlib
 
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.simulated import simulated, takes
 
+from daemon.gateway import host
 from patchswarm.daemon.gateway.drivers.limits import STALL_S
 
 LOAD = "/update_weights_from_disk"
@@ -222,6 +224,7 @@ async def test_an_engine_that_resumes_late_serves_without_another_load(gateway, 
     assert (await gateway.generate()).json()["output_ids"][0] == 2
 
 
+@simulated
 async def test_a_lease_lost_during_the_load_means_that_the_weights_are_unknown(gateway, node, sglang):
     sglang.faults["/model_info"] = []
     load = sglang.update_weights_from_disk
@@ -260,23 +263,14 @@ async def test_a_proven_version_that_a_daemon_without_doubts_withdraws_is_not_se
 
 
 async def test_without_the_daemon_what_is_applied_is_served_on(tmp_path, sglang):
-    from daemon.gateway import host
-
-    async with host.daemon(tmp_path) as (node, socket):
-        await node.commit(1)
-        opened = host.gateway(socket, engine_url=sglang.url)
-        gateway = await opened.__aenter__()
-        try:
+    async with contextlib.AsyncExitStack() as stack:
+        async with host.daemon(tmp_path) as (node, socket):
+            await node.commit(1)
+            gateway = await stack.enter_async_context(host.gateway(socket, engine_url=sglang.url))
             await gateway.at(1)
-        except BaseException:
-            await opened.__aexit__(None, None, None)
-            raise
-    try:
         answer = await gateway.generate(weight_version={"exact_version": 1})
         assert answer.json()["meta_info"]["weight_version_end"] == 1
         assert (await gateway.generate(weight_version={"min_version": 2, "wait_s": 0})).status == 409
-    finally:
-        await opened.__aexit__(None, None, None)
 
 
 async def test_an_engine_that_answers_garbage_when_asked_what_it_holds_is_not_trusted(gateway, sglang):

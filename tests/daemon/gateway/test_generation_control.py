@@ -50,6 +50,7 @@ async def test_an_abort_gets_the_admin_key_and_no_other_call_does(open_gateway, 
     gateway = await open_gateway(sglang, engine_keys=(KEY,))
     await gateway.at(1)
     mine, other = await running(gateway, sglang, rid="mine"), await waiting(gateway, rid="other")
+    await sglang.until(lambda: "other" in sglang.running)
     assert (await gateway.ask("/abort_request", {"rid": "mine", "finished_reason": {}})).status == 200
     assert sglang.calls[-1] == ("/abort_request", {"rid": "mine"})
     assert outcome(await mine) == ([1, 1], "abort")

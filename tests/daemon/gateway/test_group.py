@@ -3,8 +3,10 @@
 import asyncio
 import re
 
+import msgspec
 import pytest
 from daemon.gateway.simulated import simulated, takes
+from support.timing import MS
 
 from daemon.gateway import host
 from patchswarm.daemon.client.errors import ForbiddenError, VersionNotReadyError
@@ -61,7 +63,7 @@ async def test_both_hosts_hold_it_for_as_long_as_the_load_takes(leader, member, 
 
 
 async def test_the_hosts_rebuild_at_the_same_time_and_a_slow_one_gets_the_time(leader, node, second, monkeypatch):
-    monkeypatch.setattr(group_lease, "HOLD_WAIT_S", 0.01)
+    monkeypatch.setattr(group_lease, "HOLD_WAIT_S", 10 * MS)
     node.rebuilt, second[0].rebuilt = asyncio.Event(), asyncio.Event()
     await both(node, second, 1)
     for each in (node, second[0]):
@@ -82,6 +84,7 @@ async def test_afterwards_nobody_holds_it(leader, member, node, second):
     assert node.open_leases == second[0].open_leases == member.status.holds == 0
 
 
+@simulated
 async def test_a_host_that_cannot_be_asked_keeps_the_group_where_it_is(open_gateway, node, second, sglang):
     async with host.gateway(second[1], engine="none", stream="", token=TOKEN) as member:
         leader = await open_gateway(sglang, group=(member.url.removeprefix("http://"),), token=TOKEN)
@@ -96,12 +99,11 @@ async def test_a_host_that_cannot_be_asked_keeps_the_group_where_it_is(open_gate
     assert (await leader.generate()).json()["output_ids"][0] == 1
 
 
+@simulated
 async def test_a_host_with_another_version_under_that_number_is_refused(leader, node, second, sglang):
     await node.commit(1)
     await second[0].commit(1, epoch=1)
     info = second[0].books["qwen"].held[1, 1]
-    import msgspec
-
     second[0].books["qwen"].held[1, 1] = msgspec.structs.replace(info, manifest="another")
     status = await leader.until(lambda s: s.last_error is not None)
     assert "another" in status.last_error
@@ -109,6 +111,7 @@ async def test_a_host_with_another_version_under_that_number_is_refused(leader, 
     assert second[0].open_leases == 0
 
 
+@simulated
 async def test_hosts_with_the_version_at_different_paths_are_told_so(open_gateway, node, tmp_path, sglang):
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -123,6 +126,7 @@ async def test_hosts_with_the_version_at_different_paths_are_told_so(open_gatewa
         assert other.open_leases == 0
 
 
+@simulated
 async def test_a_hold_lost_during_the_load_means_that_the_weights_are_unknown(leader, member, node, second, sglang):
     loading, go_on = asyncio.Event(), asyncio.Event()
     load = sglang.update_weights_from_disk
@@ -144,6 +148,7 @@ async def test_a_hold_lost_during_the_load_means_that_the_weights_are_unknown(le
     assert status.applied is None
 
 
+@simulated
 async def test_a_member_moves_on_and_the_leader_follows(leader, node, second, sglang):
     await both(node, second, 1)
     await leader.at(1)
@@ -202,7 +207,7 @@ async def test_a_renewed_hold_lasts(member, second):
 async def test_the_hold_of_a_killed_leader_expires_at_once_and_a_stopping_member_waits_for_it(
     member, second, monkeypatch
 ):
-    monkeypatch.setattr("patchswarm.daemon.gateway.update.group_lease.DETACHED_S", 0.01)
+    monkeypatch.setattr("patchswarm.daemon.gateway.update.group_lease.DETACHED_S", 10 * MS)
     await second[0].commit(1)
     ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": second[0].books["qwen"].held[1, 1].manifest}
     headers = {"Authorization": f"Bearer {TOKEN}"}
@@ -248,3 +253,26 @@ async def test_files_are_believed_over_the_sums_unhashed_only_if_a_host_may_not_
     assert (await leader.until(lambda s: "cannot check its slots" in str(s.last_error))).applied is None
     failure = ForbiddenError
     await leader.at(1)
+
+
+async def test_a_doubt_on_another_host_of_the_engine_reloads_it_once(leader, node, second):
+    await both(node, second, 1)
+    await leader.at(1)
+    second[0].cast_doubt(1)
+    await leader.until(lambda status: len(status.moves) == 2)
+    await both(node, second, 2)
+    assert [move.version for move in (await leader.at(2)).moves] == [1, 1, 2]
+
+
+async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(leader, node, second):
+    async def verify(_stream, *, repair):
+        hashed.append((repair, len(leader.status.moves)))
+        return []
+
+    hashed = []
+    node.verify = second[0].verify = verify
+    await both(node, second, 1)
+    await leader.at(1)
+    leader.updater.gate.dispatch(Compared("files", "a tensor differs"))
+    await leader.until(lambda status: len(status.moves) == 2)
+    assert hashed == [(True, 1)] * 2

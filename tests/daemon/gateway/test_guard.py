@@ -12,8 +12,9 @@ import pytest
 from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.gateway.drivers.contract_sglang import ContractSglang
+from local_fleet import free_port
 from msgspec.structs import replace
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 from wanlab.nat import missing, nat
 
 from daemon.gateway import host
@@ -134,10 +135,10 @@ async def test_no_control_route_serves_a_guest_and_every_other_route_does(open_g
 async def test_an_update_call_without_the_key_does_not_renew_a_pause(open_gateway, node, vllm):
     vllm.key = KEY
     await node.commit(1, label="step_1")
-    gateway = await open_gateway(vllm, engine_keys=(KEY,), wait_on_update_calls=True, pause_timeout_s=0.2)
+    gateway = await open_gateway(vllm, engine_keys=(KEY,), wait_on_update_calls=True, pause_timeout_s=200 * MS)
     await gateway.at(1)
     assert (await gateway.ask("/pause", {}, headers=BEARER)).status == 200
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE_S):
         while (await gateway.ask("/is_paused")).json()["is_paused"]:
             assert (await gateway.ask("/update_weights", {"weight_dir": "step_1"})).status == 401
 
@@ -145,6 +146,7 @@ async def test_an_update_call_without_the_key_does_not_renew_a_pause(open_gatewa
 async def test_an_update_call_waits_for_an_engine_that_cannot_check_its_key_yet(open_gateway, node, sglang):
     sglang.key = KEY  # an admin key, as under `serve`: generation needs none
     await sglang.stop()
+    sglang.port = free_port()  # nothing reserves the old one
     await node.commit(1, label="weight_v000001")
     gateway = await open_gateway(sglang, engine_keys=(KEY,), wait_on_update_calls=True)
     update = asyncio.create_task(gateway.ask("/pull_weights", {"target_version": 1}))

@@ -2,17 +2,18 @@
 
 import asyncio
 import contextlib
-import socket
 from unittest.mock import AsyncMock
 
 import pytest
 
 pytest.importorskip("torch")
 
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
+from daemon.engines.sharded_model import new_workers
 from daemon.gateway.drivers.contract_engine import read_weights, write_weights
-from daemon.single import Single, head_of, member_of
-from support.timing import until
+from daemon.gateway.plugin_host import PluginHost
+from daemon.single import Single, head_of
+from local_fleet import free_port
+from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
@@ -28,12 +29,10 @@ from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.slots.doubts import Damage
 
-from .test_on_demand import Fleet
 
-
-class Held(Fleet):
+class Held(PluginHost):
     async def call(self, version, **more):
-        return await self.gateway.ask("/patchswarm/hold", {"version": version, "wait_s": 20} | more)
+        return await self.gateway.ask("/patchswarm/hold", {"version": version, "wait_s": PATIENCE_S} | more)
 
     async def hold(self, version, serves=None):
         """Move the hold, check the weights, and return the updates that it took."""
@@ -42,11 +41,6 @@ class Held(Fleet):
         assert (answer.get("reached"), answer.get("serving")) == (True, serves or version), answer
         self.assert_holds(serves or version)
         return [(each.version, each.method) for each in (await self.gateway.at(serves or version)).moves]
-
-    async def commit(self, *versions, config=None):
-        for version in versions:
-            await self.publish(version, config)
-            assert await self.member.node.service.wait(host.STREAM, version, 60)
 
     async def generate(self, headers=None, **constraint):
         body = {"prompt": "hi", "max_tokens": 2, "weight_version": constraint}
@@ -58,7 +52,7 @@ class Held(Fleet):
         return answer["version"]
 
     def lose_weights(self):
-        self.vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+        self.vllm.workers = new_workers()
 
     def copies(self):
         return sorted(path.name for path in self.member.config.storage.slot_dir.glob(f".held/{host.STREAM}/*"))
@@ -66,13 +60,7 @@ class Held(Fleet):
 
 @contextlib.asynccontextmanager
 async def fleet_of(root, vllm, rebuild="on_demand", **storage):
-    async with (
-        head_of(root, min_interval_s=0.0) as head,
-        member_of(head, root, rebuild=rebuild, slots=1, min_interval_s=0.0, **storage) as member,
-        contextlib.AsyncExitStack() as stack,
-    ):
-        fleet = Held(root, head, member, vllm, stack)
-        fleet.lose_weights()
+    async with Held.running(root, vllm, rebuild=rebuild, slots=1, **storage) as fleet:
         await fleet.commit(1)
         yield fleet
 
@@ -248,7 +236,7 @@ async def test_a_hold_that_the_engine_refuses_is_undone(root, vllm, monkeypatch)
             await store(control, follower, version)
 
         monkeypatch.setattr(hold_control.HoldControl, "_store", slow_to_return)
-        monkeypatch.setattr(hold_control, "ACCEPT_S", 0.01)
+        monkeypatch.setattr(hold_control, "ACCEPT_S", 10 * MS)
         answer = await fleet.call(1)
         assert (answer.status, b"stays held" in answer.body, b"move or release" in answer.body) == (409, False, True)
         assert (await fleet.gateway.ask("/patchswarm/hold")).json()["version"] == 1
@@ -257,9 +245,8 @@ async def test_a_hold_that_the_engine_refuses_is_undone(root, vllm, monkeypatch)
 
 
 async def test_a_gateway_with_a_new_address_takes_over_a_hold_unless_its_holder_runs(root, vllm, monkeypatch):
-    monkeypatch.setattr(gateway_registry, "RETURN_S", 0.1)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        listen = free.getsockname()
+    monkeypatch.setattr(gateway_registry, "RETURN_S", 100 * MS)
+    listen = "127.0.0.1", free_port()
     async with fleet_of(root, vllm) as fleet:
         service = fleet.member.node.service
         await fleet.start(listen=listen, access=Access(advertise="127.0.0.2:80"))
@@ -284,7 +271,9 @@ async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(roo
         async with host.gateway(head.config.local.socket, engine_url=sglang.url, adapters={"poet": "poet"}) as gateway:
             await gateway.until(lambda status: status.ready)
             for stream, version, expected in ("poet", 1, (3, 1)), ("", 2, (2, 1)), ("poet", None, (2, 3)):
-                answer = await gateway.ask("/patchswarm/hold", {"stream": stream, "version": version, "wait_s": 20})
+                answer = await gateway.ask(
+                    "/patchswarm/hold", {"stream": stream, "version": version, "wait_s": PATIENCE_S}
+                )
                 assert answer.json()["reached"]
                 assert (sglang.weights, read_weights(sglang.adapters["poet"])) == expected
 

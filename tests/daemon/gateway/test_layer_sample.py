@@ -10,12 +10,12 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
+from daemon.engines.holders import HOLDERS
 from daemon.engines.sharded_model import ModelWorker, layer
-from daemon.engines.test_module_state import HOLDERS
-from daemon.gateway.test_on_demand import idle  # noqa: F401
+from daemon.gateway.plugin_host import PluginHost
 from safetensors.torch import load
 
-from daemon.gateway import host, test_on_demand
+from daemon.gateway import host
 from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.errors import LocalError
@@ -176,7 +176,7 @@ def test_a_cache_that_fills_after_the_choice_counts_unless_the_sample_has_it_too
 @pytest.fixture
 def deep(monkeypatch, root, request):
     """A host that rebuilds on demand. Each step compares all that the ranks hold with a fresh start."""
-    monkeypatch.setattr(test_on_demand, "weights", weights)
+    monkeypatch.setattr(PluginHost, "weights", staticmethod(weights))
     monkeypatch.setenv("XDG_CACHE_HOME", str(root / "cache"))
     fleet = request.getfixturevalue("idle")
 

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.gateway import load
 from patchswarm.daemon.gateway.drivers.base import EngineHungError, EngineRefusedError
@@ -41,7 +41,7 @@ SGLANG = {
     ],
 )
 async def test_the_ranks_add_up_and_an_unusable_answer_is_no_report(monkeypatch, name, answer, expected):
-    monkeypatch.setattr(load, "POLL_S", 0.001)
+    monkeypatch.setattr(load, "POLL_S", MS)
     calls, headers, gate = [], {}, SimpleNamespace(blocked="", active=5)
 
     async def call(*arguments, **_):

@@ -1,49 +1,20 @@
 """Delta updates and their fallbacks: a real daemon, and the plugin's real workers on two ranks of the stand-in."""
 
-import asyncio
 import json
+import re
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.single import head_of
+from daemon.engines.sharded_model import Deriving, Model, ModelWorker, checkpoint, new_workers, save, weights
+from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.gateway.update import loader
-
-
-def weights(version):
-    """Only version 3 changes the repacked tensors."""
-    return checkpoint(version) | {name: checkpoint(version // 3)[name] for name in ("packed", "decay")}
-
-
-@pytest.fixture
-async def head(root, request):
-    async with head_of(root, slots=getattr(request, "param", 2)) as running:
-        yield running
-
-
-@pytest.fixture
-def serve(head, vllm):
-    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
-    return lambda **settings: host.gateway(head.config.local.socket, engine="vllm", engine_url=vllm.url, **settings)
-
-
-@pytest.fixture
-def step(head, vllm, root):
-    async def publish(gateway, version):
-        await head.publish(host.STREAM, save(root / str(version), weights(version)))
-        status = await gateway.at(version)
-        for rank, worker in enumerate(vllm.workers):
-            assert worker.model.bits() == Model(rank % 2, weights(version)).bits()
-        return status.moves[-1]
-
-    return publish
 
 
 @pytest.mark.extended_after(1)
@@ -63,16 +34,6 @@ async def test_each_kind_of_delta_is_compared_with_a_full_reload_once(serve, ste
     async with serve() as gateway:
         assert [(await step(gateway, version)).checked for version in range(1, 7)] == [0, 1, 1, 0, 0, 0]
         assert gateway.status.stale_modules == []
-
-
-class Deriving(Model):
-    """Its post-processing keeps a copy of one weight in a module without weights, where no trace sees it."""
-
-    def reload(self, tensors):
-        super().reload(tensors)
-        if "q" in tensors:
-            self.qkv.add_module("kernel", torch.nn.Module())
-            self.qkv.kernel.absorbed = self.qkv.weight.view(torch.int16).t().clone()
 
 
 async def test_a_stale_derived_tensor_is_found_and_reloaded_from_then_on(serve, step, vllm, root, monkeypatch):
@@ -179,7 +140,7 @@ async def test_a_part_of_a_data_parallel_moe_is_refused_before_any_version(serve
 )
 async def test_replicas_switch_together_and_all_reload_if_one_fails(serve, step, vllm, replicas, parallel):
     vllm.replicas, vllm.parallel = replicas, parallel | {"data_parallel_size_local": 2}
-    vllm.workers += [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+    vllm.workers += new_workers()
     async with serve(delta_check=False) as gateway:
         await step(gateway, 1)
         assert (await step(gateway, 2)).method == "delta"
@@ -193,7 +154,7 @@ async def test_no_version_is_served_after_a_replica_has_not_answered_a_commit(
 ):
     async with serve() as gateway:
         await step(gateway, 1)
-    async with serve(load_timeout_s=0.5) as gateway:
+    async with serve(load_timeout_s=500 * MS) as gateway:
         await gateway.at(1)
         # A stall of this process must neither end the staging nor raise the commit's limit.
         monkeypatch.setattr(gateway.updater.context.loader, "_timeout_s", 60.0)
@@ -223,7 +184,7 @@ async def test_a_half_applied_delta_is_reloaded_before_the_engine_resumes(serve,
         report = await step(gateway, 2)
     assert (report.method, report.loads) == ("full", 2)
     assert "rank 1: ZeroDivisionError" in report.reason
-    changes = [path for path, body in vllm.calls if "Describe" not in str(body)]
+    changes = [path for path, body in vllm.calls if not re.search("Describe|__dir__", str(body))]  # polls and pings
     assert (vllm.count("/resume"), changes[-1]) == (1, "/resume")
 
 
@@ -284,11 +245,15 @@ async def test_a_changed_config_is_refused_and_reported_until_the_engine_restart
         (folder / "config.json").write_text(json.dumps({"rope_theta": version}))
     vllm.model, vllm.workers = root / "1", vllm.workers if plugin else ()
     await head.publish(host.STREAM, root / "1")
-    async with serve() as gateway, AsyncClient(head.config.local.socket) as client, asyncio.timeout(60):
+    async with serve() as gateway, AsyncClient(head.config.local.socket) as client:
         await gateway.at(1)
         await head.publish(host.STREAM, root / "2")
-        while "rope_theta" not in (listed := (await client.fleet(host.STREAM)).hosts[0]).problem:
-            pass
+
+        async def refusing_host():
+            first = (await client.fleet(host.STREAM)).hosts[0]
+            return "rope_theta" in first.problem and first
+
+        listed = await until(refusing_host)
         assert [(each.ready, each.serving) for each in listed.gateways] == [(True, 1)]  # routers keep using it
         with pytest.raises(BarrierTimeoutError, match=r"rope_theta.* 1 to 2.*restart"):
             await client.wait_fleet(host.STREAM, 2, timeout_s=0)

@@ -7,6 +7,8 @@ import socket
 
 import aiohttp
 import pytest
+from daemon.gateway.simulated import simulated
+from support.timing import MS
 
 from patchswarm.daemon.gateway import status
 from patchswarm.daemon.gateway.proxy import request
@@ -97,6 +99,7 @@ async def test_the_engine_is_watched_during_the_drain(gateway, node, sglang):
     assert (await long).json()["error"]["type"] == "EngineUnavailable"
 
 
+@simulated
 async def test_a_short_wait_does_not_refuse_a_satisfied_request_during_the_load(gateway, node, sglang):
     sglang.faults["/update_weights_from_disk"] = ["wait"]
     await node.commit(2)
@@ -110,7 +113,7 @@ async def test_a_short_wait_does_not_refuse_a_satisfied_request_during_the_load(
 
 async def test_a_read_timeout_does_not_mark_the_engine_down(open_gateway, node, sglang, monkeypatch):
     await node.commit(1)
-    gateway = await open_gateway(sglang, read_timeout_s=0.05)
+    gateway = await open_gateway(sglang, read_timeout_s=50 * MS)
     await gateway.at(1)
     doubts = []
     monkeypatch.setattr(gateway.updater.monitor, "mistrust", doubts.append)
@@ -133,7 +136,7 @@ async def test_running_out_of_files_does_not_mark_the_engine_down(gateway, monke
 
 
 async def test_a_client_that_does_not_read_cannot_hold_up_an_update(open_gateway, node, sglang, monkeypatch):
-    monkeypatch.setattr(request, "_LAST_EVENT_S", 0.05)
+    monkeypatch.setattr(request, "_LAST_EVENT_S", 50 * MS)
     await node.commit(1)
     gateway = await open_gateway(sglang, drain_s=0)
     await gateway.at(1)
@@ -143,6 +146,6 @@ async def test_a_client_that_does_not_read_cannot_hold_up_an_update(open_gateway
         head = b"POST /generate HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(data)
         await asyncio.to_thread(client.sendall, head + data)
         await sglang.until(lambda: sglang.running.get(body["rid"], 0) > 50)
-        await asyncio.sleep(0.2)  # until the buffers are full
+        await asyncio.sleep(200 * MS)  # until the buffers are full
         await node.commit(2)
         await gateway.at(2)

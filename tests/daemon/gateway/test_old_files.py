@@ -7,9 +7,9 @@ import pytest
 
 pytest.importorskip("torch")
 
-# ruff: noqa: F811
 from daemon.engines.sharded_model import Model, ModelWorker
-from daemon.gateway.test_on_demand import idle, weights  # noqa: F401
+from daemon.gateway.plugin_host import weights
+from support.timing import PATIENCE_S
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
@@ -22,10 +22,6 @@ from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 
 
-def moves(fleet):
-    return [(each.version, each.method) for each in fleet.gateway.status.moves]
-
-
 async def test_a_load_takes_the_files_as_they_are_and_no_request_gets_their_version(idle, monkeypatch):
     await idle.miss(2, 3)
     before, reload, plan, answers = idle.slot_files(), Loader.reload, Loader.plan_without_files, []
@@ -33,7 +29,7 @@ async def test_a_load_takes_the_files_as_they_are_and_no_request_gets_their_vers
     async def slow_reload(self, load, *, reset):
         await reload(self, load, reset=reset)
         await idle.publish(4)
-        assert await idle.member.node.service.wait(host.STREAM, 4, 60)
+        assert await idle.member.node.service.wait(host.STREAM, 4, PATIENCE_S)
 
     async def asking(self, *arguments, **options):
         answers.append(((await idle.gateway.ask("/v1/completions", REQUEST)).status, idle.gateway.status.reasons))
@@ -43,7 +39,7 @@ async def test_a_load_takes_the_files_as_they_are_and_no_request_gets_their_vers
     monkeypatch.setattr(Loader, "plan_without_files", asking)
     await idle.start()
     await idle.serving(4)
-    assert moves(idle) == [(1, "full"), (4, "delta")]
+    assert idle.moves() == [(1, "full"), (4, "delta")]
     assert answers == [(503, ["the engine is catching up with version 4"])]
     assert (await idle.gateway.ask("/v1/completions", REQUEST)).json()["weight_version"] == "4"
     assert idle.slot_files() == before
@@ -52,10 +48,10 @@ async def test_a_load_takes_the_files_as_they_are_and_no_request_gets_their_vers
 @pytest.mark.parametrize(("config", "settings"), [({"rms_norm_eps": 0.2}, {}), (None, {"update": "full"})])
 async def test_the_files_are_rebuilt_first_if_deltas_cannot_follow_the_load(idle, config, settings):
     await idle.publish(2, config)
-    assert await idle.member.node.service.wait(host.STREAM, 2, 60)
+    assert await idle.member.node.service.wait(host.STREAM, 2, PATIENCE_S)
     await idle.start(**settings)
     await idle.serving(2)
-    assert moves(idle) == [(2, "full")]
+    assert idle.moves() == [(2, "full")]
 
 
 async def test_a_failed_catch_up_is_followed_by_a_load_of_the_current_version(idle, monkeypatch):
@@ -63,7 +59,7 @@ async def test_a_failed_catch_up_is_followed_by_a_load_of_the_current_version(id
     monkeypatch.setattr(idle.vllm.workers[1], "_commit", lambda _command: 1 / 0)
     await idle.start()
     await idle.serving(2)
-    assert moves(idle) == [(1, "full"), (2, "full")]
+    assert idle.moves() == [(1, "full"), (2, "full")]
 
 
 async def test_a_refused_catch_up_is_followed_by_a_load_of_the_current_version(idle, monkeypatch):
@@ -74,7 +70,7 @@ async def test_a_refused_catch_up_is_followed_by_a_load_of_the_current_version(i
     monkeypatch.setattr(Loader, "plan_without_files", refuse)
     await idle.start()
     await idle.serving(2)
-    assert moves(idle) == [(1, "full"), (2, "full")]
+    assert idle.moves() == [(1, "full"), (2, "full")]
 
 
 async def test_a_new_config_during_the_load_does_not_keep_the_engine_from_the_version_before_it(idle, monkeypatch):
@@ -84,12 +80,12 @@ async def test_a_new_config_during_the_load_does_not_keep_the_engine_from_the_ve
     async def slow_reload(self, load, *, reset):
         await reload(self, load, reset=reset)
         await idle.publish(3, {"rms_norm_eps": 0.2})
-        assert await idle.member.node.service.wait(host.STREAM, 3, 60)
+        assert await idle.member.node.service.wait(host.STREAM, 3, PATIENCE_S)
 
     monkeypatch.setattr(Loader, "reload", slow_reload)
     await idle.start()
     status = await idle.gateway.until(lambda status: status.last_error)
-    assert (moves(idle), status.ready) == ([(1, "full"), (2, "delta")], True)
+    assert (idle.moves(), status.ready) == ([(1, "full"), (2, "delta")], True)
     idle.assert_holds(2)
 
 

@@ -12,15 +12,15 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from click.testing import CliRunner
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.single import head_of, member_of
+import pytest
+from daemon.engines.sharded_model import Model, ModelWorker
+from daemon.gateway.plugin_host import weights
+from daemon.gateway.reloads import WAITS, occupy
 from msgspec.structs import replace
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
-from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.engines import proof, worker
 from patchswarm.daemon.gateway.errors import GroupNotReadyError, GroupRefusedError
@@ -40,78 +40,6 @@ from patchswarm.daemon.serve.weights import lease_current
 from patchswarm.storage.errors import LoadInFullError
 
 
-def weights(version, *, symmetric=False):
-    """Each step moves a few elements on both ranks. Every fifth also moves a tensor that the engine repacks."""
-    tensors = checkpoint(1)
-    for name in ("embed", "experts"):
-        tensors[name].view(torch.int16).view(-1)[5::61] += version
-    tensors["packed"] = torch.eye(16).bfloat16() if symmetric else tensors["packed"]
-    tensors["packed"].view(torch.int16)[1, 2] += version // 5
-    return tensors
-
-
-class Fleet:
-    def __init__(self, root, head, member, vllm, stack):
-        self.root, self.head, self.member, self.vllm, self.stack = root, head, member, vllm, stack
-        self.socket, self.weights = member.config.local.socket, weights
-
-    async def start(self, **settings):
-        await self.stack.aclose()
-        settings = {"engine": "vllm", "engine_url": self.vllm.url, "delta_check": False} | settings
-        self.gateway = await self.stack.enter_async_context(host.gateway(self.socket, **settings))
-
-    async def publish(self, version, config=None):
-        folder = save(self.root / str(version), self.weights(version))
-        (folder / "config.json").write_text(json.dumps(config or {"rms_norm_eps": 0.1}))
-        await self.head.publish(host.STREAM, folder, version=version)
-
-    async def miss(self, *versions):
-        """Stop the gateway, and let the host commit these versions."""
-        if (slots := self.member.node.replicas[host.STREAM].slots).on_demand:
-            await until(lambda: not slots.leases.count(), 60)  # the workers prepare for relative deltas under a lease
-        await self.stack.aclose()
-        for version in versions:
-            await self.publish(version)
-        assert await self.member.node.service.wait(host.STREAM, versions[-1], 60)
-
-    async def step(self, version, config=None):
-        await self.publish(version, config)
-        return await self.serving(version)
-
-    async def serving(self, version):
-        await self.gateway.at(version)
-        status = await self.gateway.until(lambda now: now.moves and now.moves[-1].version == version)
-        self.assert_holds(version)
-        return status.moves[-1]
-
-    def assert_holds(self, version):
-        expected = [Model(rank, self.weights(version)).bits() for rank in (0, 1)]
-        assert [each.model.bits() for each in self.vllm.workers] == expected
-
-    def slot_files(self):
-        files = sorted(self.member.config.storage.slot_dir.rglob("*.safetensors"))
-        return [(path, path.stat().st_ino, path.stat().st_mtime_ns, path.read_bytes()) for path in files]
-
-    async def command(self, line):
-        return await asyncio.to_thread(CliRunner().invoke, main, [*line.split(), f"--socket={self.socket}"])
-
-
-@pytest.fixture
-async def idle(root, vllm):
-    """Version 1 is on the host, and no gateway runs."""
-    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
-    async with (
-        head_of(root, min_interval_s=0.0) as head,
-        member_of(head, root, rebuild="on_demand", slots=1, pending_share=1000.0) as member,
-        contextlib.AsyncExitStack() as stack,
-    ):
-        made = Fleet(root, head, member, vllm, stack)
-        await made.publish(1)
-        await member.committed(host.STREAM, 1)
-        await until(head.node.service.peers)
-        yield made
-
-
 @pytest.fixture
 async def fleet(idle):
     await idle.start()
@@ -125,7 +53,7 @@ async def test_twenty_relative_deltas_write_no_file_and_a_flipped_element_is_fou
         report = await fleet.step(version)
         assert (report.method, report.relative, report.files_reason) == ("delta", True, ""), report
         if version == 10:
-            await fleet.start(verify_period_s=0.2)  # the new gateway adopts the engine
+            await fleet.start(verify_period_s=200 * MS)  # the new gateway adopts the engine
             await fleet.gateway.at(10)
     await fleet.gateway.until(lambda status: status.verification.version == 21)
     assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
@@ -202,7 +130,7 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
     async def train():
         for version in next(rounds, ()):
             await idle.publish(version)
-            assert await node.service.wait(host.STREAM, version, 60)
+            assert await node.service.wait(host.STREAM, version, PATIENCE_S)
 
     async def slow_reload(self, load, *, reset):
         replica.rebuilds.pending_share = 1e-9
@@ -210,7 +138,7 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
         await train()
 
     def slow_rebuild(*arguments):
-        asyncio.run_coroutine_threadsafe(train(), loop).result(60)
+        asyncio.run_coroutine_threadsafe(train(), loop).result(PATIENCE_S)
         return rebuild(*arguments)
 
     monkeypatch.setattr(Loader, "reload", slow_reload)
@@ -260,7 +188,7 @@ async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_w
     async def train(versions):
         while versions:
             await fleet.publish(version := versions.pop(0))
-            assert await service.wait(host.STREAM, version, 60)
+            assert await service.wait(host.STREAM, version, PATIENCE_S)
 
     async def slow_delta(self, load, plan):
         await apply_delta(self, load, plan)
@@ -302,7 +230,7 @@ async def test_an_engine_that_loads_every_version_in_full_stops_on_the_way_less_
     async def train():
         for version in itertools.islice(versions, 3):
             await fleet.publish(version)
-            assert await service.wait(host.STREAM, version, 60)
+            assert await service.wait(host.STREAM, version, PATIENCE_S)
             if fleet.gateway:
                 await fleet.gateway.until(lambda status, version=version: version in status.streams[0].held)
 
@@ -389,13 +317,13 @@ async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_withou
         serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
         contextlib.AsyncExitStack() as holds,
     ):
-        await client.wait(host.STREAM, 2, 20)
+        await client.wait(host.STREAM, 2, PATIENCE_S)
         lease = await lease_current(client, host.STREAM, holds, lambda text, _: told.append(text), None, OtherNodes())
         assert (lease.version, told[-1]) == (2, "rebuilding the files of version 2")
         idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
         for version in (3, 4):
             await idle.publish(version)
-        assert await client.wait(host.STREAM, 4, 20)
+        assert await client.wait(host.STREAM, 4, PATIENCE_S)
         await gateway.updater.engine_started(lease, StartupFiles(lease.path), holds)
         await until(lambda: gateway.status().moves[-1].version == 4)
         assert [(move.method, move.relative) for move in gateway.status().moves] == [("start", False), ("delta", True)]
@@ -418,7 +346,7 @@ async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_t
         serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
         contextlib.AsyncExitStack() as holds,
     ):
-        await client.wait(host.STREAM, 2, 20)
+        await client.wait(host.STREAM, 2, PATIENCE_S)
         lease = await holds.enter_async_context(client.lease(host.STREAM))
         idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
         await gateway.updater.engine_started(lease, StartupFiles(lease.path), holds)
@@ -434,12 +362,34 @@ async def test_the_commands_tell_of_versions_without_files_and_only_readers_rebu
     await idle.publish(2)
     await until(lambda: idle.member.node.service.status(host.STREAM).current.version == 2)
     before = idle.slot_files()
-    assert "qwen: files at version 1, 1 step behind" in (await idle.command("status")).output
-    assert json.loads((await idle.command("status --json")).output)["streams"][0]["files"]["pending_steps"] == 1
-    assert "on demand" in (await idle.command("versions --stream qwen")).output
-    assert "version 2 has no files yet" in (await idle.command("verify --stream qwen")).output
-    assert "too few slots" in (await idle.command("inspect --stream qwen")).output
+    assert "qwen: files at version 1, 1 step behind" in await idle.command("status")
+    assert json.loads(await idle.command("status --json"))["streams"][0]["files"]["pending_steps"] == 1
+    assert "on demand" in await idle.command("versions --stream qwen")
+    assert "version 2 has no files yet" in await idle.command("verify --stream qwen")
+    assert "too few slots" in await idle.command("inspect --stream qwen")
     assert idle.slot_files() == before
-    assert "pulled qwen version 2" in (await idle.command(f"pull --stream qwen --out {root}/out")).output
+    assert "pulled qwen version 2" in await idle.command(f"pull --stream qwen --out {root}/out")
     assert (root / "out/model.safetensors").read_bytes() == (root / "2/model.safetensors").read_bytes()
-    assert "qwen: files at version 2; last rebuild: " in (await idle.command("status")).output
+    assert "qwen: files at version 2; last rebuild: " in await idle.command("status")
+
+
+# deltas that reload take turns too
+
+
+@pytest.mark.extended_after(1)
+@pytest.mark.parametrize("is_checked", [True, False])
+async def test_the_delta_check_and_repacked_tensors_wait_without_another_rebuild(idle, is_checked):
+    await idle.start(delta_check=is_checked)
+    await idle.serving(1)
+    idle.gateway.updater.turns.times.measured(1, 10**6)
+    async with AsyncClient(idle.head.config.local.socket) as client:
+        await occupy(client, idle.gateway)
+        if not is_checked:
+            assert (await idle.step(2)).method == "delta"
+        await idle.publish(version := 3 if is_checked else 5)
+        await idle.gateway.until(lambda status: status.note == WAITS.format(version))
+        files = idle.slot_files()
+        assert (await idle.gateway.ask("/patchswarm/verify", {})).json()["match"]  # this takes the model lock
+        await client.wait_fleet("qwen", version)
+    move = await idle.serving(version)
+    assert (move.method, move.checked, idle.slot_files()) == ("delta", is_checked, files)

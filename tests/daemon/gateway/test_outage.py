@@ -1,15 +1,12 @@
 """An engine whose host was cut off catches up by deltas."""
 
-import contextlib
-
 import pytest
 
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
-from daemon.gateway.test_on_demand import Fleet
-from daemon.single import head_of, member_of
+from daemon.engines.sharded_model import checkpoint
+from daemon.gateway.plugin_host import PluginHost
 from msgspec.structs import replace
 from support.timing import until
 
@@ -33,17 +30,11 @@ def weights(version):
 async def test_neither_a_shortcut_nor_a_full_change_log_causes_a_reload(root, vllm, monkeypatch, rebuild):
     monkeypatch.setattr(change_log, "MIN_BUDGET_BYTES", 1500)
     monkeypatch.setattr(change_log, "_MODEL_SHARE", 1 << 30)
-    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
-    async with (
-        head_of(root, min_interval_s=0.0) as head,
-        member_of(head, root, rebuild=rebuild, slots=1) as member,
-        contextlib.AsyncExitStack() as stack,
-    ):
+    async with PluginHost.running(root, vllm, rebuild=rebuild, slots=1) as fleet:
+        head, member = fleet.head, fleet.member
         head.node.config = replace(head.config, stream={host.STREAM: Stream(anchor_every=LAST - 1)})
-        fleet = Fleet(root, head, member, vllm, stack)
         fleet.weights = weights
-        await fleet.publish(1)
-        await member.committed(host.STREAM, 1)
+        await fleet.commit(1)
         await fleet.start()
         await fleet.serving(1)
         await fleet.step(2)
@@ -55,6 +46,6 @@ async def test_neither_a_shortcut_nor_a_full_change_log_causes_a_reload(root, vl
                 await fleet.publish(version)
             await until(lambda: any(each.kind is Route.SKIP for each in head.driver.view.complete(host.STREAM)))
         await fleet.serving(LAST)
-        moves = (await fleet.gateway.until(lambda _: True)).moves
+        moves = fleet.gateway.status.moves
         assert {move.method for move in moves if move.version > 1} == {"delta"}
         assert rebuild == "on_demand" or len(moves) > 3, "the chain was built in portions"

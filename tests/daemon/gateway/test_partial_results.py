@@ -3,12 +3,19 @@
 import asyncio
 
 import pytest
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.gateway import admission
 from patchswarm.daemon.gateway.core.events import Lost
 from patchswarm.daemon.gateway.proxy.router_stop import SECRET_HEADER, TAG_HEADER, tag_of
 
 PARTIAL = {"X-Patchswarm-Partial": "true"}
+
+
+@pytest.fixture(autouse=True)
+def _patient_aborts(monkeypatch):
+    for name in "admission.PARTIAL_S", "proxy.partial_results.PARTIAL_S", "server._ANSWER_S":
+        monkeypatch.setattr(f"patchswarm.daemon.gateway.{name}", PATIENCE_S)
 
 
 @pytest.fixture(params=["sglang", "vllm"])
@@ -87,7 +94,7 @@ async def test_an_abort_reaches_each_of_vllms_api_servers(open_gateway, node, vl
 
 
 async def test_an_engine_that_does_not_abort_leaves_the_error(opened, engine, monkeypatch):
-    monkeypatch.setattr(admission, "PARTIAL_S", 0.05)
+    monkeypatch.setattr(admission, "PARTIAL_S", 50 * MS)
     gateway = await opened(grace_s=0)
     running = await start(gateway, engine, PARTIAL)
     engine.aborted = type("Deaf", (list,), {"__contains__": lambda *_: False})()
@@ -96,7 +103,7 @@ async def test_an_engine_that_does_not_abort_leaves_the_error(opened, engine, mo
 
 
 async def test_an_update_that_cannot_wait_longer_preempts_only_what_it_would_break(opened, engine, node):
-    gateway = await opened(drain_s=0.01)
+    gateway = await opened(drain_s=10 * MS)
     bound = await start(gateway, engine, PARTIAL, weight_version={"exact_version": 1})
     free = await start(gateway, engine, PARTIAL)
     await node.commit(2)
@@ -116,7 +123,7 @@ async def test_a_router_that_stops_gets_its_own_tokens_and_ends_nobody_elses_req
 
 
 async def test_an_id_that_another_request_has_too_is_not_aborted(open_gateway, node, vllm, monkeypatch):
-    monkeypatch.setattr(admission, "PARTIAL_S", 0.05)
+    monkeypatch.setattr(admission, "PARTIAL_S", 50 * MS)
     await node.commit(1)
     gateway = await open_gateway(vllm)
     await gateway.at(1)

@@ -4,10 +4,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-# ruff: noqa: E402, F811
+# ruff: noqa: E402
 import msgspec
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.gateway.test_loader import Deriving, head, serve, step, weights  # noqa: F401
+from daemon.engines.sharded_model import Deriving, Model, ModelWorker, checkpoint, save, weights
 
 from daemon.gateway import host
 from patchswarm.daemon.engines.plugin_protocol import Holdings

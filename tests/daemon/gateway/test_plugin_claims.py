@@ -8,10 +8,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-# ruff: noqa: E402, F401, F811
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.gateway.test_draft_models import Rank
-from daemon.gateway.test_loader import head, serve, step, weights
+# ruff: noqa: E402
+from daemon.engines.sharded_model import DraftRank, Model, ModelWorker, checkpoint, new_workers, save, weights
 
 from daemon.gateway import host
 from patchswarm.daemon.engines import worker as worker_module
@@ -96,7 +94,7 @@ def test_an_abandoned_calibration_takes_the_version_back(root, monkeypatch):
 
 
 def test_a_draft_that_missed_a_reload_takes_the_version_back(root):
-    worker = Rank(0, "/eagle", "fc")
+    worker = DraftRank(0, "/eagle", "fc")
     draft = save(save(root / "1", weights(1)) / "draft", {"fc": checkpoint(0)["q"]})
     load(worker, root / "1")
     (draft / "model.safetensors").write_bytes(b"")
@@ -223,7 +221,7 @@ async def test_the_plugin_refuses_what_the_engine_does_not_reveal(serve, head, r
 
 
 async def test_a_reload_after_a_failed_connection_still_goes_through_the_plugin(vllm, root):
-    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+    vllm.workers = new_workers()
     async with VllmEngine(vllm.url, load_timeout_s=60) as engine:
         await engine.probe_plugin()
         await vllm.stop()

@@ -4,6 +4,7 @@ import asyncio
 
 import msgspec
 import pytest
+from support.timing import PATIENCE_S
 
 from patchswarm import AsyncClient, Client
 from patchswarm.daemon.client.calls import ApiCall
@@ -62,7 +63,7 @@ async def test_only_a_rebuild_on_demand_may_outlast_the_clients_time_limit(local
     monkeypatch.setattr(ApiCall, "timeout_s", lambda ask, usual_s: usual_s if ask.rebuilds else 20.0)
     holding = asyncio.create_task(hold())
     try:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(PATIENCE_S):
             if not on_demand:
                 with pytest.raises(ConnectionLostError, match="did not answer"):
                     await holding

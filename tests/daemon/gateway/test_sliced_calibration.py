@@ -4,9 +4,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-# ruff: noqa: E402, F401, F811
-from daemon.engines.sharded_model import save
-from daemon.gateway.test_loader import head, serve, step, weights
+# ruff: noqa: E402
+from daemon.engines.sharded_model import save, weights
 
 from daemon.gateway import host
 from patchswarm.daemon.engines import worker

@@ -8,6 +8,7 @@ import signal
 import aiohttp
 import pytest
 from local_fleet import COMMAND, clean_environment, free_port
+from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.api.server import LocalConfig, serve_local
@@ -42,7 +43,7 @@ async def test_running_requests_finish_and_new_ones_go_elsewhere(gateway, node, 
 
 async def test_after_the_grace_period_requests_get_an_error_and_are_aborted(open_gateway, node, engine):
     await node.commit(1)
-    gateway = await open_gateway(engine, grace_s=0.01)
+    gateway = await open_gateway(engine, grace_s=10 * MS)
     await gateway.at(1)
     await engine.allow(0)
     whole = complete(gateway)
@@ -78,7 +79,8 @@ async def test_an_update_that_has_paused_the_engine_is_completed(gateway, node, 
     assert (sglang.weights, sglang.paused, node.open_leases) == (2, False, 0)
 
 
-async def test_a_load_that_outlasts_the_stop_leaves_the_engine_resumed(local, node, sglang):
+async def test_a_load_that_outlasts_the_stop_leaves_the_engine_resumed(local, node, sglang, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.gateway.update.pause._LAST_RESUME_S", PATIENCE_S)
     sglang.faults["/update_weights_from_disk"] = ["hang"]
     await node.commit(1)
     async with host.gateway(local[1], engine_url=sglang.url) as gateway:
@@ -159,14 +161,18 @@ async def process(socket, engine, *arguments):
 async def test_the_command_raises_its_file_limit_and_a_second_signal_ends_the_grace_period(local, node, sglang):
     await node.commit(1)
     async with process(local[1], sglang, "--grace", "1h", "--drain", "1h", "--read-timeout", "1h") as (child, gateway):
+
+        async def health_is(status):
+            return (await gateway.ask("/health")).status == status
+
         await node.until(lambda: "released qwen 1" in node.log)
+        await until(lambda: health_is(200))
         assert resource.prlimit(child.pid, resource.RLIMIT_NOFILE)[0] > 128
         await sglang.allow(0)
         running = [complete(gateway) for _ in range(70)]
         await sglang.until(lambda: len(sglang.running) == 70)
         child.send_signal(signal.SIGTERM)
-        while (await gateway.ask("/health")).status == 200:
-            pass
+        await until(lambda: health_is(503))
         assert not any(task.done() for task in running)
         child.send_signal(signal.SIGINT)
         assert {(await task).json()["error"]["type"] for task in running} == {"GatewayStopping"}

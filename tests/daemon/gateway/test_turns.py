@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.client.errors import NotRunningError, UnknownRouteError
 from patchswarm.daemon.client.fleet import FleetTurns, Turn
@@ -55,7 +55,7 @@ class Engine:
 def engine(monkeypatch):
     made = Engine()
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: made.now_s))
-    monkeypatch.setattr(module, "POLL_S", 0.001)
+    monkeypatch.setattr(module, "POLL_S", MS)
     return made
 
 

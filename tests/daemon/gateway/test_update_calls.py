@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from daemon.gateway.simulated import simulated
+from support.timing import MS
 
 from patchswarm.daemon.gateway.admission import AdmissionGate
 from patchswarm.daemon.gateway.core.events import Confirmed, Followed, Stopped
@@ -91,7 +92,7 @@ async def test_an_adapter_call_waits_for_the_adapters_stream(open_gateway, node,
     ],
 )
 async def test_a_call_that_cannot_be_met_says_why(open_gateway, vllm, body, status, text):
-    gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=0.05)
+    gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=50 * MS)
     answer = await gateway.ask("/update_weights", body)
     assert answer.status == status
     assert text in answer.json()["error"]["message"]

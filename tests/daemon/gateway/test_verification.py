@@ -6,10 +6,9 @@ import pytest
 
 pytest.importorskip("torch")
 
-# ruff: noqa: F811
-from daemon.engines.sharded_model import Model
-from daemon.gateway.test_loader import head, serve, step, weights  # noqa: F401
+from daemon.engines.sharded_model import Model, weights
 from prometheus_client.parser import text_string_to_metric_families
+from support.timing import MS
 
 from daemon.gateway import host
 from patchswarm.daemon.engines.checks import comparison
@@ -45,7 +44,7 @@ def test_a_pass_hurries_when_it_is_late_and_the_next_ends_within_the_period():
 
 
 async def test_one_wrong_element_is_found_repaired_and_counted(serve, step, vllm, short_slices):
-    async with serve(verify_period_s=0.2) as gateway:
+    async with serve(verify_period_s=200 * MS) as gateway:
         await step(gateway, 1)
         first = (await gateway.until(lambda status: status.verification.passes)).verification
         assert slices(vllm) > 2
@@ -71,7 +70,7 @@ async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm,
 
     monkeypatch.setattr(_verifier.EngineVerifier, "run", starve)
     monkeypatch.setattr(Verification, "starved", True)
-    async with serve(verify_period_s=0.001, update=update, delta_check=False) as gateway:
+    async with serve(verify_period_s=MS, update=update, delta_check=False) as gateway:
         for version in range(1, 12):
             await step(gateway, version)
             if (info := gateway.status.verification).passes:
@@ -81,8 +80,9 @@ async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm,
 
 
 async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, vllm, monkeypatch):
-    async with serve(verify_period_s=0.2) as gateway:
+    async with serve(verify_period_s=200 * MS) as gateway:
         await step(gateway, 1)
+        await head.settled(host.STREAM)
         (held,) = await head.node.service.versions(host.STREAM)
         # Damage that changes no file time, such as a memory error, is invisible to the daemon until it hashes.
         monkeypatch.setattr(head.node.replicas[host.STREAM].slots._directories, "audit", lambda _slot: False)
@@ -105,7 +105,7 @@ async def test_an_update_asks_for_the_condition_once_and_compares_nothing_that_i
 
 async def test_without_the_plugin_the_status_says_why_nothing_is_compared(serve, vllm):
     vllm.workers = ()
-    async with serve(verify_period_s=0.01) as gateway:
+    async with serve(verify_period_s=10 * MS) as gateway:
         status = await gateway.until(lambda status: status.verification.problem)
     assert "plugin" in status.verification.problem
     assert status.verification.completed_at is None

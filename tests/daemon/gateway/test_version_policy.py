@@ -1,7 +1,7 @@
 """Which version comes next, who waits how long, and when a node is stale."""
 
 import pytest
-from daemon.gateway.test_constraint import constraints
+from daemon.gateway.strategies import constraints
 from hypothesis import given
 from hypothesis import strategies as st
 

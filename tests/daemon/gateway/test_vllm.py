@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from daemon.gateway.simulated import simulated
 
 
 @pytest.fixture
@@ -13,6 +14,7 @@ async def gateway(open_gateway, node, vllm):
     return running
 
 
+@simulated
 async def test_weights_are_reloaded_in_every_worker_labelled_and_read_back(gateway, node, vllm):
     vllm.calls.clear()
     await node.commit(2)

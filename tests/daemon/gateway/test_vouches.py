@@ -9,9 +9,8 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from click.testing import CliRunner
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint
-from daemon.gateway.test_on_demand import idle  # noqa: F401
-from support.timing import until
+from daemon.engines.sharded_model import ModelWorker, new_workers
+from support.timing import MS, until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import NotRunningError
@@ -25,7 +24,7 @@ from patchswarm.daemon.service import fleet_service
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr(fleet_service, "_EXPIRY_S", 0.05)
+    monkeypatch.setattr(fleet_service, "_EXPIRY_S", 50 * MS)
 
 
 async def vouch(node, *words, code=0):
@@ -43,7 +42,7 @@ def record(node, observer):
     return observer.node.driver.swarm.gossip.nodes.get(node.node.driver.node)
 
 
-async def test_a_new_engine_skips_exactly_the_checks_for_which_the_head_vouches(idle, root, monkeypatch):  # noqa: F811
+async def test_a_new_engine_skips_exactly_the_checks_for_which_the_head_vouches(idle, root, monkeypatch):
     caches, head, member = itertools.count(), idle.head, idle.member
     name = member.node.driver.node.hex()
 
@@ -51,7 +50,7 @@ async def test_a_new_engine_skips_exactly_the_checks_for_which_the_head_vouches(
         await idle.stack.aclose()
         monkeypatch.setenv("XDG_CACHE_HOME", str(root / f"cache{next(caches)}"))
         monkeypatch.setattr(ModelWorker, "identity", build)
-        idle.vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+        idle.vllm.workers = new_workers()
         await idle.start(delta_check=True)
         await idle.serving(version)
 

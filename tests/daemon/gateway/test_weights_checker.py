@@ -13,11 +13,10 @@ from aiohttp.test_utils import TestServer
 
 pytest.importorskip("torch")
 
-# ruff: noqa: F811
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
+from daemon.engines.sharded_model import Model, new_workers, save, weights
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.gateway.test_loader import head, weights  # noqa: F401
+from support.timing import MS
 
 from daemon.gateway import host
 from patchswarm.daemon.client.errors import ForbiddenError
@@ -29,7 +28,7 @@ from patchswarm.daemon.route.workers import Worker
 class SglangWithPlugin(ContractSglang):
     def __init__(self):
         super().__init__()
-        self.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+        self.workers = new_workers()
         self.is_broken, self.is_asked_for_checksums, self.may_answer = False, asyncio.Event(), asyncio.Event()
         self.may_answer.set()
 
@@ -62,7 +61,9 @@ async def fleet(head, root):
         async def join():
             engine = await stack.enter_async_context(SglangWithPlugin())
             settings = {"engine_url": engine.url, "wait_on_update_calls": True, "delta_check": False}
-            gateway = await stack.enter_async_context(host.gateway(head.config.local.socket, **settings))
+            gateway = await stack.enter_async_context(
+                host.gateway(head.config.local.socket, watch_s=host.PLUGIN_WATCH_S, **settings)
+            )
             await gateway.until(lambda status: status.moves)
             worker = Worker(gateway.url, "127.0.0.1", "127.0.0.1", int(gateway.url.rpartition(":")[2]), tls=False)
             hosts.append(SimpleNamespace(engine=engine, gateway=gateway, target=Target(worker, True, None)))
@@ -157,12 +158,13 @@ async def test_one_host_cannot_fail_a_check_that_most_confirm(fleet):
     assert fleet.hosts[1].engine.workers[1].model.bits() == Model(1, weights(1)).bits()
 
 
-async def test_a_check_that_only_half_of_the_hosts_could_make_does_not_pass(fleet):
+async def test_a_check_that_only_half_of_the_hosts_could_make_does_not_pass(fleet, monkeypatch):
     await fleet.begin()
     await fleet.publish(weights(1))
     for each in fleet.hosts:
         await each.gateway.until(lambda status: len(status.moves) == 2)
     fleet.hosts[1].engine.is_broken = True
+    monkeypatch.setattr("patchswarm.daemon.route.fan_out.STRAGGLER_S", 200 * MS)  # it may wait for its engine instead
     assert problem(await fleet.check("compare"))[0] == 503
 
 

@@ -13,7 +13,7 @@ import pytest
 from daemon.nodes import Head, free_port, make_member
 from daemon.single import Single, head_of, short_path
 from safetensors.numpy import save_file
-from support.timing import until
+from support.timing import MS, until
 from support.trainer_head import tensors_of
 
 from patchswarm import Client, Publisher
@@ -56,13 +56,13 @@ class Cluster(contextlib.AsyncExitStack):
         return begin(publisher.publish, self.weights)
 
     async def check(self, host, version):
-        slot = await host.committed("s", version, 60)
+        slot = await host.committed("s", version)
         assert (slot.version, tensors_of(slot.path)["w"][2]) == (version, self.weights["w"].tobytes())
 
 
 @pytest.fixture
 async def cluster(monkeypatch):
-    monkeypatch.setattr(outage, "PAUSE_S", 0.1)
+    monkeypatch.setattr(outage, "PAUSE_S", 100 * MS)
     monkeypatch.setattr(outage, "_HOOK_RETRY_S", 60.0)
     with short_path() as root:
         async with Cluster(root) as cluster:
@@ -183,21 +183,21 @@ async def test_a_rank_keeps_its_claim_to_publish_while_its_daemon_restarts(clust
 @pytest.mark.parametrize("by_token", [False, True], ids=["on-the-head", "by-token"])
 @pytest.mark.parametrize("withheld", ["Serve", "Serve Send"], ids=["announced", "unannounced"])
 async def test_a_version_that_dies_with_the_head_is_published_again(cluster, monkeypatch, caplog, by_token, withheld):
-    monkeypatch.setattr(retry, "_LOST_S", 1.0)
-    monkeypatch.setattr("patchswarm.daemon.service.tensors.remote_head._GOSSIP_S", 2.0)
     head, host = cluster.head, await cluster.add("host")
     publisher = await begin(hooked, await cluster.add("trainer", publishes=True) if by_token else head)
     await cluster.check(host, await cluster.step(publisher))
     (saved := cluster.root / "backup").write_bytes(backup.create(head.home))
     await cluster.check(host, await cluster.step(publisher))
 
+    monkeypatch.setattr(retry, "_LOST_S", 1000 * MS)
+    monkeypatch.setattr("patchswarm.daemon.service.tensors.remote_head._GOSSIP_S", 2000 * MS)
     run, is_lost, acknowledged = head.driver.peers.run_effect, retry.Attempts.is_lost, []
     head.driver.peers.run_effect = lambda effect: type(effect).__name__ in withheld.split() or run(effect)
     monkeypatch.setattr(retry.Attempts, "is_lost", lambda *both: acknowledged.append(both[1].version) or is_lost(*both))
     publishing = cluster.step(publisher)
-    await until(lambda: acknowledged, 60)
+    await until(lambda: acknowledged)
     await head.stop()
-    await until(lambda: "waiting up to" in caplog.text, 60)
+    await until(lambda: "waiting up to" in caplog.text)
     shutil.rmtree(head.home.root)
     backup.restore(saved, head.home, {}, takes_over=True)
     await cluster.start(head.home)

@@ -19,7 +19,7 @@ from aiohttp.test_utils import RawTestServer
 from daemon.nodes import free_port
 from support import hosts
 from support.certificates import write_certificate
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.client import keepalive
 from patchswarm.daemon.errors import BadInputError
@@ -36,7 +36,7 @@ def short_pauses(monkeypatch):
     monkeypatch.setitem(globals(), "requests", requests)  # `Engine` has it replaced
     monkeypatch.setenv("PATCHSWARM_RETRY_S", "60")
     for module, name in (endpoint, "_RETRY_S"), (outage, "PAUSE_S"), (framework_http, "PAUSE_S"):
-        monkeypatch.setattr(module, name, 0.02)
+        monkeypatch.setattr(module, name, 20 * MS)
 
 
 class Router(contextlib.AsyncExitStack):
@@ -147,10 +147,10 @@ async def test_every_client_gives_up_at_the_limit(monkeypatch):
 async def test_an_outage_counts_towards_the_timeout_only_if_no_router_ever_answered(caplog):
     async with Router() as router:
         await generate(known := Endpoint.of(router.url, "", None, 60), 0)
-    known.timeout_s = 1.0
+    known.timeout_s = 4000 * MS  # it also limits the request after the outage
     answer = asyncio.ensure_future(generate(known, 1))
-    with pytest.raises(RolloutError, match=r"no rollout within 1\.2 s"):
-        await generate(Endpoint.of(router.url, "", None, 1.2), 2)
+    with pytest.raises(RolloutError, match=f"no rollout within {4200 * MS:g} s"):
+        await generate(Endpoint.of(router.url, "", None, 4200 * MS), 2)
     assert "no router has answered yet, so check the address" in caplog.text
     async with router:
         assert await answer == 1
@@ -180,7 +180,10 @@ async def test_a_port_with_another_protocol_fails_at_once(problem, tmp_path):
     tls = None
     if "TLS" in problem:
         (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*write_certificate(tmp_path / "router"))
-    async with await asyncio.start_server(greet, "127.0.0.1", port := free_port(), ssl=tls), asyncio.timeout(20):
+    async with (
+        await asyncio.start_server(greet, "127.0.0.1", port := free_port(), ssl=tls),
+        asyncio.timeout(PATIENCE_S),
+    ):
         with pytest.raises(RolloutError, match=problem):
             await generate(Endpoint.of(f"127.0.0.1:{port}", "", None, 60), 0)
 
@@ -264,7 +267,7 @@ def test_a_power_cut_is_noticed_but_a_long_silence_is_no_fault(monkeypatch, capl
             assert (len(router.seen), "waiting" in caplog.text) == (8, False)
             ip("link set lo down")  # no packet arrives, not even a reset
             try:
-                await until(lambda: caplog.text.count("waiting up to") == 4, 40)
+                await until(lambda: caplog.text.count("waiting up to") == 4)
             finally:
                 ip("link set lo up")
                 router.open.set()

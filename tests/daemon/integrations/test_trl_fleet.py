@@ -19,7 +19,7 @@ import pytest
 from aiohttp import web
 from support.local_service import STREAM
 from support.routed_fleet import TokenVllm, fingerprint, routed_fleet
-from support.timing import until
+from support.timing import PATIENCE_S, wait_until
 from support.trainer_head import tensors_of
 
 from patchswarm import BadInputError, Publisher
@@ -105,7 +105,7 @@ async def fleet(model, request):
     gateways = [{"access": Access(token=TOKEN), "patience_s": patience_s} for patience_s in (1000, request.param)]
     async with routed_fleet(partial(ToolCallingVllm, tokenizer), *gateways) as fleet:
         loop, fleet.tokenizer = asyncio.get_running_loop(), tokenizer
-        fleet.wait_routed = cache(lambda: asyncio.run_coroutine_threadsafe(fleet.routed(), loop).result(120))
+        fleet.wait_routed = cache(lambda: asyncio.run_coroutine_threadsafe(fleet.routed(), loop).result(PATIENCE_S))
         yield fleet
 
 
@@ -244,8 +244,7 @@ async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet
         """Lets generation run as far ahead as TRL allows, and east catch up, whatever the machine's load."""
 
         def on_step_begin(self, *_, **__):
-            is_idle = until(lambda: not loops[0]._rollouts_unqueued and not loops[0]._fits_token_allowance(), 120)
-            asyncio.run(is_idle)
+            wait_until(lambda: not loops[0]._rollouts_unqueued and not loops[0]._fits_token_allowance())
 
         def on_log(self, *_, **__):
             fleet.publisher.wait_fleet(hosts=1, timeout_s=120)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from support.timing import MS
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint
@@ -26,7 +27,7 @@ def refusal(status, **headers):
 @pytest.fixture
 async def fleet(monkeypatch):
     """An endpoint that first returns the statuses in `faults`, and a publisher at version `latest`."""
-    monkeypatch.setattr(endpoint, "_RETRY_S", 0.01)
+    monkeypatch.setattr(endpoint, "_RETRY_S", 10 * MS)
     state = SimpleNamespace(latest=5, served=5, faults=[], requests=[], waits=[])
 
     async def complete(request):

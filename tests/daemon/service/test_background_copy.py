@@ -228,7 +228,7 @@ async def test_a_dropped_publisher_frees_its_copy(run):
     gc.disable()
     try:
         free = await asyncio.to_thread(publish)
-        await until(lambda: not free.alive, 10)
+        await until(lambda: not free.alive)
     finally:
         gc.enable()
 

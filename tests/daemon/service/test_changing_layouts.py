@@ -5,8 +5,9 @@ import threading
 
 import numpy as np
 import pytest
+from daemon.service.deltas import STREAM, fleet_of
 from support.checkpoints import files_of, stepped, weights, write_safetensors
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from patchswarm import check_sums
 from patchswarm.daemon.client.errors import LoadInFullError
@@ -16,8 +17,6 @@ from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.slots.writer import SlotWriter
-
-from .test_relative_deltas import STREAM, fleet_of
 
 NOTES = np.random.default_rng(0).bytes(6000)
 
@@ -42,7 +41,7 @@ async def publish(fleet, change, tensors=None, number=None):
 
 
 async def step(fleet, change="side", tensors=None):
-    await fleet.client.wait(STREAM, at_least=await publish(fleet, change, tensors), timeout_s=60)
+    assert await fleet.client.wait(STREAM, at_least=await publish(fleet, change, tensors), timeout_s=PATIENCE_S)
 
 
 @pytest.mark.extended_after(1)
@@ -63,7 +62,7 @@ async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_o
         fleet.replica.builder.window_bytes = BLOCK_BYTES
         inode = (fleet.replica.pending.base().path / "part0.safetensors").stat().st_ino
         copied, relaid, copy, relayout = [], [], SinglePass._copy, SlotWriter._relayout
-        await until(lambda: not fleet.head.node.replicas[STREAM].building_lock.locked())
+        await fleet.head.settled(STREAM, 9)
         monkeypatch.setattr(SinglePass, "_copy", lambda *given: (copied.append(given[2]), copy(*given)))
         monkeypatch.setattr(SlotWriter, "_relayout", lambda *given: (relaid.append(given[1]), relayout(*given)))
         async with fleet.client.lease(STREAM) as lease:
@@ -89,10 +88,14 @@ async def test_a_failed_pass_leaves_the_old_files(change):
 async def test_a_host_that_rebuilds_at_each_step_gives_their_deltas_before_the_commit(monkeypatch):
     async with fleet_of("each_step") as fleet:
         await step(fleet, tensors={name: each for name, each in fleet.versions[1].items() if each.dtype == "BF16"})
+        for node in fleet.head, fleet.member:
+            await node.settled(STREAM, 2)
         go, rebuild, deltas = threading.Semaphore(0), VersionBuilder.rebuild, fleet.replica.deltas
-        monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.acquire(timeout=30) and rebuild(*given))
+        monkeypatch.setattr(
+            VersionBuilder, "rebuild", lambda *given: go.acquire(timeout=PATIENCE_S) and rebuild(*given)
+        )
         for start, change in enumerate(["side", "header", "order", "split"], 2):
-            waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=30))
+            waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=PATIENCE_S))
             await until(lambda: deltas._stage_until_s)
             await publish(fleet, change)
             fleet.check(await waiting, start, start + 1)
@@ -112,7 +115,7 @@ async def test_a_step_into_a_new_epoch_gives_a_relative_delta_even_if_its_number
         await fleet.head.node.service.accept("stream", sign(record, fleet.head.identity.ca_key))
         await publish(fleet, "side", number=number)
         fleet.versions[number] = fleet.versions[4]
-        fleet.check(await fleet.client.delta(STREAM, 3, wait_s=30, relative=True), 3, number)
+        fleet.check(await fleet.client.delta(STREAM, 3, wait_s=PATIENCE_S, relative=True), 3, number)
         assert fleet.replica.newest().order == (2, number)
 
 

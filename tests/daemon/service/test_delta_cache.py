@@ -3,10 +3,9 @@
 import asyncio
 import os
 
-import numpy as np
 import pytest
-from safetensors import deserialize
-from support.checkpoints import model, stepped, write
+from daemon.service.deltas import STREAM, Publishing, leads, read
+from support.checkpoints import model
 from support.timing import until
 
 from patchswarm import Client
@@ -20,61 +19,10 @@ from patchswarm.storage.slots.writer import SlotWriter
 
 from ..single import head_of, member_of, short_path
 
-STREAM = "qwen"
-
-
-class Publishing:
-    """A head that publishes one training step after the other, and what it published."""
-
-    def __init__(self, head, root):
-        self.head = head
-        self.root = root
-        self.random = np.random.default_rng(5)
-        self.versions = []
-
-    async def step(self, tensors=None):
-        if tensors is None:
-            tensors = stepped(self.versions[-1], self.random) if self.versions else model(1)
-        self.versions.append(tensors)
-        number = len(self.versions)
-        side = {"trainer_state.json": b"x" * 100 * number}
-        await self.head.publish(STREAM, write(self.root / f"c{number}", tensors, shards=2, side=side))
-        return number
-
-
-async def read(single, start, end):
-    """A delta as an engine reads it: name to (indices, values)."""
-    async with single.node.service.open_delta(STREAM, start, end) as opened:
-        raw = await asyncio.to_thread(os.pread, opened.descriptor, opened.size_bytes + 1, 0)
-        assert len(raw) == opened.size_bytes
-        entries = {name: (entry["dtype"], bytes(entry["data"])) for name, entry in deserialize(raw)}
-    return {
-        name.removesuffix(".indices"): (
-            np.frombuffer(data, np.int32),
-            np.frombuffer(entries[name.removesuffix("indices") + "values"][1], np.uint16),
-        )
-        for name, (_, data) in entries.items()
-        if name.endswith(".indices")
-    }
-
-
-def leads(delta, before, after):
-    """Whether a delta, applied to one version's tensors, gives those of another."""
-    for name, tensor in before.items():
-        data = tensor.data.view(np.uint16).copy()
-        if name in delta:
-            indices, values = delta[name]
-            data[indices] = values
-        if not np.array_equal(data, after[name].data.view(np.uint16)):
-            return False
-    return True
-
 
 @pytest.fixture
-async def fleet():
-    with short_path() as root:
-        async with head_of(root) as head, member_of(head, root) as member:
-            yield Publishing(head, root), member
+def fleet(head, member, root):
+    return Publishing(head, root), member
 
 
 async def two_held(fleet, *second):
@@ -82,7 +30,7 @@ async def two_held(fleet, *second):
     publishing, member = fleet
     await publishing.step()
     await member.committed(STREAM, 1)
-    await member.node.service.lease(STREAM, 1, 60)
+    await member.node.service.lease(STREAM, 1, 600)
     await publishing.step(*second)
     await member.committed(STREAM, 2)
     return publishing, member
@@ -116,7 +64,7 @@ async def test_a_version_that_has_no_slot_is_reached_along_its_transitions(fleet
     for number in (1, 2):
         await publishing.step()
         await member.committed(STREAM, number)
-        await member.node.service.lease(STREAM, number, 60)
+        await member.node.service.lease(STREAM, number, 600)
     await publishing.step()
     await publishing.step()
     await until(lambda: len(member.driver.view.complete(STREAM)) == len(publishing.head.driver.view.complete(STREAM)))
@@ -152,7 +100,6 @@ async def test_other_tensors_say_to_load_in_full(fleet):
 async def test_it_is_made_once_for_all_who_ask_and_again_after_a_withdrawal(fleet, monkeypatch):
     publishing, member = await two_held(fleet)
     made = []
-    from patchswarm.daemon.service import delta_cache
 
     write = delta_cache._write
     monkeypatch.setattr(delta_cache, "_write", lambda *given: made.append(given) or write(*given))
@@ -171,7 +118,6 @@ async def test_it_is_made_once_for_all_who_ask_and_again_after_a_withdrawal(flee
 
 async def test_who_goes_away_ends_the_work(fleet, monkeypatch):
     publishing, member = await two_held(fleet)
-    from patchswarm.daemon.service import delta_cache
 
     begun = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -196,10 +142,9 @@ async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_er
     for number in (1, 2):
         await publishing.step()
         await member.committed(STREAM, number)
-        await member.node.service.lease(STREAM, number, 60)
+        await member.node.service.lease(STREAM, number, 600)
     await publishing.step()
     await until(lambda: len(member.driver.view.complete(STREAM)) == len(publishing.head.driver.view.complete(STREAM)))
-    from patchswarm.daemon.service import delta_cache
 
     def not_fitting(*_):
         raise BaseMismatchError("the old values are not the base's")

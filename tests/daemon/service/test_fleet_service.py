@@ -11,7 +11,7 @@ from daemon.single import head_of, member_of
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 from support.streams import model, write_tree
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm import AsyncClient, __version__
 from patchswarm.daemon.cli import console, main
@@ -46,7 +46,7 @@ async def test_an_empty_fleet_and_bad_arguments_fail(root):
 
 
 async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypatch):
-    monkeypatch.setattr(fleet_calls, "LONG_POLL_S", 0.1)
+    monkeypatch.setattr(fleet_calls, "LONG_POLL_S", 100 * MS)
     async with (
         head_of(root) as head,
         member_of(head, root, "a", site="east") as a,
@@ -61,6 +61,8 @@ async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypa
         assert (await early).reached == 2
         assert (await on_a.wait_fleet("qwen", hosts=2, until="committed")).total == 2  # relayed by the head node
 
+        for node in a, b, head:
+            await node.settled("qwen", 2)  # its reports then have the timings
         await on_a.register_gateway("g", serving(2))
         b.node.service.hosts.register("g", serving(1, problem="stuck\x1b[2J"))
         await client.wait_fleet("qwen", 1)
@@ -84,16 +86,18 @@ async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypa
         late = await command(head, "wait", "--version", "2", "--timeout", "0.3s", "--json")
         assert late.exit_code == Exit.TIMEOUT
         assert f"{b.driver.node.hex()[:10]}, west, committed 2, serving 1, stuck\\x1b[2J" in late.stderr
-        assert json.loads(late.stdout.splitlines()[-1])["reached"] == 1
+        assert json.loads(re.findall(r"(?m)^\{.*", late.stdout)[-1])["reached"] == 1  # the daemons log there too
         with pytest.MonkeyPatch.context() as terminal:
             shown = []
             terminal.setattr(console, "is_watched", lambda **_: True)
             terminal.setattr(console, "steps", lambda **_: contextlib.nullcontext(shown.append))
-            terminal.setattr("patchswarm.daemon.cli.monitoring.fleet._SHOW_S", 0.05)
+            terminal.setattr("patchswarm.daemon.cli.monitoring.fleet._SHOW_S", 50 * MS)
             assert (await command(head, "wait", "--timeout", "0.5s")).exit_code == Exit.TIMEOUT
+            waiting = asyncio.create_task(command(head, "wait"))
+            await until(lambda: shown)
+            await b.stop()
+            assert (await waiting).exit_code == 0
         assert re.match(r"waiting: 1 of 2 hosts serve version 2 .*west, committed 2, serving 1", shown[0])
-
-        await b.stop()
         assert re.search(r"serving.* 1 of 1 ", (await command(head, "wait")).stdout)
 
 
@@ -122,9 +126,9 @@ async def test_every_node_learns_the_turns_until_their_registrations_expire(root
         here, there = a.node.service.hosts, b.node.service.hosts
         for turn in turns:
             here.register(turn.id, serving(1, turn=turn))
-        await until(lambda: sum(map(len, there.turns("qwen").nodes.values())) == 2, 60)
+        await until(lambda: sum(map(len, there.turns("qwen").nodes.values())) == 2)
         assert there.turns("qwen").nodes == {a.node.driver.node.hex(): [replace(turns[0], cause=""), turns[1]]}
         assert there.turns("other").nodes == {}
         for turn in turns:
             here.register(turn.id, Registration(turn=turn, ttl_s=0.01))
-        await until(lambda: not there.turns("qwen").nodes, 60)
+        await until(lambda: not there.turns("qwen").nodes)

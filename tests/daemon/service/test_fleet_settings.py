@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.recorded import RecordedVllm
 from daemon.single import head_of, member_of
-from support.timing import until
+from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient, BarrierTimeoutError, SettingsRefusedError
@@ -30,7 +30,7 @@ REFUSED = SettingsReport(b"", "refused", "why", (1, 2))
 
 async def test_training_goes_on_with_the_host_that_has_the_flag(root, monkeypatch):
     monkeypatch.setattr(engine_settings, "_SETTLE_S", 0.0)
-    monkeypatch.setattr(fleet_service, "REFUSED_S", 0.2)
+    monkeypatch.setattr(fleet_service, "REFUSED_S", 200 * MS)
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
         head = await enter(head_of(root))

@@ -13,7 +13,7 @@ import pytest
 from daemon.single import Single, head_of, member_of
 from msgspec.structs import replace
 from safetensors.numpy import save_file
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.history.checkout import CheckoutBuilder
@@ -50,7 +50,7 @@ async def publish(root, head, versions, follower=None):
         await head.publish(STREAM, folder)
         if follower:
             await until(lambda: STREAM in follower.node.replicas)
-            assert await follower.node.service.wait(STREAM, version, 20)
+            assert await follower.node.service.wait(STREAM, version, PATIENCE_S)
 
 
 async def hold(host, version):
@@ -70,7 +70,7 @@ async def until_expired(host, version):
         host.driver.swarm.expiry.tick()
         return all(each.version != version for each in host.driver.swarm.gossip.manifests.values())
 
-    await until(has_expired, 20)
+    await until(has_expired)
 
 
 @pytest.mark.parametrize("source", ["slot", pytest.param("copy", marks=pytest.mark.extended)])
@@ -89,7 +89,7 @@ async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_vers
             await publish(root, head, range(5, 14), host)
             await until_expired(head, 3)
             await until_expired(host, 1)
-            assert "the disk is full" in host.node.service.status(STREAM).holds[0].problem
+            await until(lambda: "the disk is full" in host.node.service.status(STREAM).holds[0].problem)
         await assert_gives(root, host, 3)
         await assert_gives(root, host, 13)
         await until_expired(host, 3)
@@ -108,7 +108,7 @@ async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, m
                 await until(lambda: len({each.driver.swarm.gossip.head_digest(STREAM) for each in (head, host)}) == 1)
             await until_expired(host, 5)
         await assert_gives(root, host, 3)
-        assert await host.node.service.wait(STREAM, 24, 20)
+        assert await host.node.service.wait(STREAM, 24, PATIENCE_S)
         await assert_gives(root, host, 24)
 
 
@@ -147,6 +147,7 @@ async def test_a_host_syncs_its_slot_and_the_steps_back_only_while_it_has_a_hold
 
     async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
         await publish(root, head, [1, 2], host)
+        await host.settled(STREAM, 2)
         monkeypatch.setattr(host.store, "sync", sync := Mock(wraps=host.store.sync))
         await hold(host, 1)
         assert slot_syncs() == 1
@@ -167,7 +168,7 @@ async def test_a_head_copies_a_held_version_at_once_and_goes_on_publishing(root,
 
     def slowly(*arguments):
         copying.set()
-        assert published.wait(20)
+        assert published.wait(PATIENCE_S)
         return materialize(*arguments)
 
     async with head_of(root, baseline="auto") as head:

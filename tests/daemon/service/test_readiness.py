@@ -7,7 +7,7 @@ import time
 import pytest
 from daemon.single import member_of
 from support.streams import model, write_tree
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.client import probe
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -48,7 +48,7 @@ async def test_a_probe_tolerates_the_lag_that_it_names(head, member, root, monke
     service = member.node.service
     await until(lambda: any(each.version == 4 and "announced" in each.moments for each in service.lives("qwen")))
     announced_s = time.monotonic()
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(10 * MS)
     waited_s = time.monotonic() - announced_s
     assert service.status("qwen").lag_s >= waited_s  # counted from the announcement, not from the first query
     await until(lambda: service.status("qwen").lag == 2)

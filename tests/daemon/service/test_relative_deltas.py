@@ -1,7 +1,6 @@
 """Relative deltas from real daemons, and absolute ones from a host that rebuilds on demand."""
 
 import asyncio
-import contextlib
 import os
 import re
 from pathlib import Path
@@ -9,15 +8,13 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
-from support.checkpoints import BITS, Tensor, model, stepped, weights, write
-from support.deltas import as_numpy
+from daemon.service.deltas import STREAM, fleet_of
+from support.checkpoints import Tensor, stepped, weights
 from support.relative import relative_delta
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
-from patchswarm import apply_delta, check_sums
+from patchswarm import check_sums
 from patchswarm.daemon.client import calls
-from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import (
     InvalidRequestError,
@@ -27,69 +24,10 @@ from patchswarm.daemon.client.errors import (
     UnknownVersionError,
 )
 from patchswarm.daemon.client.schemas import HoldRequest
-from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.replica.building import relative_steps
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.storage.errors import LoadInFullError as StorageLoadInFullError
-
-from ..single import head_of, member_of, short_path
-
-STREAM = "qwen"
-
-
-def mixed():
-    """A model with every dtype, and with packed weights."""
-    random = np.random.default_rng(1)
-    named = [(dtype, dtype) for dtype in BITS] + [("a.qweight", "I32"), ("a.weight_packed", "U8")]
-    return model(1, layers=1, width=64) | {
-        name: Tensor(dtype, (64, 48), random.integers(0, 2 if dtype == "BOOL" else 256, 384 * BITS[dtype], np.uint8))
-        for name, dtype in named
-    }
-
-
-class Fleet:
-    """A head, a member, and the versions that were published."""
-
-    def __init__(self, head, member, client, root):
-        self.head, self.member, self.client, self.root = head, member, client, root
-        self.random = np.random.default_rng(5)
-        self.versions = {}
-
-    @property
-    def replica(self):
-        return self.member.node.replicas[STREAM]
-
-    async def step(self, tensors=None, fraction=0.01):
-        number = len(self.versions) + 1
-        self.versions[number] = tensors or stepped(self.versions[number - 1], self.random, fraction)
-        side = {"config.json": b"%4d" % number}
-        await self.head.publish(STREAM, write(self.root / f"c{number}", self.versions[number], shards=2, side=side))
-        await self.client.wait(STREAM, at_least=number, timeout_s=60)
-
-    def tensors(self, number):
-        return {name: (each.dtype, each.shape, each.data.tobytes()) for name, each in self.versions[number].items()}
-
-    def check(self, delta, start, end):
-        """Check that a delta leads from one version to the other."""
-        state = as_numpy(self.tensors(start))
-        apply_delta(state, delta)
-        assert (delta.start, delta.version) == (start, end)
-        assert {n: each.tobytes() for n, each in state.items()} == {n: t[2] for n, t in self.tensors(end).items()}
-        return state
-
-
-@contextlib.asynccontextmanager
-async def fleet_of(rebuild="on_demand", bands=1):
-    with short_path() as root:
-        async with head_of(root, min_interval_s=0.0) as head:
-            head.config.stream[STREAM] = Stream(bands=bands)
-            head.config = replace(head.config, storage=replace(head.config.storage, rebuild=rebuild))  # the member's
-            async with member_of(head, root) as member, AsyncClient(member.config.local.socket) as ask:
-                fleet = Fleet(head, member, ask, root)
-                await fleet.step(mixed())
-                fleet.replica.rebuilds.pending_share = 100.0
-                yield fleet
 
 
 def listed(delta):
@@ -165,7 +103,7 @@ async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
         await fleet.step(fleet.versions[2] | {"more": Tensor("BF16", (2000, 256), moved.view(np.uint8))})
         for start, cause in (1, "version 2 has a new layout"), (2, "version 3 has several bands"):
             with pytest.raises(LoadInFullError, match=cause):
-                await fleet.client.next_delta(STREAM, start, 5, end=start + 1, relative=True)
+                await fleet.client.next_delta(STREAM, start, PATIENCE_S, end=start + 1, relative=True)
         monkeypatch.setattr(relative_steps, "read_sums", lambda *_: b"")
         fleet.replica.steps._known_sums.clear()
         for ask in (fleet.client.delta(STREAM, 2, relative=True), fleet.client.sums(STREAM)):
@@ -231,7 +169,7 @@ async def test_a_bypassed_pending_step_is_no_reason_for_doubt():
 async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps():
     async with fleet_of() as fleet:
         for start in (1, 2):
-            waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=60))
+            waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=PATIENCE_S))
             await fleet.step()
             fleet.check(await waiting, start, start + 1)
         for _ in range(4):
@@ -282,7 +220,7 @@ async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it
         assert len(later) == 1
         assert first not in later
         fleet.check(held, 1, 2)
-        ready = await fleet.client.next_delta(STREAM, 4, 5, relative=True)
+        ready = await fleet.client.next_delta(STREAM, 4, PATIENCE_S, relative=True)
         assert ready.size_bytes == (await fleet.client.delta(STREAM, 4, relative=True)).size_bytes
 
 
@@ -333,8 +271,8 @@ async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch):
         await fleet.step()
         inode = (await mapped(fleet, 1))[1]
         assert inode in delta_memories()
-        monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 0.01)
-        await fleet.client.next_delta(STREAM, 1, 5, relative=True)
+        monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 10 * MS)
+        await fleet.client.next_delta(STREAM, 1, PATIENCE_S, relative=True)
         await until(lambda: inode not in delta_memories())
 
 
@@ -348,7 +286,7 @@ async def test_the_memory_is_freed_when_its_stream_stops():
 
 
 async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 0.01)
+    monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 10 * MS)
     async with fleet_of() as fleet:
         await fleet.step()
         before, seen = delta_memories(), set()
@@ -369,7 +307,7 @@ async def test_only_streams_with_readers_share_the_memory():
         await fleet.step()
         for number in 1, 2:
             await fleet.head.publish("other", fleet.root / f"c{number}")
-        await fleet.client.wait("other", 2, 60)
+        await fleet.client.wait("other", 2, PATIENCE_S)
         await mapped(fleet, 1)
         assert fleet.replica.steps.streams == 1
         await fleet.client.delta("other", 1, 2, relative=True)

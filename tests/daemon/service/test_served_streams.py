@@ -5,7 +5,7 @@ from daemon.single import Single, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of
 from support.streams import model, write_tree
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError
@@ -30,7 +30,7 @@ async def publish(head, root, number, *streams):
 @pytest.fixture
 async def following(member, monkeypatch):
     """Start the member again with this `streams.follow`."""
-    monkeypatch.setattr(stream_lifecycle, "CHECK_S", 0.02)
+    monkeypatch.setattr(stream_lifecycle, "CHECK_S", 20 * MS)
     monkeypatch.setattr(served_streams, "LINGER_S", 0.0)
     monkeypatch.setattr(served_streams, "START_S", 0.0)
     await member.stop()
@@ -53,7 +53,7 @@ async def test_a_host_moves_to_another_stream_and_back(head, root, following, st
             await until(lambda: host.driver.swarm.settings.follow == streams == tuple(sorted(host.node.replicas)))
 
         async def files(stream, version):
-            assert await client.wait(stream, version, 20)
+            assert await client.wait(stream, version, PATIENCE_S)
             async with client.lease(stream, version) as lease:
                 return files_of(lease.path)
 
@@ -61,7 +61,7 @@ async def test_a_host_moves_to_another_stream_and_back(head, root, following, st
         await host.committed("qwen", 1)
         second = await publish(head, root, 2, "qwen", "adapter")
         assert await files("adapter", 2) == second
-        assert await client.wait("qwen", 2, 20)
+        assert await client.wait("qwen", 2, PATIENCE_S)
         with pytest.raises(InvalidRequestError, match="serves only other streams"):
             await client.free_stream("adapter")
 

@@ -38,7 +38,6 @@ def stored(node):
         return stored(node)
 
 
-@pytest.mark.timeout(300)
 async def test_delete_respects_leases_frees_every_node_and_is_not_undone(own_fleet, checkpoint, tmp_path):
     head, reader, offline = own_fleet.head, own_fleet.add("reader", "a"), own_fleet.add("offline", "b")
     own_fleet.publish(checkpoint, "qwen")
@@ -49,8 +48,8 @@ async def test_delete_respects_leases_frees_every_node_and_is_not_undone(own_fle
     assert "--yes" in head.command("stream", "delete", "qwen", expect=Exit.BAD_INPUT).stderr
     assert "CA" in reader.command("stream", "delete", "qwen", "--yes", expect=Exit.REFUSED).stderr
     head.command("stream", "delete", "qwen", "--yes")
-    await until(lambda: not stored(head), 60)
-    await until(lambda: "1 lease(s)" in "".join(reader.client.node().problems), 60)
+    await until(lambda: not stored(head))
+    await until(lambda: "1 lease(s)" in "".join(reader.client.node().problems))
     with pytest.raises(UnknownStreamError, match="was deleted"), reader.client.lease("qwen"):
         pass
     reader.kill()
@@ -61,9 +60,7 @@ async def test_delete_respects_leases_frees_every_node_and_is_not_undone(own_fle
         pass
 
     offline.start()
-    await until(
-        lambda: not any(stored(node) or node.client.cluster_streams().streams for node in (reader, offline)), 60
-    )
+    await until(lambda: not any(stored(node) or node.client.cluster_streams().streams for node in (reader, offline)))
     assert head.client.cluster_streams().streams == head.client.streams() == []
     reused = own_fleet.publish(write(tmp_path / "other", model(seed=1, layers=1)), "qwen")
     assert (reused["epoch"], reused["version"]) == (3, 2)
@@ -114,7 +111,7 @@ async def test_an_unfollowed_stream_can_be_freed_and_followed_again(head, root, 
     async with member_of(head, root) as host:
         client = Client(host.config.local.socket)
         await head.publish("run-b", checkpoint)
-        await host.committed("run-b", 1)
+        await host.settled("run-b")
         kept = set(host.store.names())
         await head.publish("run-a", checkpoint)
         await host.committed("run-a", 1)

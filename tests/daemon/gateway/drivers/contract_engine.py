@@ -14,6 +14,8 @@ from typing import Any
 
 from aiohttp import web
 
+PATIENCE_S = 120  # the Kubernetes lab's image has this file, but not support/timing.py
+
 
 def write_weights(path: Path, number: int) -> None:
     path.mkdir(parents=True, exist_ok=True)
@@ -141,7 +143,7 @@ class ContractEngine:
         return handle
 
     async def until(self, condition: Any) -> None:
-        async with self.changed, asyncio.timeout(20):
+        async with self.changed, asyncio.timeout(PATIENCE_S):
             await self.changed.wait_for(condition)
 
     async def tell(self) -> None:

@@ -1,0 +1,24 @@
+"""Fixtures import torch only when a test asks for them, because it is optional."""
+
+import sys
+
+import pytest
+from support.timing import MS
+
+
+@pytest.fixture(autouse=True)
+def _seeded():
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
+
+
+@pytest.fixture
+def rig(tmp_path, monkeypatch):
+    from daemon.engines.rig import Rig, loader, worker
+
+    made = Rig(tmp_path)
+    monkeypatch.setattr(worker, "_fetch", made.fetch)
+    monkeypatch.setattr(worker, "_fetch_sums", made.fetch_sums)
+    monkeypatch.setattr(loader, "_POLL_S", MS)
+    monkeypatch.setattr(loader, "_GENERATE_S", 0)
+    return made
