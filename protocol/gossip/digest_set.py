@@ -6,6 +6,7 @@ bytes. Equal sets cost one digest to compare; unequal sets cost only the buckets
 
 from __future__ import annotations
 
+import struct
 from typing import Final
 
 from ..ids import digest
@@ -26,7 +27,7 @@ class DigestSet:
 
     def sums(self) -> bytes:
         """XOR of the first 8 bytes of the digests in each of the 256 buckets."""
-        return b"".join(value.to_bytes(_SUM_BYTES, "big") for value in self._sums)
+        return struct.pack(f">{_BUCKETS}Q", *self._sums)
 
     def summary(self) -> bytes:
         """Digest of the whole set: two nodes with equal summaries hold the same objects."""

@@ -116,6 +116,7 @@ class Host:
     def stop(self) -> None:
         """Crash without notifying any peer."""
         self.alive = False
+        self.world.wakes_s[self] = math.inf
         for wire in list(self.wires.values()):
             self.world.cut(wire)
 
@@ -195,9 +196,10 @@ class Host:
     # -- effects --------------------------------------------------------------------------------------------
 
     def act(self) -> None:
-        """Run the core's effects."""
+        """Run the core's effects, and set the timer for its next tick."""
         for effect in self.swarm.effects():
             self._do(effect)
+        self.world.wakes_s[self] = self.swarm.wake_s() if self.alive else math.inf
 
     def _do(self, effect: Effect) -> None:
         world = self.world
@@ -303,6 +305,7 @@ class World:
         self.publisher = Publisher(ca=self.ca, seed=seed)
         self.now_s = 1000.0
         self.hosts: dict[str, Host] = {}
+        self.wakes_s: dict[Host, float] = {}
         self.by_node: dict[bytes, Host] = {}
         self.received: Counter[tuple[str, bytes]] = Counter()
         self.requests: Counter[tuple[str, bytes]] = Counter()
@@ -476,9 +479,10 @@ class World:
     def until(self, done: Callable[[], bool], within_s: float = 60.0, *, strict: bool = True) -> float:
         """Let time pass until `done()`; returns the seconds it took."""
         began, end = self.now_s, self.now_s + within_s
+        # The test may have called a core directly.
+        self.wakes_s = {host: host.swarm.wake_s() if host.alive else math.inf for host in self.hosts.values()}
         while not done():
-            alive = [host for host in self.hosts.values() if host.alive]
-            due = min((host.swarm.wake_s() for host in alive), default=math.inf)
+            due = min(self.wakes_s.values(), default=math.inf)
             event = self._events[0][0] if self._events else math.inf
             if min(due, event) > end:
                 self.now_s = end
@@ -489,8 +493,8 @@ class World:
             if event <= due:
                 heapq.heappop(self._events)[2]()
             else:
-                for host in alive:
-                    if host.swarm.wake_s() <= self.now_s:
+                for host, wake_s in self.wakes_s.items():
+                    if wake_s <= self.now_s:
                         host.swarm.tick(self.now_s)
                         host.act()
         return self.now_s - began

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass, field
+from functools import cache, cached_property
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -36,6 +37,7 @@ FAR_FUTURE = 2**40
 Signed = tuple[ObjectKind, bytes]
 
 
+@cache
 def key_of(name: object) -> Ed25519PrivateKey:
     """The same private key for the same name."""
     return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(str(name).encode()).digest())
@@ -95,7 +97,7 @@ class Version:
     key: Ed25519PrivateKey
     pages: list[bytes] = field(default_factory=list)
 
-    @property
+    @cached_property
     def digest(self) -> bytes:
         """The manifest's digest."""
         return object_digest(sign(self.manifest, self.key), Manifest)
