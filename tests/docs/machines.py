@@ -14,16 +14,16 @@
 import contextlib
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
 import threading
 
 from local_fleet import COMMAND, clean_environment
+from support.timing import PATIENCE_S
 
 from .commands import lines_of
-
-LINE_S = 120
 
 
 class FailedError(AssertionError):
@@ -32,7 +32,8 @@ class FailedError(AssertionError):
 
 def plain_command(line):
     """The words of a `patchswarm` line that a shell would only split, so that the fork server can run it; else None."""
-    return [COMMAND, *line.split()[1:]] if re.fullmatch(r"patchswarm( +[\w./:=,@-]+)+ *", line) else None
+    is_plain = re.fullmatch(r"patchswarm( +([\w./:=,@-]+|'[^']*'))+ *", line)
+    return [COMMAND, *shlex.split(line)[1:]] if is_plain else None
 
 
 class Running:
@@ -52,7 +53,7 @@ class Running:
         self._settled = threading.Event()
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
-        if not self._settled.wait(LINE_S) or self._process.poll() is not None:
+        if not self._settled.wait(PATIENCE_S) or self._process.poll() is not None:
             self._process.kill()
             raise FailedError(f"{line}: did not print {until!r} but {self._finish()}")
 
@@ -66,7 +67,7 @@ class Running:
         self._settled.set()
 
     def _finish(self):
-        self._reader.join(LINE_S)
+        self._reader.join(PATIENCE_S)
         return "".join(self._printed)
 
     def stop(self):
@@ -101,8 +102,8 @@ class Machine:
             "HOME": str(root / f"{name}-user"),
             **(env or {}),
         }
-        self._work = root / f"{name}-work"
-        self._work.mkdir()
+        self.work = root / f"{name}-work"
+        self.work.mkdir()
         self._running = []
 
     def close(self):
@@ -118,7 +119,7 @@ class Machine:
     def keep(self, block, until):
         """Start the one command of a block, which goes on for ever; it is running once it has printed `until`."""
         (line,) = map(self.here, lines_of(block.text))
-        self._running.append(Running(line, until, cwd=self._work, env=self._env))
+        self._running.append(Running(line, until, cwd=self.work, env=self._env))
 
     def shell(self, block, until=""):
         """Run a block of shell, line after line. A line that ends in & goes on in the background once it is ready.
@@ -132,9 +133,9 @@ class Machine:
                 name, _, value = line.removeprefix("export ").partition("=")
                 self._env[name] = value
             elif line.endswith("&"):
-                self._running.append(Running(line.rstrip("& "), "ready", cwd=self._work, env=self._env))
+                self._running.append(Running(line.rstrip("& "), '"ready"', cwd=self.work, env=self._env))
             elif until:
-                Running(line, until, cwd=self._work, env=self._env).stop()
+                Running(line, until, cwd=self.work, env=self._env).stop()
             else:
                 printed = self._done(plain_command(line) or ["bash", "-eo", "pipefail", "-c", line], f"{block}: {line}")
                 if line.startswith("patchswarm invite"):
@@ -144,18 +145,19 @@ class Machine:
         return printed
 
     def python(self, block):
-        """Run a block of Python; what it printed."""
-        return self._done([sys.executable, "-W", "error", "-c", self.here(block.text)], str(block))
+        """Run a block of Python, with warnings as errors; what it printed."""
+        program = f"__import__('warnings').simplefilter('error'); exec({self.here(block.text)!r})"
+        return self._done([sys.executable, "-c", program], str(block))  # the fork server takes no -W
 
     def _done(self, arguments, what):
         done = subprocess.run(
             arguments,
-            cwd=self._work,
+            cwd=self.work,
             env=self._env,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=LINE_S,
+            timeout=PATIENCE_S,
             check=False,
         )
         if done.returncode != 0:

@@ -30,13 +30,13 @@ STUBS = {
 }
 """What the examples touch of frameworks that are not installed here."""
 
+NEED_TORCH = {"docs/frameworks/trl.md", "docs/reference/publishing.md", "docs/trainers.md"}
+WITH_TORCH = [pytest.mark.preload("torch.distributed.fsdp")] if importlib.util.find_spec("torch") else []
+
 
 @pytest.fixture
 async def machine(root):
     """A head that holds versions 1 and 2 of stream qwen, leased; checkpoints that lie about; frameworks' stand-ins."""
-    for name, text in STUBS.items():
-        (root / "stubs" / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / "stubs" / name).write_text(text)
     tensors = model(1)
     for number in (41, 42, 43):
         write(root / "checkpoints" / f"step-{number}", tensors)
@@ -47,8 +47,11 @@ async def machine(root):
         for version in (1, 2):
             await head.publish("qwen", root / "checkpoints" / f"step-{40 + version}", label=f"step {version}")
             await head.node.service.lease("qwen", version, 600)
-        env = {"PATCHSWARM_HOME": str(head.home.root), "PYTHONPATH": str(root / "stubs")}
+        env = {"PATCHSWARM_HOME": str(head.home.root)}
         machine = Machine(root, "head", {"head": head.config.node.listen}, env=env)
+        for name, text in STUBS.items():  # with a PYTHONPATH, no command could be forked
+            (machine.work / name).parent.mkdir(parents=True, exist_ok=True)
+            (machine.work / name).write_text(text)
         try:
             yield machine
         finally:
@@ -65,7 +68,9 @@ def write_served_checkpoints(folder):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", sorted(EXAMPLES))
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=WITH_TORCH if name in NEED_TORCH else ()) for name in sorted(EXAMPLES)]
+)
 async def test_every_example_of_the_page_runs_as_it_stands(machine, root, name):
     left_out = []
     if name == "docs/reference/publishing.md" and importlib.util.find_spec("torch"):

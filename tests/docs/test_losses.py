@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from local_fleet import free_port
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.client.client import Client
 
@@ -15,7 +16,6 @@ from .plan import Run, plan_of
 
 PAGE = Page("docs/operations.md")
 TO_RUN = [block for block in PAGE.blocks if block.language == "sh" and isinstance(plan_of(block), Run)]
-WAIT_S = 60
 
 
 class Tale:
@@ -62,7 +62,7 @@ class Tale:
     def has(self, name, version, truth):
         """Whether a machine comes to serve that version, with these bytes."""
         client = Client(self._machines[name].home / "patchswarm.sock")
-        assert client.wait("qwen", version, WAIT_S) is not None, f"{name} has no version {version}"
+        assert client.wait("qwen", version, PATIENCE_S) is not None, f"{name} has no version {version}"
         with client.lease("qwen", version) as lease:
             return files_of(lease.path) == truth
 
@@ -72,7 +72,6 @@ class Tale:
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(240)
 def test_a_fleet_comes_back_from_what_the_page_says_it_comes_back_from(root):
     tale = Tale(root)
     try:

@@ -74,11 +74,19 @@ def dead_names(text):
     return [name for name in dead if not name.startswith(FOREIGN)]
 
 
+def statements(node):
+    """Do as `ast.walk`, but skip expressions, which are most of a tree."""
+    yield node
+    for field in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, field, ()):
+            yield from statements(child)
+
+
 def prose_of(source):
     """Return a module's docstrings, including those of attributes, and its comments."""
     strings = [
         node.value.value
-        for node in ast.walk(ast.parse(source))
+        for node in statements(ast.parse(source))
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
     ]
     return "\n".join([*strings, *re.findall(r"(?:^|  )# (.*)", source, re.MULTILINE)])
