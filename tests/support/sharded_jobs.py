@@ -41,7 +41,7 @@ def start(job, stream, kind="dense", *, replicas=1, sharded=True, **options):
     mesh = init_device_mesh("cpu", shape, mesh_dim_names=names)
     for module in (*job.model.model.layers, job.model) if sharded else ():
         fully_shard(module, mesh=mesh)
-    job.optimizer = torch.optim.AdamW(job.model.parameters(), lr=3e-7)
+    job.optimizer = torch.optim.AdamW(job.model.parameters(), lr=3e-7, fused=True)
 
 
 def train(job):

@@ -3,9 +3,11 @@
 import itertools
 import json
 import math
-import time
+import os
+import shutil
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import forkserver
 
 import numpy as np
 import pytest
@@ -13,26 +15,42 @@ from daemon.single import short_path
 from local_fleet import LocalFleet, Node
 from rank_pool import RankPool
 from safetensors import deserialize
+from support import forking, patient_peers
 from support.sums import plain_sum
+from support.timing import PATIENCE_S, wait_until
+
+MAX_STREAMS = 8
+"""Every stream keeps five daemons a little busy, so beyond this number a new cluster is cheaper."""
 
 
-class Cluster:
-    def __init__(self, fleet):
-        self.fleet = fleet
-        self.head = fleet.nodes["head"] = Node(fleet.root, "head", "trainers")
-        self.mirror = {"mirror": {"url": f"file://{fleet.root}/mirror"}, "storage": {"retain_versions": 2}}
-        (fleet.root / "mirror").mkdir()
-        self.head.init()
-        configure(self.head, self.mirror | {"stream.snapshots": {"full_every": 2}})
-        self.head.start()
-        trainer = self.mirror | {"stream.colocated": {"keep_replica": True}}
-        with ThreadPoolExecutor(2) as pool:
-            self.trainers = [self.head, *pool.map(lambda n: self.add(f"trainer{n}", "trainers", trainer), (1, 2, 3))]
-        self.host = self.add("host", "rollouts")
+class Cluster(LocalFleet):
+    def __init__(self, root):
+        super().__init__(root)
         self._folders = itertools.count()
 
+    def renew(self, **settings):
+        """Start with empty homes at the same paths, so that running ranks find them. `settings` are the trainers'."""
+        for node in self.nodes.values():
+            node.kill()
+        self.__exit__(None, None, None)
+        while self.nodes:
+            shutil.rmtree(self.nodes.popitem()[1].home)
+        settings["storage"] = {"retain_versions": 2}
+        self.nodes["head"] = Node(self.root, "head", "trainers")
+        self.head.init()
+        configure(self.head, settings | {"stream.snapshots": {"full_every": 2}})
+        self.head.start()
+        settings["stream.colocated"] = {"keep_replica": True}
+        with ThreadPoolExecutor(2) as pool:
+            self.trainers = [self.head, *pool.map(lambda n: self.add(f"trainer{n}", "trainers", settings), (1, 2, 3))]
+        self.host = self.add("host", "rollouts")
+        wait_until(lambda: self.connected() == 4)
+
+    def connected(self):
+        return sum(peer.connected for peer in self.head.client.peers())
+
     def add(self, name, site, settings=None, *, start=True):
-        node = self.fleet.add(name, site, start=False)
+        node = super().add(name, site, start=False)
         configure(node, settings or {})
         if start:
             node.start()
@@ -43,7 +61,7 @@ class Cluster:
         return RankPool([self.trainers[node].home for node in nodes])
 
     def folder(self):
-        return self.fleet.root / f"folder{next(self._folders)}"
+        return self.root / f"folder{next(self._folders)}"
 
     def step(self, ranks, **options):
         """Train and publish one step, and require the host to get what `save_pretrained` writes."""
@@ -70,17 +88,10 @@ class Cluster:
 
     def check(self, result, host=None, reference=None):
         client = (host or self.host).client
-        assert client.wait(result.stream, at_least=result.version, timeout_s=90).manifest == result.manifest
-        self.until(lambda: client.status(result.stream).proven)
+        assert client.wait(result.stream, at_least=result.version, timeout_s=PATIENCE_S).manifest == result.manifest
+        wait_until(lambda: client.status(result.stream).proven)
         with client.lease(result.stream) as lease:
             assert tensors(lease.path) == tensors(reference or self.reference) != {}
-
-    @staticmethod
-    def until(condition):
-        deadline = time.monotonic() + 90
-        while not condition():
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
 
 
 def configure(node, settings):
@@ -101,18 +112,34 @@ def tensors(folder):
     return {name: each for path in folder.glob("*.safetensors") for name, each in deserialize(path.read_bytes())}
 
 
+@pytest.fixture(scope="session")
+def rank_server(pytestconfig):
+    """Start the server from which every RankPool of this process forks. It ignores `sys.path` while it preloads."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(pytestconfig.rootpath / "tests"), os.pathsep)
+        forkserver.set_forkserver_preload(["support.warm_ranks"])
+        forkserver.ensure_running()
+
+
+@pytest.fixture
+def no_late_peers(monkeypatch):
+    """For tests that count bytes: a chunk that is late would be fetched again from another peer."""
+    monkeypatch.setattr(forking.Popen, "patient_peers", True)
+    patient_peers.apply(monkeypatch.setattr)
+
+
 @pytest.fixture(scope="module")
 def running_cluster():
-    with short_path() as root, LocalFleet(root) as fleet:
-        yield Cluster(fleet)
-        for node in fleet.nodes.values():
-            assert "Traceback" not in node.log.read_text(), node.log.read_text()
+    with short_path() as root, Cluster(root) as fleet:
+        fleet.renew()
+        yield fleet
+        for log in root.glob("*.log"):
+            assert "Traceback" not in log.read_text(), log.read_text()
 
 
 @pytest.fixture
 def cluster(running_cluster):
-    for node in (*running_cluster.trainers, running_cluster.host):
-        if not node.running:
-            node.kill()
-            node.start()
+    is_whole = all(node.running for node in (*running_cluster.trainers, running_cluster.host))
+    if not is_whole or len(running_cluster.head.client.streams()) > MAX_STREAMS:
+        running_cluster.renew()
     return running_cluster

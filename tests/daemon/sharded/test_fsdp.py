@@ -11,14 +11,16 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from daemon.sharded.members import get
 from local_fleet import clean_environment, free_port
 from rank_pool import Raised, RankPool
 from support.hf_models import edit_weights
 from support.released import released_command
+from support.timing import MS, PATIENCE_S, wait_until
 from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
-from patchswarm.daemon.client.connection import DaemonAddress, stream_path
+from patchswarm.daemon.client.connection import stream_path
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError
 from patchswarm.daemon.trainer.scale_rule import Rule
 
@@ -28,7 +30,7 @@ from quantized_checkpoints import write_like, write_quantized  # noqa: E402
 from support import fp8_bases  # noqa: E402
 from support import sharded_jobs as jobs  # noqa: E402
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server")]
 
 
 def slow(*values):
@@ -52,8 +54,7 @@ def stored_bytes(node, stream):
 
 
 def patches(node, stream):
-    with DaemonAddress(node.client.socket, "").exchange("GET", stream_path(stream, "patches"), timeout_s=60) as answer:
-        return [SimpleNamespace(**each) for each in json.load(answer)["patches"]]
+    return [SimpleNamespace(**each) for each in json.loads(get(node, stream_path(stream, "patches")))["patches"]]
 
 
 def assert_failed(outcomes, kind, text):
@@ -95,7 +96,7 @@ def test_each_node_keeps_its_part_and_the_host_gets_what_save_pretrained_writes(
         model, found = transformers.AutoModelForCausalLM.from_pretrained(lease.path, output_loading_info=True)
     assert not any(found.values())
     assert (model.lm_head.weight is model.model.embed_tokens.weight) == (kind == "dense")
-    reached = cluster.trainers[1].client.wait_fleet(stream, 2, hosts="all", until="committed", timeout_s=60)
+    reached = cluster.trainers[1].client.wait_fleet(stream, 2, hosts="all", until="committed", timeout_s=PATIENCE_S)
     assert reached.total == 5 - world
 
 
@@ -196,6 +197,7 @@ def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cl
 
 def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cluster, four):
     pytest.importorskip("compressed_tensors")
+    jobs.torch.manual_seed(0)
     (plain := cluster.folder()).mkdir()
     (plain / "config.json").write_text("{}")
     jobs.save_file({"layers.0.o_proj.weight": jobs.torch.randn(64, 128)}, plain / "model.safetensors")
@@ -213,6 +215,7 @@ def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cl
 
 def test_every_rank_refuses_a_rotated_checkpoint_and_is_warned_of_an_unrelated_one(cluster, four):
     pytest.importorskip("compressed_tensors")
+    jobs.torch.manual_seed(0)
     (plain := cluster.folder()).mkdir()
     (plain / "config.json").write_text("{}")
     name, turn = "layers.0.o_proj.weight", jobs.torch.linalg.qr(jobs.torch.randn(128, 128)).Q
@@ -307,7 +310,7 @@ def test_a_rank_that_dies_in_a_background_exchange_is_named_on_the_others(cluste
 
 
 def test_a_background_publish_outlasts_a_restart_that_the_trainer_does_not_wait_for(cluster, two):
-    two.run(jobs.start, "patient", retry_s=120)
+    two.run(jobs.start, "patient", retry_s=PATIENCE_S)
     cluster.step(two)
     two.run(jobs.train)
     two.run(jobs.save, reference := cluster.folder())
@@ -390,7 +393,7 @@ def test_another_world_size_continues_the_stream(cluster, two, four):
         assert is_small(result)
         assert result.version == versions
     assert stored_bytes(cluster.head, "elastic") < 0.55 * result.full_bytes
-    assert cluster.head.client.wait_fleet("elastic", 6, hosts="all", until="committed", timeout_s=60).total == 1
+    assert cluster.head.client.wait_fleet("elastic", 6, hosts="all", until="committed", timeout_s=PATIENCE_S).total == 1
 
 
 def test_ordinary_and_sharded_publishes_alternate(cluster, four):
@@ -403,19 +406,19 @@ def test_ordinary_and_sharded_publishes_alternate(cluster, four):
 
     assert is_small(cluster.step(four))
     second = cluster.reference
-    cluster.until(lambda: all(stored_bytes(node, "mixed") < 0.3 * first.full_bytes for node in cluster.trainers))
+    wait_until(lambda: all(stored_bytes(node, "mixed") < 0.3 * first.full_bytes for node in cluster.trainers))
     assert is_small(cluster.step(four))
     cluster.check(rollback := head.rollback("mixed", 2), reference=second)
     assert is_small(rollback)
     ordinary = head.publish(base, stream="mixed")
     cluster.check(ordinary, reference=base)
-    cluster.until(lambda: head.status("mixed").state == "current")
+    wait_until(lambda: head.status("mixed").state == "current")
     assert is_small(cluster.step(four))
     assert is_small(cluster.step(four))
     assert not [problem for problem in head.node().problems if "mixed" in problem]
 
     cluster.head.command("stream", "delete", "mixed", "--yes")
-    cluster.until(lambda: not any(stored_bytes(node, "mixed") for node in cluster.trainers))
+    wait_until(lambda: not any(stored_bytes(node, "mixed") for node in cluster.trainers))
 
 
 def test_a_damaged_share_is_made_again(cluster, four):
@@ -446,12 +449,13 @@ def test_a_replaced_node_or_lost_chunks_cause_no_snapshot_while_a_host_is_curren
         assert snapshots() == [1]
 
         (node.home / "chunks").rename(cluster.folder())
-        cluster.until(lambda: "deleted by another process" in node.log.read_text())
+        wait_until(lambda: "deleted by another process" in node.log.read_text())
         assert is_small(cluster.step(ranks))
         assert snapshots() == [1]
 
         for host in (cluster.host, cluster.trainers[3]):
             host.stop()
+        wait_until(lambda: cluster.connected() == 2)
         ranks.run(jobs.train)
         assert is_small(ranks.run(jobs.publish)[0])
         ranks.run(jobs.publish)
@@ -459,7 +463,7 @@ def test_a_replaced_node_or_lost_chunks_cause_no_snapshot_while_a_host_is_curren
 
 
 def test_a_host_on_the_released_commit_follows(cluster, four):
-    old = cluster.fleet.add("old", "elsewhere", start=False)
+    old = cluster.add("old", "elsewhere", start=False)
     (old.home / "config.toml").write_text(
         f'[node]\nsite = "elsewhere"\nlisten = "{old.address}"\nseeds = ["{cluster.head.address}"]\n'
         '[streams]\nfollow = ["released"]\n[storage]\nslot_dir = "slots"\n'
@@ -535,10 +539,10 @@ def test_a_daemon_dies(cluster, four, rank, message):
 @pytest.mark.parametrize(("rank", "message"), [(1, "Filled"), slow(2, "Commit")])
 def test_retry_s_outlasts_a_restart_even_amid_an_exchange(cluster, four, rank, message):
     reference, node = cluster.folder(), cluster.trainers[2 - rank]
-    four.run(jobs.mixed_placements, f"retry-{rank}", reference, retry_s=120)
+    four.run(jobs.mixed_placements, f"retry-{rank}", reference, retry_s=PATIENCE_S)
     with ThreadPoolExecutor() as pool:
         results = pool.submit(four.run, jobs.publish_with_fault, rank, message, node.pid)
-        cluster.until(lambda: not node.running)
+        wait_until(lambda: not node.running)
         node.kill()
         node.start()
     assert [each.version for each in results.result()] == [1] * 4
@@ -549,9 +553,9 @@ def test_a_silent_rank_times_out(cluster):
     with cluster.ranks(0, 1) as ranks:
         ranks.run(jobs.start, "silent")
         cluster.step(ranks)
-        outcome, _ = ranks.attempt(jobs.publish_without, 1, timeout_s=0.5)
+        outcome, _ = ranks.attempt(jobs.publish_without, 1, timeout_s=500 * MS)
     assert_failed([outcome], "ShardedPublishError", "rank 1 died")
-    assert "within 0.5 s" in outcome.message
+    assert f"within {500 * MS:g} s" in outcome.message
 
 
 @pytest.mark.slow
@@ -559,10 +563,10 @@ def test_a_frozen_daemon_times_out(cluster, four):
     four.run(jobs.start, "frozen")
     cluster.step(four)
     node = cluster.trainers[1]
-    outcomes = four.attempt(jobs.publish_with_fault, 1, "Filled", node.pid, signal.SIGSTOP, timeout_s=5)
+    outcomes = four.attempt(jobs.publish_with_fault, 1, "Filled", node.pid, signal.SIGSTOP, timeout_s=5000 * MS)
     node.kill()
     node.start()
-    assert_failed(outcomes, "ShardedPublishError", "within 5 s")
+    assert_failed(outcomes, "ShardedPublishError", f"within {5000 * MS:g} s")
     assert cluster.step(four).version == 2
 
 
@@ -589,8 +593,9 @@ torch.distributed.destroy_process_group()
     cluster.check(cluster.head.client.versions("torchrun")[0], reference=tmp_path / "saved")
 
 
-def test_snapshots_serve_late_joiners_repair_and_the_mirror(cluster, four):
-    stream = "snapshots"
+def test_snapshots_serve_late_joiners_repair_and_the_mirror(cluster, four, tmp_path):
+    stream, mirror = "snapshots", {"url": f"file://{tmp_path}"}
+    cluster.renew(mirror=mirror)
     four.run(jobs.start, stream, "moe")
     results = [cluster.step(four) for _ in range(4)]
     assert all(map(is_small, results[1:]))
@@ -617,8 +622,8 @@ def test_snapshots_serve_late_joiners_repair_and_the_mirror(cluster, four):
         lines = cluster.head.log.read_text().splitlines()
         return any(all(each in line for each in ('"mirrored"', '"snapshots"', '"version":4')) for line in lines)
 
-    cluster.until(is_mirrored)
-    alone = cluster.add("alone", "far", cluster.mirror | {"streams": {"follow": [stream]}}, start=False)
+    wait_until(is_mirrored)
+    alone = cluster.add("alone", "far", {"mirror": mirror, "streams": {"follow": [stream]}}, start=False)
     for node in cluster.trainers:
         node.kill()
     alone.start()

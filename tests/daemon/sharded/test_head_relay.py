@@ -6,7 +6,7 @@ import contextlib
 import pytest
 from daemon.single import member_of
 from support.socket_ranks import Ranks, steps
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.replica import bootstrap
 from patchswarm.protocol.scheduler import head_relay, plans
@@ -16,7 +16,7 @@ from patchswarm.protocol.scheduler import head_relay, plans
 def impatient(monkeypatch):
     monkeypatch.setattr(head_relay, "ISOLATED_S", 0)
     monkeypatch.setattr(plans, "CONNECT_GRACE_S", 0)
-    monkeypatch.setattr(bootstrap, "LOOK_S", 0.02)
+    monkeypatch.setattr(bootstrap, "LOOK_S", 20 * MS)
 
 
 async def publish(head, trainer, data):
@@ -28,7 +28,7 @@ async def publish(head, trainer, data):
 
 
 async def weights(host, version):
-    return ((await host.committed("s", version, 60)).path / "weights").read_bytes()
+    return ((await host.committed("s", version)).path / "weights").read_bytes()
 
 
 def following(node):

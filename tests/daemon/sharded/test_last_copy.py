@@ -9,15 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from daemon.conftest import WAIT_S
-from daemon.sharded.conftest import Cluster
-from daemon.sharded.test_lasting_head import joined
-from local_fleet import CommandError, Node, clean_environment
+from daemon.sharded.members import add_host, get, joined
+from local_fleet import CommandError, clean_environment
 from support.checkpoints import files_of
 from support.released import FIFTH, released_command
 from support.socket_ranks import SIZE, save_step, steps
 from support.swarm_world import World
+from support.timing import wait_until
 
-from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.schemas import Durability
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
@@ -40,19 +39,13 @@ class Run:
     """A job that has published two versions, which its hosts have."""
 
     def __init__(self, fleet, folder, hosts=1, *, behind_nat=False):
-        self.fleet, self.head, self.folder, self.data, self.truth = fleet, fleet.head, folder, steps(), {}
-        self.hosts = [self.host(f"host{number}", behind_nat=behind_nat) for number in range(hosts)]
+        self.head, self.folder, self.data, self.truth = fleet.head, folder, steps(), {}
+        self.hosts = [add_host(fleet, f"host{number}", *("--listen", "") * behind_nat) for number in range(hosts)]
         self.token = self.head.invite("--publish", "s")
         (self.trainer,) = joined(fleet, self.token, "trainer")
         for version in 1, 2:
             self.trainer.client.publish(self.save(version), stream="s", allow_incomplete=True)
             assert all(host.client.wait("s", version, WAIT_S) for host in self.hosts)
-
-    def host(self, name, *, behind_nat=False):
-        host = self.fleet.nodes[name] = Node(self.fleet.root, name, self.head.site)
-        host.join(self.head.invite(), "--rebuild", "on-demand", *("--listen", "") * behind_nat)
-        host.start()
-        return host
 
     def save(self, version):
         save_step(self.folder, next(self.data))
@@ -61,7 +54,7 @@ class Run:
 
     def reports(self, available, one_loss, no_hosts):
         expected = Durability(available=available, after_one_loss=one_loss, after_hosts_lost=no_hosts)
-        Cluster.until(lambda: self.head.client.status("s").durability == expected)
+        wait_until(lambda: self.head.client.status("s").durability == expected)
 
 
 def wipe(*nodes):
@@ -88,8 +81,7 @@ def test_only_the_last_host_may_not_leave_though_none_sees_the_others(own_fleet,
     wipe(vanished)
     run.reports(2, None, None)
     assert "s: no version is safe from the loss of any one machine" in run.head.command("status").stdout
-    with DaemonAddress(run.head.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
-        lines = set(answer.read().decode().splitlines())
+    lines = get(run.head, "/metrics").splitlines()
     for loss, version in ("none", 2.0), ("one_machine", -1.0), ("hosts", -1.0):
         assert f'patchswarm_durable_version{{loss="{loss}",stream="s"}} {version}' in lines
     assert not leaves(last)
@@ -137,7 +129,7 @@ def test_a_released_node_counts_as_a_copy_while_it_runs(own_fleet, tmp_path):
     run = Run(own_fleet, tmp_path, 3)
     released, first, last = run.hosts
     for host in first, last:
-        Cluster.until(lambda host=host: sum(h.version == 2 for peer in host.client.peers() for h in peer.heads) == 2)
+        wait_until(lambda host=host: sum(h.version == 2 for peer in host.client.peers() for h in peer.heads) == 2)
         host.stop()
     wipe(run.trainer, run.head)
     released.stop()
@@ -170,7 +162,7 @@ def test_a_revoked_node_gets_no_answer(own_fleet, tmp_path):
     def ask():
         return asyncio.run(copy_query.ask(own, policy, read_gossip(own, home), head.address, ["s", "other"]))
 
-    Cluster.until(lambda: ask() == {"s": (1, 1), "other": None})
+    wait_until(lambda: ask() == {"s": (1, 1), "other": None})
     head.command("revoke", own.node_id.hex())
     assert ask() == {}
 
@@ -189,7 +181,7 @@ def test_train_fails_if_the_hosts_vanish_after_a_requeue_and_its_home_gives_the_
         wipe(*run.hosts)
         run.reports(None, None, None)
     assert job.returncode == 10
-    new = run.host("new")
+    new = add_host(own_fleet, "new")
     subprocess.run([*train, "true"], env=environment, check=True)
     own_fleet.check(new, "s", 3, run.truth[3])
 
@@ -200,10 +192,10 @@ def test_a_new_host_serves_a_rollback_to_the_pin_after_all_others_are_gone(own_f
     run = Run(own_fleet, tmp_path)
     run.head.client.pin("s", pinned)
     wipe(run.trainer, *run.hosts)
-    Cluster.until(lambda: not any(peer.connected for peer in run.head.client.peers()))
+    wait_until(lambda: not any(peer.connected for peer in run.head.client.peers()))
     assert run.head.client.rollback("s", pinned).version == 3
     run.reports(3, None, 3)
-    own_fleet.check(host := run.host("new"), "s", 3, run.truth[pinned])
+    own_fleet.check(host := add_host(own_fleet, "new"), "s", 3, run.truth[pinned])
     (trainer,) = joined(own_fleet, run.token, "next")
     assert trainer.client.publish(run.save(4), stream="s", allow_incomplete=True).patch_bytes < SIZE / 10
     own_fleet.check(host, "s", 4, run.truth[4])

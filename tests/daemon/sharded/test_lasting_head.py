@@ -14,16 +14,17 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from daemon.conftest import WAIT_S, fleet_of
-from daemon.sharded.conftest import Cluster, tensors
+from daemon.sharded.conftest import tensors
+from daemon.sharded.members import get, joined, sockets, total
 from local_fleet import Node, clean_environment, free_port
 from msgspec.structs import replace
 from safetensors.numpy import save_file
 from support.checkpoints import files_of
 from support.socket_ranks import LAYOUT, SIZE, Ranks, lose_step, save_step, steps
+from support.timing import wait_until
 
 from patchswarm import Publisher
 from patchswarm.daemon.cli.weights.train import _is_usable
-from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.errors import InvalidRequestError, NotPublisherError, PublishBusyError, UnavailableError
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.integrations import slime
@@ -59,22 +60,9 @@ def fleet(request):
             assert "Traceback" not in node.log.read_text(), node.log.read_text()
 
 
-def joined(fleet, token, *names):
-    for name in names:
-        node = fleet.nodes[name] = Node(fleet.root, name, fleet.head.site)
-        node.join(token)
-        node.start()
-        yield node
-
-
-def sockets(*nodes):
-    return [node.client.socket for node in nodes]
-
-
 def rights(host, stream):
     """Return the nodes besides the head that may control this stream's generation, and that of no other."""
-    with DaemonAddress(host.client.socket, "").exchange("GET", "/v1/controllers", timeout_s=60) as answer:
-        others = [each for each in json.load(answer)["controllers"] if not each["issuer"]]
+    others = [each for each in json.loads(get(host, "/v1/controllers"))["controllers"] if not each["issuer"]]
     assert not any(each["granted_by"] for each in others)
     return {each["node"] for each in others if each["publishes"] == [stream]}
 
@@ -99,11 +87,11 @@ def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tm
         return result
 
     def grant(job, *nodes, stream="s"):
-        with Channel(nodes[0].client.socket, stream, 60, job=job) as channel:
+        with Channel(nodes[0].client.socket, stream, WAIT_S, job=job) as channel:
             return channel.call(m.Begin(LAYOUT, "", [bytes.fromhex(ids[node]) for node in nodes]), m.Granted)
 
-    Cluster.until(lambda: rights(host, "s") == {ids[old], ids[both], ids[new]})
-    Channel(old.client.socket, "s", 60, job="slow to load").close()
+    wait_until(lambda: rights(host, "s") == {ids[old], ids[both], ids[new]})
+    Channel(old.client.socket, "s", WAIT_S, job="slow to load").close()
     assert step("first", old, both).version == 1
     assert 0 < step("first", old, both).patch_bytes < SIZE / 20
     assert head.client.status("s").state == new.client.status("s").state == "seeding"
@@ -117,11 +105,11 @@ def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tm
         with begin("second", both, new) as ranks:
             with pytest.raises(NotPublisherError, match="first is superseded"):
                 hung.commit(parts)
-            with Channel(both.client.socket, "s", 60) as rank, pytest.raises(NotPublisherError, match="superseded"):
+            with Channel(both.client.socket, "s", WAIT_S) as rank, pytest.raises(NotPublisherError, match="superseded"):
                 rank.call(m.Join(late, LAYOUT, []), m.Joined)
             assert ranks.commit().version == 3
     fleet.check(host, "s", 3, files_of_bytes(tmp_path / "truth", ranks.data))
-    Cluster.until(lambda: rights(host, "s") == {ids[both], ids[new]})
+    wait_until(lambda: rights(host, "s") == {ids[both], ids[new]})
 
     head.kill()
     with pytest.raises(UnavailableError, match="cannot be reached"):
@@ -145,7 +133,7 @@ def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tm
         head.command("invite", "--withdraw", token)
         with pytest.raises(NotPublisherError, match="withdrawn"):
             ranks.commit()
-    Cluster.until(lambda: not rights(host, "s"))
+    wait_until(lambda: not rights(host, "s"))
     assert head.client.status("s").head.version == 4
     for node in (old, both, new):
         node.stop()
@@ -155,7 +143,7 @@ def test_a_later_attempt_ends_the_publish_of_the_one_that_it_replaces(fleet):
     old, new = joined(fleet, fleet.head.invite("--publish", "tries"), "stale", "replacement")
 
     def begin(node, job):
-        channel = channels.enter_context(Channel(node.client.socket, "tries", 60, job=job))
+        channel = channels.enter_context(Channel(node.client.socket, "tries", WAIT_S, job=job))
         channel.call(m.Begin(LAYOUT, "", [bytes.fromhex(node.client.node().node)]), m.Granted)
 
     with contextlib.ExitStack() as channels:
@@ -226,6 +214,7 @@ def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, t
 
 
 @pytest.mark.extended
+@pytest.mark.usefixtures("no_late_peers")
 def test_a_trainer_outlasts_a_restore_of_its_far_head_which_takes_no_copy(own_fleet, tmp_path):
     fleet, head = own_fleet, own_fleet.head
     token, hosts = head.invite("--publish", "s"), [fleet.add(name, head.site) for name in ("h1", "h2")]
@@ -237,9 +226,7 @@ def test_a_trainer_outlasts_a_restore_of_its_far_head_which_takes_no_copy(own_fl
     state = {"w": np.random.default_rng(0).integers(0, 256, 8_000_000, np.uint8)}
     publisher.publish(state)
     assert publisher.wait_fleet(until="committed", timeout_s=WAIT_S).reached == 2
-    with DaemonAddress(node.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
-        sent = [float(line.split()[-1]) for line in answer if line.startswith(b"patchswarm_sent_bytes")]
-    assert 8e6 < sum(sent) < 12e6, "the head's site imports one copy"
+    assert 8e6 < total(node, "sent_bytes") < 12e6, "the head's site imports one copy"
 
     head.kill()
     state["w"][::1000] += 1
@@ -345,6 +332,7 @@ def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("successor", ["new", "survivor"])
+@pytest.mark.usefixtures("no_late_peers")
 def test_a_job_that_is_killed_with_its_last_step_costs_the_hosts_no_snapshot(own_fleet, tmp_path, successor):
     fleet, head, data = own_fleet, own_fleet.head, steps()
     host, token = fleet.add("host", head.site), head.invite("--publish", "s")
@@ -362,6 +350,4 @@ def test_a_job_that_is_killed_with_its_last_step_costs_the_hosts_no_snapshot(own
         assert (result.version, result.warnings) == (version, [])
         assert result.patch_bytes < SIZE / 10
         fleet.check(host, "s", version, files_of(tmp_path))
-    with DaemonAddress(host.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
-        received = [float(line.split()[-1]) for line in answer if line.startswith(b"patchswarm_received_bytes")]
-    assert SIZE < sum(received) < 1.3 * SIZE
+    assert SIZE < total(host, "received_bytes") < 1.3 * SIZE

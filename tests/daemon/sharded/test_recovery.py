@@ -1,19 +1,29 @@
-"""After a trainer's restart, the next publish is an ordinary step. The daemons and the gloo ranks are real."""
+"""Restarts, damage, new side files and small disks cost a sharded stream no more than they must.
+
+The daemons and the gloo ranks are real.
+"""
 
 import asyncio
 import contextlib
+import json
+import random
 import shutil
 import time
+from functools import partial
 from unittest.mock import Mock, create_autospec
 
 import numpy as np
 import pytest
+from daemon.conftest import Fleet
 from daemon.nodes import Head, free_port, make_member
+from daemon.sharded.members import add_host, joined
 from daemon.single import Single, head_of, short_path
+from daemon_simulator.disk import Disks
 from msgspec.structs import replace
 from rank_pool import RankPool
+from sharded_trainer import ShardedTrainer, flip_bit
 from support.ram import use_as_ram
-from support.timing import until
+from support.timing import PATIENCE_S, until, wait_until
 from support.trainer_head import tensors_of
 
 from patchswarm import apply_delta
@@ -35,12 +45,13 @@ from patchswarm.daemon.trainer.retry import first_number
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError, NotRetainedError
 from patchswarm.storage.shares.parent_draft import ParentDraft, Window
+from patchswarm.storage.space import Space
 
 pytest.importorskip("torch")
 
 from support import row_shards
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server", "no_late_peers")]
 
 SHAPE = 384, 251
 SIZE = 6 * 2 * SHAPE[0] * SHAPE[1]
@@ -92,7 +103,7 @@ class Run(contextlib.AsyncExitStack):
         new = self.nodes[name] = await self.enter_async_context(
             Single(old.home, replace(old.config, node=node)).running()
         )
-        await until(lambda: len(list(new.driver.swarm.connected())) == len(self.nodes), 60)
+        await until(lambda: len(list(new.driver.swarm.connected())) == len(self.nodes))
 
     async def publish(self, names, resume=None):
         """Publish version `resume` again, or else a new step, with one rank on each named node."""
@@ -113,7 +124,7 @@ class Run(contextlib.AsyncExitStack):
     async def reach(self, host, version):
         async with AsyncClient(host.config.local.socket) as client:
             await until(lambda: "s" in host.node.replicas)
-            await client.wait("s", at_least=version, timeout_s=90)
+            await client.wait("s", at_least=version, timeout_s=PATIENCE_S)
         records = self.nodes["H"].driver.swarm.gossip.nodes
         await until(lambda: [head.version for head in records[host.driver.node].heads] == [version])
 
@@ -257,7 +268,7 @@ async def test_the_head_deletes_its_copies_of_steps_that_no_longer_fit(run, monk
     monkeypatch.setattr(step_copies, "STEPS_SHARE", 2.5 * (await run.publish("Hab")).patch_bytes / SIZE)
     for _ in range(2):
         await run.step("Hab")
-    assert run.on_head() == [4, 5]
+    await until(lambda: run.on_head() == [4, 5])
     await run.host.stop()
     await run.reach(late := await run.add("late", "far"), 5)
     await run.check_files(late)
@@ -317,10 +328,10 @@ async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_i
             )
             arguments = row_shards.publish, sockets, arrays, root / "side", 240
             results = asyncio.ensure_future(asyncio.to_thread(jobs[2].run, *arguments, retry_s=240))
-            await until(lambda: keep.called, 60)
+            await until(lambda: keep.called)
             await head.stop()
             calls = keep.call_count
-            await until(lambda: keep.call_count > calls + 1, 60)
+            await until(lambda: keep.call_count > calls + 1)
             shutil.rmtree(head.home.root)
             backup.restore(
                 root / "backup", head.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}}, takes_over=True
@@ -328,6 +339,63 @@ async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_i
             run.nodes["H"] = await run.enter_async_context(Single(head.home, schema.Config.load(head.home)).running())
             assert [(each.version, each.patch_bytes < SIZE / 50) for each in await results] == [(3, True)] * 2
             assert [first_number(each) for each in await results] == [2, 2]
-            served = tensors_of((await run.host.committed("s", 3, 90)).path)
+            served = tensors_of((await run.host.committed("s", 3)).path)
             assert all(served[name][2] == each.tobytes() for name, each in arrays.items())
             assert run.snapshots() == [1]
+
+
+async def test_a_growing_side_file_and_another_split_stay_pending(jobs, monkeypatch):
+    with short_path() as root:
+        async with Run(root, jobs) as run:
+            await run.start()
+            for count, shard_bytes in enumerate([300_000, 300_000, 500_000, 500_000], 1):
+                monkeypatch.setattr(jobs[3], "run", partial(RankPool.run, jobs[3], shard_bytes=shard_bytes))
+                (root / "side/metrics.json").write_text(json.dumps([0.5] * count))
+                assert (await run.publish("Hab")).patch_bytes < SIZE / 50
+            service = run.host.node.service
+            assert (service.status("s").files.pending_steps, run.snapshots()) == (5, [1])
+            assert (await service.next_delta("s", 3, 4, 5, relative=True)).changed_files == ["metrics.json"]
+            await run.check_files(run.host)
+            async with service.open_version("s", 6) as opened:
+                assert json.loads((opened.path / "metrics.json").read_text()) == [0.5] * 4
+                assert len(list(opened.path.glob("*.safetensors"))) == 3
+
+
+@pytest.mark.parametrize(("bits", "has_host"), [(11, False), (16, True)], ids=["like BF16", "incompressible"])
+async def test_three_shares_are_enough(jobs, monkeypatch, bits, has_host):
+    monkeypatch.setattr("patchswarm.daemon.node.node.Space", partial(Space, margin_bytes=0))
+    with short_path() as root, Disks() as disks:
+        async with Run(root, jobs) as run:
+            arrays = {name: run.random.integers(0, 1 << bits, SHAPE).astype(np.int16) for name in run.versions[0]}
+            run.nodes["H"] = await run.enter_async_context(head_of(root))
+            run.host = await run.add("host", "far", rebuild="on_demand") if has_host else None
+            disk = disks.add(root / "a", 3 * SIZE // 2)
+            for version in range(1, 36):
+                run.versions[0] = arrays = {n: each ^ (run.random.random(SHAPE) < 0.05) for n, each in arrays.items()}
+                assert (await run.publish("ab", resume=0)).version == version
+                disk.capacity_bytes = 3 * SIZE // 2 + (root / "a/catalog.signed").stat().st_size  # large at this scale
+            assert len(run.snapshots()) > 1
+            await run.reach(late := await run.add("late", "far"), version)
+            await run.check_files(late)
+
+
+def test_old_files_are_repaired_in_place_and_the_doubt_names_one_tensor(root):
+    """The only host repairs a flipped bit, although the head has no copy."""
+
+    def step():
+        assert host.client.wait("qwen", trainer.step().version, PATIENCE_S)
+
+    with Fleet(root) as fleet, ShardedTrainer(root / "trainer", "qwen", 10, seed=1) as trainer:
+        head = fleet.add_head()
+        host = add_host(fleet)
+        trainer.start(list(joined(fleet, head.invite("--publish", "qwen"), "a", "b")))
+        step()
+        assert trainer.is_on(host)
+        step()
+        step()
+        flip_bit(host, "qwen", random.Random(1))
+        wait_until(lambda: [each.left for each in host.client.verify("qwen", repair=True)] == [0])
+        assert [path.name for path in (host.home / "slots/qwen").glob("v*")] == ["v1"]
+        assert [(len(each.tensors), each.files) for each in host.client.status("qwen").doubts] == [(1, ())]
+        step()
+        assert trainer.is_on(host)

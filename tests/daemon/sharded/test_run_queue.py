@@ -6,6 +6,7 @@ import socket
 
 import pytest
 from support.socket_ranks import BATCH, LAYOUT, steps
+from support.timing import MS
 
 from patchswarm.daemon.client.errors import InvalidRequestError, UnavailableError
 from patchswarm.daemon.service.tensors.connection import Connection
@@ -79,7 +80,7 @@ async def test_a_rank_that_ends_a_thread_early_fails_every_rank_at_once(head, fa
 async def test_a_silent_rank_is_given_up(head, monkeypatch):
     async def expire(self, kind):
         if kind is m.Filled:
-            self.timeout_s = 0.01
+            self.timeout_s = 10 * MS
         return await receive(self, kind)
 
     def publish():

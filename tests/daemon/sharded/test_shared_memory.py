@@ -7,6 +7,7 @@ from unittest import mock
 
 from daemon.single import member_of
 from support.socket_ranks import Ranks, steps
+from support.timing import until
 
 from patchswarm.daemon.service.tensors import server, shared_memory
 from patchswarm.daemon.service.tensors.shared_memory import SpareMemory
@@ -61,5 +62,4 @@ async def test_spare_memory_is_displaced_by_another_client_and_expires(monkeypat
     monkeypatch.setattr(shared_memory, "KEEP_S", 0)
     second = used_by("b")
     assert (first.close.alive, os.fstat(second.descriptor).st_size) == (False, len(second.buffers[0]))
-    await asyncio.sleep(0.01)
-    assert not second.close.alive
+    await until(lambda: not second.close.alive)

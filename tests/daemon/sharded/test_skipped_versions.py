@@ -5,31 +5,23 @@ import time
 
 import pytest
 from daemon.conftest import WAIT_S
-from daemon.sharded.test_lasting_head import joined, sockets
-from local_fleet import Node
+from daemon.sharded.members import add_host, joined, sockets, total
 from support.checkpoints import files_of
 from support.deltas import as_numpy
 from support.socket_ranks import SIZE, Ranks, lose_step, save_step, steps
+from support.timing import wait_until
 
 from patchswarm import apply_delta
-from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.replica.bootstrap import LOOK_S, STRANDED_POLLS
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.daemon.trainer.transport.messages import NO_JOB, Keep, Kept
-
-
-def received_bytes(node):
-    with DaemonAddress(node.client.socket, "").exchange("GET", "/metrics", timeout_s=60) as answer:
-        return sum(float(line.split()[-1]) for line in answer if line.startswith(b"patchswarm_received_bytes"))
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("rebuild", "is_read"), [("on-demand", False), ("on-demand", True), ("each-step", True)])
 def test_the_only_host_goes_on_from_a_skipped_version_by_steps_and_deltas(own_fleet, tmp_path, rebuild, is_read):
     head, data = own_fleet.head, dict(enumerate(itertools.islice(steps(), 4), 1))
-    host = own_fleet.nodes["host"] = Node(own_fleet.root, "host", head.site)
-    host.join(head.invite(), "--rebuild", rebuild)
-    host.start()
+    host = add_host(own_fleet, rebuild=rebuild)
     other = own_fleet.add("other", head.site)
     survivor, killed, new = joined(own_fleet, head.invite("--publish", "s"), "survivor", "killed", "new")
     with Ranks(sockets(survivor, killed), data[1]) as ranks:
@@ -64,23 +56,21 @@ def test_the_only_host_goes_on_from_a_skipped_version_by_steps_and_deltas(own_fl
         save_step(tmp_path, data[version])
         assert new.client.publish(tmp_path, stream="s", allow_incomplete=True).patch_bytes < SIZE / 10
         if version == 3:
-            assert "skipping versions" in head.log.read_text()
+            wait_until(lambda: "skipping versions" in head.log.read_text())
             other.stop()
             host.start()
         assert host.client.wait("s", version, WAIT_S)
         state = as_numpy({"w": ("BF16", (SIZE // 2,), data[2])})
-        apply_delta(state, host.client.delta("s", 2, wait_s=5, relative=rebuild == "on-demand" or version == 4))
+        apply_delta(state, host.client.delta("s", 2, wait_s=WAIT_S, relative=rebuild == "on-demand" or version == 4))
         assert state["w"].tobytes() == data[version]
     own_fleet.check(host, "s", 4, files_of(tmp_path))
-    assert received_bytes(host) < SIZE / 4
+    assert total(host, "received_bytes") < SIZE / 4
 
 
 @pytest.mark.extended
 def test_a_restarted_head_rolls_back_past_a_lost_version_by_a_step(own_fleet):
     head, data = own_fleet.head, list(itertools.islice(steps(), 3))
-    host = own_fleet.nodes["host"] = Node(own_fleet.root, "host", head.site)
-    host.join(head.invite(), "--rebuild", "on-demand")
-    host.start()
+    host = add_host(own_fleet)
     survivor, killed = joined(own_fleet, head.invite("--publish", "s"), "survivor", "killed")
     for each in data[:2]:
         with Ranks(sockets(survivor, killed), each) as ranks:
