@@ -18,6 +18,7 @@ from support import forking, jitter, no_sync
 from support.logs import logging_restored
 
 LONG_FIRST = (
+    "scripts/test_bench_runs.py",
     "daemon/sharded/",
     "chaos/",
     "simulation/",
@@ -58,7 +59,7 @@ def pytest_runtest_protocol(item):
             patch.setattr(subprocess, "Popen", forking.Popen)
         if marker := item.get_closest_marker("preload"):
             patch.setattr(forking.Popen, "preload", marker.args)
-        if not (item.get_closest_marker("real_sync") or item.get_closest_marker("extended")):
+        if not item.get_closest_marker("real_sync"):
             no_sync.apply(patch.setattr)
         if seed := item.config.getoption("--jitter"):
             patch.setattr(forking.Popen, "jitter", f"{seed} {item.nodeid}")

@@ -1,6 +1,6 @@
 """Spare tests the wait for the disk. A killed process loses nothing by it, and `Disks` models power loss.
 
-This applies to a test's own process and to the commands that it forks, unless it is marked `real_sync` or `extended`.
+This applies to a test's own process and to the commands that it forks, unless it is marked `real_sync`.
 """
 
 import os
