@@ -16,7 +16,7 @@ from typing import Any, Final
 import targets
 from local_fleet import CommandError, termination_as_exit
 from real_engines.install import install
-from real_engines.launch import LaunchError, isolate
+from real_engines.launch import LaunchError, isolate, quick_start
 
 from patchswarm.daemon.errors import DaemonError
 from patchswarm.daemon.route.haproxy import find_haproxy
@@ -105,6 +105,8 @@ def main() -> int:
         trainer, steps = replace(trainer, run=OUTAGE_RUNS[arguments.trainer], outages=True), plan.STEPS
     quiet = ("HF_HUB_DISABLE_TELEMETRY", "HF_HUB_DISABLE_PROGRESS_BARS", "TRL_EXPERIMENTAL_SILENCE")
     os.environ.update(dict.fromkeys(quiet, "1"), TRANSFORMERS_VERBOSITY="error")
+    if arguments.tiny and not arguments.outages:  # those have targets for their times
+        os.environ.update(quick_start())
     find_haproxy()
     install("vllm")
     model = None if arguments.tiny or trainer.moe or trainer.tools or trainer.vision else download()

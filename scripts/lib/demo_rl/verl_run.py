@@ -11,6 +11,7 @@ from typing import Any, Final
 import torch
 from local_fleet import Node
 from ray_isolation import ray_environment
+from real_engines.launch import python_path
 from real_engines.models import read_tensors
 from real_engines.vision_model import noise
 from safetensors.torch import load_file
@@ -110,7 +111,7 @@ class _Run(Job):
         environment = os.environ | ray_environment(self._output / "home")
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # each of a dozen processes would compile verl and Ray
         environment |= {
-            "PYTHONPATH": str(HERE.parent),
+            "PYTHONPATH": python_path(HERE.parent),
             "VERL_USE_EXTERNAL_MODULES": "demo_rl.verl_cpu,demo_rl.verl_task",
             "VERL_ENGINE_DEVICE": "cuda",
             "VERL_ENGINE_VENDOR": "nvidia",

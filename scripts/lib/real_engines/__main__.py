@@ -10,7 +10,7 @@ import pytest
 from local_fleet import termination_as_exit
 
 from .install import VERSIONS, InstallError, device, install, library_sources
-from .launch import ROOT, isolate
+from .launch import ROOT, isolate, quick_start
 
 
 def main() -> int:
@@ -31,6 +31,8 @@ def main() -> int:
             library_sources()
     except InstallError as error:
         sys.exit(f"error: {error}")
+    if options.short:
+        os.environ.update(quick_start())
     isolate()
     short = [f"{name}-{setup}" for name in engines for setup in ("dense", "gpt_oss")]
     os.environ["PATCHSWARM_TEST_ENGINES"] = " ".join(short if options.short else engines)

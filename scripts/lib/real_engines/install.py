@@ -71,7 +71,7 @@ def device() -> str:
 
 def install(engine: str) -> Path:
     """Return the engine's virtual environment, installing it if necessary. Safe to call concurrently."""
-    root = _cache()
+    root = cache_folder()
     venv = root / f"{engine}-{VERSIONS[engine]}"
     stamp, wanted = venv / ".installed", f"{VERSIONS[engine]} {device()} {RECIPES[engine]}"
     with (root / f"{venv.name}.lock").open("w") as lock:
@@ -111,7 +111,7 @@ def library_sources() -> dict[str, str | list[str]]:
 
 def wheel_sources(package: str, release: str) -> Path:
     """Return a folder with the Python files of a wheel, downloading it if necessary."""
-    folder = _cache() / "sources" / f"{package}-{release}"
+    folder = cache_folder() / "sources" / f"{package}-{release}"
     if not folder.exists():
         folder.parent.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
@@ -124,7 +124,8 @@ def wheel_sources(package: str, release: str) -> Path:
     return folder
 
 
-def _cache() -> Path:
+def cache_folder() -> Path:
+    """Return the folder that holds the engines' environments."""
     root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / "engines"
     root.mkdir(parents=True, exist_ok=True)
     return root

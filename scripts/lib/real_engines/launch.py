@@ -16,10 +16,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-from .install import device, install
+from .install import VERSIONS, cache_folder, device, install
 
 ROOT = Path(__file__).resolve().parents[3]
 _ISOLATED = "REAL_ENGINES_ISOLATED"
+_QUICK = "REAL_ENGINES_QUICK"
 _ENVIRONMENT = {
     "DO_NOT_TRACK": "1",
     "HF_HUB_OFFLINE": "1",
@@ -67,10 +68,27 @@ def isolate() -> None:
     os.execvpe("unshare", [*enter, sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606
 
 
+def quick_start() -> dict[str, str]:
+    """Return variables under which this module's engines start with less CPU time. They distort measurements."""
+    # vLLM then runs a single worker inside its core process, as it does on one GPU.
+    return {_QUICK: "1", "OMP_NUM_THREADS": "1"} | (
+        {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"} if device() == "cpu" else {}
+    )
+
+
+def python_path(*folders: Path) -> str:
+    """Return the PYTHONPATH of an engine or a trainer that imports from these folders."""
+    quick = [ROOT / "scripts/lib/quick_imports"] if os.environ.get(_QUICK) else []
+    return ":".join(map(str, [*folders, *quick]))
+
+
 def engine_environment() -> dict[str, str]:
     """Return the variables for a process in an engine's environment: on loopback, offline and without telemetry."""
     environment = {name: text for name, text in os.environ.items() if not name.startswith(("PYTHON", "PATCHSWARM"))}
-    return environment | _ENVIRONMENT | (_CPU_ENVIRONMENT if device() == "cpu" else {})
+    if device() == "cpu":
+        # Callers replace XDG_CACHE_HOME. Without its cache, vLLM starts another process to inspect the model's class.
+        environment |= _CPU_ENVIRONMENT | {"VLLM_CACHE_ROOT": str(cache_folder() / f"vllm-{VERSIONS['vllm']}/cache")}
+    return environment | _ENVIRONMENT
 
 
 class RealEngine:
@@ -118,8 +136,7 @@ class RealEngine:
         environment |= {"PATH": f"{venv}/bin:{os.environ['PATH']}", "VLLM_PORT": str(_free_port())}
         if self.key:
             environment["VLLM_API_KEY" if self.kind == "vllm" else "SGLANG_ADMIN_API_KEY"] = self.key
-        if self.plugin:
-            environment["PYTHONPATH"] = _plugin_path(folder)
+        environment["PYTHONPATH"] = _plugin_path(folder) if self.plugin else python_path()
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 self._command(venv),
@@ -197,7 +214,7 @@ def _small(kind: str, *, default_cache: bool = False) -> list[str]:
 
 
 def _plugin_path(folder: Path) -> str:
-    return f"{ROOT / '.tooling'}:{_write_entry_points(folder / 'plugin')}"
+    return python_path(ROOT / ".tooling", _write_entry_points(folder / "plugin"))
 
 
 def _write_entry_points(folder: Path) -> Path:

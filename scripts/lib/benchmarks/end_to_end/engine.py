@@ -26,7 +26,7 @@ import numpy as np
 from local_fleet import COMMAND, LocalFleet, free_port
 from real_engines import models
 from real_engines.install import install
-from real_engines.launch import ROOT, RealEngine, engine_environment, serve_with
+from real_engines.launch import ROOT, RealEngine, engine_environment, python_path, serve_with
 from targets import Target
 
 from benchmarks.step import footprint
@@ -55,7 +55,10 @@ class _Trainer:
     def __init__(self, stack: contextlib.ExitStack, side: str, model: Path, place: Path) -> None:
         python = sys.executable if side == "patchswarm" else install("vllm") / "bin/python"
         program = python, "-P", engine_trainer.__file__
-        environment = engine_environment() | {"PYTHONPATH": str(ROOT / ".tooling"), "VLLM_LOGGING_LEVEL": "ERROR"}
+        environment = engine_environment() | {
+            "PYTHONPATH": python_path(ROOT / ".tooling"),
+            "VLLM_LOGGING_LEVEL": "ERROR",
+        }
         line, pipe = [*map(str, (*program, side, model, place, SHARE))], subprocess.PIPE
         self._process = stack.enter_context(subprocess.Popen(line, stdin=pipe, stdout=pipe, text=True, env=environment))
         stack.callback(self._process.kill)

@@ -13,7 +13,7 @@ from typing import Any
 
 from local_fleet import termination_as_exit
 from real_engines.install import install, library_sources
-from real_engines.launch import ROOT, engine_environment, isolate
+from real_engines.launch import ROOT, engine_environment, isolate, python_path
 from targets import Target, close
 
 from .catalog import MODELS, size_bytes
@@ -37,7 +37,7 @@ def run(part: str, plan: dict[str, Any], folder: Path) -> dict[str, Any]:
     """Measure one part in a process of its own. Exits with the end of its log if it fails."""
     result, file = folder / f"{part}.json", folder / "plan.json"
     file.write_text(json.dumps(plan | {"part": part, "result": str(result)}))
-    paths = ":".join(str(ROOT / each) for each in (".tooling", "scripts/lib", "tests/engines"))
+    paths = python_path(ROOT / ".tooling", ROOT / "scripts/lib", ROOT / "tests/engines")
     environment = engine_environment() | {"PYTHONPATH": paths, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
     python = install(part) / "bin/python" if part in ENGINES else sys.executable
     module = "layouts.full_size" if part in ENGINES else f"{__package__}.publishing"
