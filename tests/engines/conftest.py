@@ -17,6 +17,7 @@ import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.single import member_of
 from real_engines.install import device
 from real_engines.launch import RealEngine
 from support.timing import until
@@ -92,6 +93,11 @@ ARGUMENTS |= {f"{name}-quantized": "" for name in ("vllm-mixed", "vllm-nvfp4", "
 ARGUMENTS |= dict.fromkeys(("vllm-deep", "sglang-deep", "vllm-deep-59-hiding", "vllm-deep-23-hiding"), "")
 ARGUMENTS |= {"vllm-moe-tp2-deep": "--tensor-parallel-size 2", "vllm-mla-deep": ""}
 CACHE_REPORT = {"vllm": "--enable-prompt-tokens-details", "sglang": "--enable-cache-report"}
+LOADS = {
+    "vllm": "Loading weights took|Reloading and processing weights took",
+    "sglang": "Load weight begin|Update engine weights online from disk begin",
+}
+"""What each engine logs when it loads weights."""
 VLLM_REPLICAS = {
     "VLLM_CPU_SIM_MULTI_NUMA": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "auto",
@@ -239,6 +245,8 @@ def real_engine(tmp_path_factory):
                     environment["SGLANG_CPU_OMP_THREADS_BIND"] = f"{min(cores)}|{max(cores)}"
                 if setup.startswith("vllm") and "dp2" in setup:
                     environment |= VLLM_REPLICAS
+                if setup == "vllm-dense":  # under --short, no other setup has a worker process behind vLLM's queues
+                    environment["VLLM_ENABLE_V1_MULTIPROCESSING"] = "1"
                 if setup == "vllm-storing":
                     environment["VLLM_ENABLE_RESPONSES_API_STORE"] = "1"
                 if setup == "sglang-vision":
@@ -308,6 +316,9 @@ class Rig:
     async def ask_engine(self, path, body=None):
         return await host.Gateway(self.engine.url, self.gateway.session, None).ask(path, body, headers=HEADERS)
 
+    async def matches(self):
+        return (await self.ask("/patchswarm/verify", {})).json()["match"]
+
     async def transfer(self, start, end):
         """Apply a delta through vLLM's weight transfer routes, as docs/reference/engines.md lists them."""
         for path, body in [
@@ -352,3 +363,29 @@ async def rig(setup, started, head, tmp_path, monkeypatch):
         await rig.until(lambda status: status.moves or status.last_error)
         assert rig.gateway.status.last_error is None
         yield rig
+
+
+@pytest.fixture
+async def on_demand(rig, root):
+    """Move the rig's gateway to a host that rebuilds on demand. The engine is reloaded, as on a new host."""
+    async with (
+        member_of(rig.head, root, rebuild="on_demand", slots=1, pending_share=1000.0) as member,
+        contextlib.aclosing(rig.stack),
+    ):
+        await member.committed(host.STREAM, 1)
+        for update in ("full", "auto"):
+            await rig.stack.aclose()
+            settings = {"engine": rig.engine.kind, "engine_url": rig.engine.url, "engine_keys": (KEY,)}
+            rig.gateway = await rig.stack.enter_async_context(
+                host.gateway(member.config.local.socket, watch_s=0.5, update=update, **settings)
+            )
+            await rig.until(lambda status: status.ready)
+            if update == "full":
+                member.reload = await rig.update(rig.checkpoints.middle)
+            assert await rig.matches()  # this waits for the calibration, which the next gateway would abandon
+        yield member
+
+
+def slot_files(member):
+    files = sorted(member.config.storage.slot_dir.rglob("*.safetensors"))
+    return [(path, path.stat().st_ino, path.stat().st_mtime_ns, path.read_bytes()) for path in files]

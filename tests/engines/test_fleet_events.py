@@ -16,8 +16,7 @@ from real_engines.launch import RealEngine, serve_with
 from support.plain_job import job
 from support.serving import Serve
 
-from .conftest import KEY, first_output, output, probe
-from .test_serve import LOADS
+from .conftest import KEY, LOADS, first_output, output, probe
 
 SETUPS = ("vllm-served",)
 SITE, OUTAGE_STEPS, WAIT_S = "eu-west/b", 40, 240

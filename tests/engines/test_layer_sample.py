@@ -2,27 +2,27 @@
 
 import pytest
 
-from .test_on_demand import member, slot_files, verify  # noqa: F401
+from .conftest import slot_files
 
 
 class TestHealthy:
     SETUPS = ("deep",)
 
-    async def test_the_first_update_reloads_a_few_layers_and_rebuilds_nothing(self, rig, member):  # noqa: F811
+    async def test_the_first_update_reloads_a_few_layers_and_rebuilds_nothing(self, rig, on_demand):
         assert await rig.output(2) != rig.fresh
-        before, report = slot_files(member), await rig.update(rig.checkpoints.final)
+        before, report = slot_files(on_demand), await rig.update(rig.checkpoints.final)
         assert (report.method, report.loads, report.checked, report.files_reason) == ("delta", 1, True, ""), report
-        assert (report.checked_share < 0.1, slot_files(member) == before) == (True, True), report
+        assert (report.checked_share < 0.1, slot_files(on_demand) == before) == (True, True), report
         assert await rig.output(3) == rig.fresh
         assert not (await rig.update(rig.checkpoints.first)).checked
-        assert await verify(rig)
+        assert await rig.matches()
         print(report)
 
 
 class TestOneFaultyLayer:
     SETUPS = ("hiding",)
 
-    @pytest.mark.usefixtures("member")
+    @pytest.mark.usefixtures("on_demand")
     async def test_its_hidden_copy_is_never_served(self, rig, setup):
         module = f"model.layers.{setup.split('-')[2]}.mlp.down_proj"
         await rig.output(2)

@@ -3,45 +3,14 @@
 The last step leads to the checkpoint that the engine started on, so its first output is that of a fresh engine.
 """
 
-import contextlib
 import json
 
-import pytest
-from daemon.single import member_of
-from engines.conftest import KEY
+from engines.conftest import slot_files
 from real_engines import models
 from safetensors.torch import load_file, save_file
 
-from daemon.gateway import host
-
 SETUPS = ("dense", "moe", "fp8")
 STEPS = 20
-
-
-@pytest.fixture
-async def member(rig, root):
-    """Move the rig's gateway to a host that rebuilds on demand. The engine is reloaded, as on a new host."""
-    async with (
-        member_of(rig.head, root, rebuild="on_demand", slots=1, pending_share=1000.0) as member,
-        contextlib.aclosing(rig.stack),
-    ):
-        await member.committed(host.STREAM, 1)
-        for update in ("full", "auto"):
-            await rig.stack.aclose()
-            settings = {"engine": rig.engine.kind, "engine_url": rig.engine.url, "engine_keys": (KEY,)}
-            rig.gateway = await rig.stack.enter_async_context(
-                host.gateway(member.config.local.socket, watch_s=0.5, update=update, **settings)
-            )
-            await rig.until(lambda status: status.ready)
-            if update == "full":
-                member.reload = await rig.update(rig.checkpoints.middle)
-            assert await verify(rig)  # this waits for the calibration, which the next gateway would abandon
-        yield member
-
-
-def slot_files(member):
-    files = sorted(member.config.storage.slot_dir.rglob("*.safetensors"))
-    return [(path, path.stat().st_ino, path.stat().st_mtime_ns, path.read_bytes()) for path in files]
 
 
 def split(folder, count):
@@ -57,18 +26,16 @@ def split(folder, count):
     (folder / "metrics.json").write_text(json.dumps([0.5] * count))
 
 
-async def verify(rig):
-    return (await rig.ask("/patchswarm/verify", {})).json()["match"]
-
-
-async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_repaired(rig, member, setup, tmp_path):
+async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_repaired(
+    rig, on_demand, setup, tmp_path
+):
     checkpoints, oldest = rig.checkpoints, await rig.output(2)
     steps = [models.write_step(checkpoints.final, tmp_path / f"step-{seed}", seed=seed) for seed in (4, 5, 6)]
     for count, step in enumerate(steps[:2], 2):
         split(step, count)
     for step in (*steps, checkpoints.first):  # each kind of delta is checked once
         assert (await rig.update(step)).method == "delta"
-    before, version = slot_files(member), rig.gateway.status.applied.version + STEPS
+    before, version = slot_files(on_demand), rig.gateway.status.applied.version + STEPS
     assert before
     assert (older := await rig.output(version - STEPS)) != rig.fresh
 
@@ -77,17 +44,17 @@ async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_
         report = await rig.update(step)
         assert (report.method, report.relative, report.loads, report.files_reason) == ("delta", True, 1, ""), report
     assert await rig.output(version) == rig.fresh
-    assert await verify(rig)
-    assert slot_files(member) == before
+    assert await rig.matches()
+    assert slot_files(on_demand) == before
     if setup.endswith("moe"):  # nothing is reloaded in the pause; its length is a benchmark's matter
         assert report.reason == "the engine has the plugin"
-    print(f"{setup}: paused for {report.paused_s:.3f} s, and for {member.reload.paused_s:.3f} s in a reload")
+    print(f"{setup}: paused for {report.paused_s:.3f} s, and for {on_demand.reload.paused_s:.3f} s in a reload")
 
     async def hold(number):
         answer = (await rig.ask("/patchswarm/hold", {"version": number, "wait_s": 240})).json()
         move = rig.gateway.status.moves[-1]
         assert (answer["reached"], move.method, move.relative, move.files_reason) == (True, "delta", True, "")
-        assert await verify(rig)
+        assert await rig.matches()
         return await rig.output(answer["serving"])
 
     assert await hold(version - STEPS) == older
@@ -97,9 +64,9 @@ async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_
 
     flip = {"vllm": ("/collective_rpc", {"method": "flip"}), "sglang": ("/weights_checker", {"action": "flip"})}
     assert (await rig.ask_engine(*flip[rig.engine.kind])).status == 200
-    assert not await verify(rig)
+    assert not await rig.matches()
     await rig.until(lambda status: status.ready and status.moves[-1].method == "full")
     assert "differs from the signed sums" in rig.gateway.status.moves[-1].files_reason
     assert await rig.output(version) == rig.fresh
-    assert await verify(rig)
+    assert await rig.matches()
     assert (await rig.update(steps[0])).relative

@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 from engines.conftest import HEADERS, KEY, output, probe
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
+from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import PARTIAL_HEADER
@@ -57,22 +58,19 @@ class Host:
         await asyncio.to_thread(self.node.publish, checkpoint, host.STREAM)
 
     async def at(self, version):
-        async with asyncio.timeout(240):
-            while True:
-                with contextlib.suppress(aiohttp.ClientError):
-                    status = (await self.gateway.ask("/patchswarm/status")).json()
-                    if status["ready"] and status["state"] == "idle" and status["applied"]["version"] == version:
-                        return status
-                await asyncio.sleep(0.1)
+        async def reached():
+            with contextlib.suppress(aiohttp.ClientError):
+                now = (await self.gateway.ask("/patchswarm/status")).json()
+                return now["ready"] and now["state"] == "idle" and now["applied"]["version"] == version and now
+
+        return await until(reached, 2 * PATIENCE_S)
 
     async def long_requests(self, count, **fields):
         """Start requests that would keep the engine busy for a long time; every other one is a stream."""
         bodies = [probe(max_tokens=900, logprobs=None, stream=number % 2 == 0, **fields) for number in range(count)]
         tasks = [asyncio.create_task(self.gateway.ask("/v1/completions", body, headers=HEADERS)) for body in bodies]
-        async with asyncio.timeout(60):
-            while await self.running() == 0:
-                assert [task.result().body[:300] for task in tasks if task.done()] == []
-                await asyncio.sleep(0.1)
+        await until(lambda: any(task.done() for task in tasks) or self.running())
+        assert [task.result().body[:300] for task in tasks if task.done()] == []
         return tasks
 
     async def running(self):
@@ -85,23 +83,14 @@ class Host:
         )
 
     async def output(self, client=None):
-        async with asyncio.timeout(60):  # a paused engine never answers
+        async with asyncio.timeout(PATIENCE_S):  # a paused engine never answers
             answer = await (client or self.gateway).ask("/v1/completions", probe(), headers=HEADERS)
         assert answer.status == 200, answer.body
         return answer.json().get("weight_version_start"), output(answer.json())
 
-    async def until_no_lease(self):
-        """Half of the 60 s that a lease lasts without renewal."""
-        async with asyncio.timeout(30):
-            while True:
-                text = await asyncio.to_thread(self._metrics)
-                if re.search(r"^patchswarm_leases\{.*\} 0", text, re.MULTILINE):
-                    return
-                await asyncio.sleep(0.1)
-
-    def _metrics(self):
+    def has_no_lease(self):
         with self.node.client._address.exchange("GET", "/metrics", timeout_s=30) as response:
-            return response.read().decode()
+            return re.search(rb"(?m)^patchswarm_leases\{.*\} 0", response.read())
 
 
 @pytest.fixture
@@ -151,7 +140,7 @@ async def test_a_gateway_and_a_daemon_are_stopped_and_killed(machine, started):
     await machine.publish(checkpoints.middle)
     assert await machine.process.wait() == -signal.SIGKILL
     await asyncio.gather(*tasks, return_exceptions=True)
-    await machine.until_no_lease()
+    await until(lambda: asyncio.to_thread(machine.has_no_lease), 30)  # without renewal, a lease lasts for 60 s
     await machine.start("--no-delta-check", "--drain", "0.1")
     assert [move["method"] for move in (await machine.at(3))["moves"]] == ["delta"]
 
@@ -178,7 +167,7 @@ async def test_a_gateway_and_a_daemon_are_stopped_and_killed(machine, started):
     assert not machine.node.running
     assert await machine.output() == (5, fresh)
     await asyncio.to_thread(machine.node.start)
-    await machine.until_no_lease()
+    await until(lambda: asyncio.to_thread(machine.has_no_lease), 30)
     assert len((await machine.at(5))["moves"]) == 1
 
 

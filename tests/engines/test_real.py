@@ -7,7 +7,7 @@ import re
 
 import pytest
 import torch
-from engines.test_contract import generation_requests, result_of
+from engines.generation import generation_requests, result_of
 from real_engines import models
 
 from patchswarm.daemon.engines import sglang_loader

@@ -15,13 +15,9 @@ from support.serving import Serve, alive, descendants
 
 from patchswarm import AsyncClient
 
-from .conftest import ARGUMENTS, output, probe
+from .conftest import ARGUMENTS, LOADS, output, probe
 
 SETUPS = ("served",)
-LOADS = {
-    "vllm": "Loading weights took|Reloading and processing weights took",
-    "sglang": "Load weight begin|Update engine weights online from disk begin",
-}
 # SGLang's own warning about open files says ": current limit".
 MISLEADING = re.compile(r"command failed|patchswarm: \w+ failed|: current(?! limit)|check that the engine is running")
 

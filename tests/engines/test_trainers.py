@@ -12,6 +12,7 @@ import aiohttp
 import pytest
 from engines.conftest import HEADERS, REAL, output, probe
 from local_fleet import COMMAND, free_port
+from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm.daemon.errors import ConfigError
@@ -41,9 +42,12 @@ class Trainer:
     async def publish(self, checkpoint, label):
         await self.rig.head.publish(host.STREAM, getattr(self.rig.checkpoints, checkpoint), label=label)
 
-    async def until_ready(self):
-        while (await self.router.ask("/health")).status != 200:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+    async def is_ready(self):
+        with contextlib.suppress(aiohttp.ClientConnectionError):
+            return (await self.router.ask("/health")).status == 200
+
+    async def is_idle(self):
+        return not await self.load()
 
     async def generate(self, tokens=4):
         sampling = {"max_new_tokens": tokens, "temperature": 0, "ignore_eos": True}
@@ -55,9 +59,8 @@ class Trainer:
         if not REAL:
             await self.rig.engine.allow(1)
         task = asyncio.create_task(request)
-        while not await self.load():
-            assert not task.done(), task.result()
-            await asyncio.sleep(0.01)
+        await until(lambda: task.done() or self.load())
+        assert not task.done(), task.result()
         return task
 
     async def load(self):
@@ -86,11 +89,7 @@ async def trainer(rig):
     try:
         async with aiohttp.ClientSession() as session:
             trainer = Trainer(rig, host.Gateway(f"http://{address}", session, None))
-            while route.returncode is None:
-                with contextlib.suppress(aiohttp.ClientConnectionError):
-                    await trainer.until_ready()
-                    break
-                await asyncio.sleep(0.05)
+            await until(lambda: route.returncode is not None or trainer.is_ready())
             yield trainer
     finally:
         route.terminate()
@@ -125,8 +124,7 @@ class TestSlimeAndMiles:
         await trainer.call("/abort_request", {"abort_all": True})
         aborted = await surplus
         assert (aborted["finish_reason"]["type"], aborted["weight_version"]) == ("abort", "0")
-        while await trainer.load():  # noqa: ASYNC110 -- slime polls this too
-            await asyncio.sleep(0.05)
+        await until(trainer.is_idle)  # slime polls this too
 
         straggler = await trainer.start(trainer.generate(LONG))
         await trainer.call("/pause_generation", {})
@@ -139,7 +137,7 @@ class TestSlimeAndMiles:
         assert await trainer.serves_final()
 
         await rig.restart_gateway(wait_on_update_calls=True)
-        await trainer.until_ready()
+        await until(trainer.is_ready)
         assert (await trainer.generate())["weight_version"] == "1"
         await slime_update(trainer, "middle", 0)  # the trainer has restarted
         meta = await trainer.generate()
@@ -195,7 +193,7 @@ class TestPrimeRl:
         tokens = {"model": "model", "token_ids": [1, 2, 3], "sampling_params": {"max_tokens": 4}}
         held = asyncio.create_task(trainer.call("/inference/v1/generate", tokens))
         update = asyncio.create_task(trainer.call("/update_weights", {"weight_dir": "/run/broadcasts/step_5"}))
-        assert not (await asyncio.wait([running, held, update], timeout=0.3))[0]
+        assert not (await asyncio.wait([running, held, update], timeout=300 * MS))[0]
         await trainer.publish("final", "step_5")
         await update
         assert not running.done()

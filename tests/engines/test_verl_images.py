@@ -5,7 +5,7 @@ import asyncio
 import pytest
 import torch
 from engines.conftest import KEY
-from engines.test_verl_requests import SAMPLING, published
+from engines.generation import SAMPLING, published
 from local_fleet import free_port
 from real_engines import models
 from real_engines.vision_model import END, IMAGE, START, VIDEO, noise

@@ -7,6 +7,7 @@ import pytest
 import torch
 from cpu_openrlhf import SamplingParams
 from engines.conftest import KEY
+from engines.generation import SAMPLING, published
 from local_fleet import free_port
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -19,7 +20,6 @@ from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
 from patchswarm.daemon.integrations.verl_backend.options import Options
 
 SETUPS = ("routing",)
-SAMPLING = {"temperature": 1.0, "top_p": 1.0, "top_k": -1, "logprobs": True}
 
 
 @pytest.fixture
@@ -40,12 +40,6 @@ def exchanges(monkeypatch):
 def generator_for(rig, ledger):
     options = Options(endpoint=rig.gateway.url, stream="qwen", engine=rig.engine.kind, timeout_s=240)
     return Generator(options, Policy(64, 8, 1024, {"ignore_eos": True}, routing=(2, 2)), ledger)
-
-
-async def published(ledger, step, version):
-    await ledger.begin(step)
-    await ledger.record(step, version)
-    await ledger.make_due(step)
 
 
 def start_of(body):

@@ -8,8 +8,7 @@ from real_engines import models
 from real_engines.launch import serve_with
 from support.serving import Serve
 
-from .conftest import output, probe
-from .test_serve import LOADS
+from .conftest import LOADS, output, probe
 
 SETUPS = ("served",)
 

@@ -24,6 +24,19 @@ SMALL_IMAGE, STAND_IN_IMAGE, VLLM_IMAGE = images.DAEMON, images.LAB, images.VLLM
 SMALL_REQUESTS = {
     part: {"resources": {"requests": {"cpu": "50m", "memory": "64Mi"}}} for part in ("head", "routers", "hosts")
 }
+CHECKPOINT = """
+import json, os, pathlib
+header = json.dumps({"w": {"dtype": "BF16", "shape": [64, 64], "data_offsets": [0, 8192]}}).encode().ljust(128)
+(folder := pathlib.Path("/tmp/step")).mkdir(exist_ok=True)
+weights = bytes(byte % 64 for byte in os.urandom(8192))
+(folder / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + weights)
+(folder / "config.json").write_text("{}")
+"""
+
+
+def publish(release):
+    release.namespace.exec(release.pods("head")[0], "python3", "-c", CHECKPOINT)
+    release.patchswarm("publish", "/tmp/step", "--stream", STREAM)
 
 
 def until(condition, what, timeout_s=300):

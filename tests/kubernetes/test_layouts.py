@@ -7,21 +7,7 @@ import urllib.request
 import pytest
 import yaml
 from kubelab.tools import NODE_IP
-from kubernetes.harness import CHART, SMALL_REQUESTS, STAND_IN_IMAGE, STREAM, Release, merged, until
-
-CHECKPOINT = """
-import json, os, pathlib
-header = json.dumps({"w": {"dtype": "BF16", "shape": [64, 64], "data_offsets": [0, 8192]}}).encode().ljust(128)
-(folder := pathlib.Path("/tmp/step")).mkdir(exist_ok=True)
-weights = bytes(byte % 64 for byte in os.urandom(8192))
-(folder / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + weights)
-(folder / "config.json").write_text("{}")
-"""
-
-
-def publish(release):
-    release.namespace.exec(release.pods("head")[0], "python3", "-c", CHECKPOINT)
-    release.patchswarm("publish", "/tmp/step", "--stream", STREAM)
+from kubernetes.harness import CHART, SMALL_REQUESTS, STAND_IN_IMAGE, STREAM, Release, merged, publish, until
 
 
 def test_engines_on_two_pods_are_upgraded_one_at_a_time_and_never_mixed(namespace):

@@ -6,9 +6,8 @@ import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from kubernetes.harness import STREAM, until
+from kubernetes.harness import STREAM, publish, until
 from kubernetes.pod_client import REQUEST
-from kubernetes.test_layouts import publish
 
 TOKEN_S = 0.5
 
