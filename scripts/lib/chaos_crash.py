@@ -55,6 +55,7 @@ ELEMENTS = {"attention": 2_000_000, "mlp": 3_000_000, "norm": 1_000}
 STEPS_PER_S = 4.0
 LONGEST_LIFE_S = 2.0
 CATCH_UP_S = 120.0
+AIM_EVERY_S = 0.001
 AIM_S = 5.0
 """Every other kill waits up to this long for a slot to be half written."""
 
@@ -399,7 +400,7 @@ class Killer:
     def kill(self) -> None:
         """Kill the daemon at a random moment, and every other time during the next update."""
         time.sleep(self.chance.uniform(0.0, LONGEST_LIFE_S))
-        wait_for(self._is_building, AIM_S * (self.report.kills % 2))
+        wait_for(self._is_building, AIM_S * (self.report.kills % 2), AIM_EVERY_S)
         self._kill_daemon()
 
     def kill_in_phase(self, engine: Engine, planned: int) -> None:
@@ -440,7 +441,7 @@ class Killer:
         """Leave the daemon stopped while `sign` holds, since a phase may last only milliseconds, or after PHASE_S."""
         deadline_s = time.monotonic() + PHASE_S
         while True:
-            wait_for(sign, deadline_s - time.monotonic())
+            wait_for(sign, deadline_s - time.monotonic(), AIM_EVERY_S)
             os.kill(self.victim.pid, signal.SIGSTOP)
             os.waitid(os.P_PID, self.victim.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             if sign() or time.monotonic() >= deadline_s:
@@ -480,13 +481,14 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, m
         trainer = stack.enter_context(Trainer(head, root / "trainer", seed, mode))
         with trainer.leading():
             victim.start()
+            if mode.on_demand:
+                engine = stack.enter_context(Engine(victim, STREAM, ELEMENTS, root / "engine.log"))
         reader = DeltaReader if mode.reader == "deltas" else PacedReader if mode.on_demand else Reader
         stack.enter_context(reader(victim, trainer, report))
         journal = (slots if small_tmpfs else victim.home / "slots") / STREAM / ".building" / ".patchswarm-journal"
         killer, answers = Killer(victim, trainer, report, journal, chance), None
         kill = killer.kill
         if mode.on_demand:
-            engine = stack.enter_context(Engine(victim, STREAM, ELEMENTS, root / "engine.log"))
             stack.enter_context(CommitReader(victim, trainer, report))
             answers = stack.enter_context(AnswerReader(victim, trainer, report, engine))
             kill = partial(killer.kill_in_phase, engine, kills)
@@ -501,6 +503,7 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, m
                 raise trainer.error
             if say.is_terminal:
                 say.print(f"kill {report.kills}: {report.recoveries_s[-1]:.2f} s, {report.reads} reads")
+        wait_for(lambda: report.versions_read > 1 and (report.times_full > 0 or not small_tmpfs), CATCH_UP_S)
         trainer.finish()
         report.published = trainer.newest
         report.caught_up = victim.client.wait(STREAM, trainer.newest, CATCH_UP_S) is not None
@@ -511,11 +514,11 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, m
     return report
 
 
-def wait_for(condition: Callable[[], bool], longest_s: float) -> None:
+def wait_for(condition: Callable[[], bool], longest_s: float, pause_s: float = 0.02) -> None:
     """Return as soon as a condition holds, or after `longest_s`."""
     deadline_s = time.monotonic() + longest_s
     while time.monotonic() < deadline_s and not condition():
-        time.sleep(0.001)
+        time.sleep(pause_s)
 
 
 def has_entries(journal: Path) -> bool:

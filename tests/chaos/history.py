@@ -6,15 +6,17 @@ may never be others.
 """
 
 import threading
+from contextlib import suppress
 
 from support.checkpoints import files_of
+from support.timing import MS
 
 from patchswarm.daemon.client.errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownVersionError
 
 STREAM = "lab"
-PAUSE_S = 0.1
-WAIT_S = 2.0
-LEASE_S = 10.0  # a lease survives a kill of its daemon, and blocks updates until it expires
+PAUSE_S = 100 * MS
+WAIT_S = 2000 * MS
+LEASE_S = 10_000 * MS  # a lease survives a kill of its daemon, and blocks updates until it expires
 
 
 class History:
@@ -61,8 +63,10 @@ class History:
         self._compare(node, now.version)
 
     def _compare(self, node, version):
+        same = False
         try:
-            with node.client.lease(STREAM, version, LEASE_S) as lease:
+            # A jump of the clock may end the lease and take its files away. Leaving the lease then raises.
+            with node.client.lease(STREAM, version, LEASE_S) as lease, suppress(FileNotFoundError):
                 same = files_of(lease.path) == self.truth[version]
         except (LeaseGoneError, UnknownLeaseError, UnknownVersionError):
             return  # it moved on, or was killed, before the files were read: nothing was promised

@@ -28,7 +28,8 @@ def test_a_daemon_that_is_killed_repeatedly_serves_only_the_trainers_bytes(tmp_p
 @pytest.mark.timeout(600)
 def test_an_on_demand_host_survives_kills_of_its_daemon_and_engine_in_deltas_and_rebuilds(tmp_path):
     pytest.importorskip("torch")
-    assert chaos_crash.main(["--kills=4", "--slots=1", "--rebuild=on_demand", "--json", str(tmp_path / "out")]) == 0
+    options = "--kills=4", "--slots=1", "--rebuild=on_demand", "--seed=20"
+    assert chaos_crash.main([*options, "--json", str(tmp_path / "out")]) == 0
     report = json.loads((tmp_path / "out").read_text())
     assert all(report["phases"][phase] for phase in chaos_crash.PHASES)
     assert min(report["versions_read"], report["deltas"], report["answers"]) >= 2

@@ -1,6 +1,7 @@
 """A small fleet over a WAN, with a liar of each kind in it: every fault on its own, one after the other."""
 
 import pytest
+from support.timing import MS
 from wanlab.plan import MBIT, Host, Plan, Site
 
 from .world import world_of
@@ -34,10 +35,11 @@ def world(fleet):
 
 
 def test_liars_waste_bandwidth_and_nothing_else(world):
-    world.publish()
-    world.settle()
-    world.publish()
-    world.settle()
+    for step in range(10):  # whether anybody asks the liar depends on who has a chunk first
+        world.publish(fraction=0.02 if step < 2 else 0.5)
+        world.settle()
+        if step and "a2" in world.blamed:
+            break
     assert "a2" in world.blamed, "the witnesses saw nothing, or nobody asked who lies"
 
 
@@ -83,7 +85,7 @@ def test_the_head_may_die_once_one_member_has_the_version(world):
 def test_a_slow_host_holds_up_nobody(world):
     world.slow_down("a1", 0.01)
     world.publish(fraction=0.2)
-    world.settle(names=["b1", "b4"], within_s=30.0)
+    world.settle(names=["b1", "b4"], within_s=30_000 * MS)
     world.slow_down("a1", 1.0)
     world.settle()
 

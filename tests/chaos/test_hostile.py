@@ -26,7 +26,7 @@ def siege():
 
 def test_every_honest_host_completes_whatever_one_member_does(siege):
     siege.round(Way("the first version", daemon=False))
-    found = siege.round(Way("all at once", "other have", tuple(ATTACKS)))
+    found = siege.round(Way("all at once", "other have", tuple(ATTACKS), niceness=0))
     assert found.complete == len(siege.honest)
     assert found.wrong_senders == 0
     assert found.memory_bytes < MOST_MEMORY_MIB * MIB

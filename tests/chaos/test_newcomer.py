@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.checkpoints import model, write
+from support.timing import MS
 from wanlab.lab import running
 from wanlab.plan import MBIT, Host, Plan, Site
 from wanlab.swarm import STREAM, Swarm
@@ -51,7 +52,7 @@ def test_a_step_is_hardly_later_when_a_newcomer_takes_the_model(root):
         step()
         alone_s = [step() for _ in range(STEPS)]
         swarm.join("c1")
-        time.sleep(1.5)
+        time.sleep(1500 * MS)
         beside_s = [step() for _ in range(STEPS)]
         newcomer = swarm.nodes["c1"].client
         print("alone", alone_s, "beside", beside_s)

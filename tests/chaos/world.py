@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import PATIENCE_S
 from wanlab.lab import running
 from wanlab.swarm import STREAM, Swarm
 from wanlab.witness import Witnesses
@@ -77,7 +78,7 @@ class World:
             if not node.running:
                 self.swarm.restart(name)
 
-    def settle(self, within_s=60.0, names=None):
+    def settle(self, within_s=PATIENCE_S, names=None):
         """Wait until every honest member, or these, have the newest version; check what all have seen until now."""
         names = [name for name in names or self.honest if self.swarm.nodes[name].running]
         for name in names:

@@ -8,6 +8,7 @@ commit, and `fetch-RANK` while a rank gets one from the daemon. `broken` grows w
 """
 
 import asyncio
+import gc
 import hashlib
 import json
 import os
@@ -15,7 +16,9 @@ import sys
 import traceback
 from pathlib import Path
 
+import numba
 import torch
+import torch._dynamo  # the first trace of a model needs it
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -95,6 +98,8 @@ async def serve(port, folder, elements):
 
 
 if __name__ == "__main__":
+    numba.njit(lambda: None)()  # this imports what a kernel's first call would
+    gc.freeze()
     for _ in sys.stdin:
         if os.fork() == 0:
             try:

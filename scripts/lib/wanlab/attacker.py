@@ -197,6 +197,8 @@ async def run(home: Home, attacks: list[str], addresses: list[str]) -> int:
     tasks = [asyncio.create_task(attacker.keep_on(attack, address)) for attack in attacks for address in addresses]
     ending = asyncio.create_task(over.wait())
     done, _ = await asyncio.wait((*tasks, ending), return_when=asyncio.FIRST_COMPLETED)
+    while done == {ending} and "frames" in attacks and not attacker.hung_up:  # noqa: ASYNC110
+        await asyncio.sleep(AGAIN_S)  # a short round may be over before the first answer to a bad frame
     attacker.over = True
     for task in tasks:
         task.cancel()

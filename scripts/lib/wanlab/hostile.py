@@ -57,6 +57,8 @@ class Way:
     lies: str = ""
     attacks: tuple[str, ...] = ()
     daemon: bool = True
+    niceness: int = 19
+    """The attacker's. Unlike a real one, it shares the hosts' cores. On a busy machine, 19 would starve it."""
 
 
 QUIET = Way("without it", daemon=False)
@@ -174,8 +176,7 @@ class Siege:
             yield found
             return
         addresses = [self._swarm.nodes[name].address for name in self.honest]
-        # nice: it shares this machine's cores with those whom it attacks, which no attacker elsewhere does
-        line = [*self._hostile.enter, "nice", "-n", "19", sys.executable, "-P", "-m", "wanlab.attacker"]
+        line = [*self._hostile.enter, "nice", "-n", str(way.niceness), sys.executable, "-P", "-m", "wanlab.attacker"]
         process = subprocess.Popen(
             [*line, str(self._hostile.home), ",".join(way.attacks), *addresses],
             stdout=subprocess.PIPE,
