@@ -17,6 +17,7 @@ import typing
 from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterator, MutableMapping
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import cache, lru_cache, partial, reduce
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
@@ -24,17 +25,18 @@ from typing import Any, Final, NoReturn
 from weakref import WeakValueDictionary
 
 import msgspec
-import numba
 import numpy as np
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from numba.core.dispatcher import Dispatcher
 
 import patchswarm
+from patchswarm.daemon.client import applying
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.runtime.compiler import all_variants
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.wire import signatures
+from patchswarm.protocol.wire import serialization, signatures
 
 from . import programs, system, tls
 from .bucket import Store
@@ -44,7 +46,7 @@ from .world import World
 
 MARGIN_BYTES: Final = 16 << 10
 """Replaces the 16 MiB that a daemon leaves free."""
-_PACKAGES: Final = "admin api client mirror net node pki publish replica service sharded trainer.sharded"
+_PACKAGES: Final = "admin api cli.cluster client mirror net node pki publish replica service sharded trainer.sharded"
 _IDLE_POLLS_S: Final = {
     "daemon.api.server.SOCKET_CHECK_S": 3600.0,
     "daemon.net.connection_pool.LOOK_S": 10.0,
@@ -74,12 +76,17 @@ def load() -> None:
         importlib.import_module(f"patchswarm.daemon.{name}")
     for variant in all_variants():
         variant.load()
-    numba.njit(lambda values: values)(np.empty(0))  # this imports what a kernel's first call would
+    applying._compiled_scatter()(np.empty(0, np.uint16), np.empty(0, np.int32), np.empty(0, np.uint16), 0)  # noqa: SLF001
+    importlib.import_module("cryptography.hazmat.backends.openssl.backend")
     # Evaluating the configuration's annotations would be most of a daemon's start.
     _replace(typing, "get_type_hints", cache(typing.get_type_hints))
     _replace(msgspec.structs, "fields", _by_class(msgspec.structs.fields))
     _replace(signatures, "verify", lru_cache(256)(signatures.verify))  # every node checks the same records
     schema.Config.parse(schema.render({}), Home.at(root))
+    for kind in _classes():
+        if issubclass(kind, msgspec.Struct):
+            with suppress(NameError, TypeError):  # some are never decoded
+                serialization.decoder_of(kind)
 
 
 def _by_class(describe: Callable[[Any], object]) -> Callable[[Any], object]:
@@ -97,6 +104,8 @@ def install(world: World, store: Store) -> None:
     for path, value in (_surroundings(world, store) | _thresholds(scenario) | _IDLE_POLLS_S).items():
         owner, _, name = path.rpartition(".")
         _replace(reduce(getattr, owner.split("."), patchswarm), name, value)
+    # Compiling draws random numbers and reads the clock, so a seed would depend on the kernel cache.
+    _replace(Dispatcher, "compile", lambda *kernel: world.fail("simulator", f"`load` has left out {kernel}"))
     _fix_certificates()
     _number_objects()
     _capture_logs(world)
