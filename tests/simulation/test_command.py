@@ -1,5 +1,6 @@
 """The command line: what it prints, what it writes, and what it refuses."""
 
+import gc
 import json
 
 import pytest
@@ -16,6 +17,7 @@ def test_a_run_prints_its_figures_and_writes_them(tmp_path, capsys):
     found = json.loads((tmp_path / "found.json").read_text())
     assert found["complete"] == found["expected"] == 3
     assert found["ratio"]["max"] >= found["ratio"]["p50"] >= 1.0
+    assert gc.isenabled()
 
 
 @pytest.mark.parametrize("policy", ["star", "tree", "rarest"])

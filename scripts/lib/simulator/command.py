@@ -153,7 +153,6 @@ def run_targets(scenarios: list[Scenario], seed: int, json_path: Path | None) ->
 
 def run(make: Callable[[], World | Baseline]) -> Report:
     """Make a world and run it to its end."""
-    gc.disable()  # a world makes next to no cycles, and each look for them goes through all of it
     began_s, began_cpu_s = time.perf_counter(), time.process_time()
     with remembered_signatures():
         world = make()
@@ -165,4 +164,5 @@ if __name__ == "__main__":
     _asked = parse(sys.argv[1:])
     if _asked.compiled or is_large(_asked):
         restart(sys.argv[1:])
+    gc.disable()  # a world makes next to no cycles, and each look for them goes through all of it
     sys.exit(main(sys.argv[1:]))
