@@ -15,6 +15,7 @@ import pytest
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.nodes import UTC_NOW, Head, free_port, listening, make_head, make_member
+from support.timing import MS
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
@@ -103,7 +104,7 @@ async def test_one_line_makes_a_host_a_member(head, home):
         joined = await enrollment.join(token, home, site="eu-west/b", listen="127.0.0.1:7777")
         home.check()
         own = Identity.load(home)
-        own.check_valid(UTC_NOW)
+        own.check_valid(dt.datetime.now(dt.UTC))
         assert own.node_id == joined.node_id
         assert own.ca_public_key == head.identity.ca_public_key
         assert own.ca_key is own.publisher_key is None
@@ -141,7 +142,7 @@ async def test_what_the_head_tells_of_besides_is_kept_for_the_daemon_to_judge(he
 
 
 async def test_a_head_that_stays_on_the_line_after_its_welcome_is_hung_up_on(head, home, monkeypatch):
-    monkeypatch.setattr(enrollment, "TAIL_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(enrollment, "TAIL_TIMEOUT_S", 50 * MS)
     issuer, stays = Issuer.of(head.home, head.identity, head.config), asyncio.Event()
 
     async def answer(reader, writer):
@@ -220,7 +221,7 @@ async def test_a_counted_token_lets_so_many_in_at_once(head, tmp_path):
 
 async def test_an_expired_token_is_refused(head, home):
     token = invite(head)
-    later = Issuer(head.identity, head.home.invites, (), now=lambda: UTC_NOW + dt.timedelta(hours=2))
+    later = Issuer(head.identity, head.home.invites, (), now=lambda: dt.datetime.now(dt.UTC) + dt.timedelta(hours=2))
     async with serving(head, later):
         message = await refused(token, home)
     assert re.search(r"token.*expired.*'patchswarm invite'", message)
@@ -293,7 +294,7 @@ async def test_a_head_that_speaks_something_else_is_named(head, home):
 
 
 async def test_a_head_that_says_nothing_is_given_up_on(head, home, monkeypatch):
-    monkeypatch.setattr(enrollment, "EXCHANGE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(enrollment, "EXCHANGE_TIMEOUT_S", 100 * MS)
 
     async def silence(reader, _writer):
         await reader.read()
@@ -483,7 +484,7 @@ async def test_garbage_gets_no_answer(head, send):
 
 
 async def test_a_stranger_that_trickles_is_hung_up_on(head, monkeypatch):
-    monkeypatch.setattr(enrollment, "EXCHANGE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(enrollment, "EXCHANGE_TIMEOUT_S", 100 * MS)
     async with serving(head):
         assert await stranger(head, b"\x00\x00", end=False) in {b"", None}
 

@@ -25,7 +25,7 @@ def days_left(home):
 
 async def test_an_old_certificate_is_renewed_over_the_link_and_shown_from_then_on(root):
     async with head_of(root) as head, member_of(head, root, enrolled=UTC_NOW - 60 * DAYS) as member:
-        assert days_left(member.home) < 31
+        assert member.identity.not_after < UTC_NOW + 31 * DAYS  # as loaded before the start
         await until(lambda: days_left(member.home) > 89)
         name = member.identity.node_id
 
@@ -58,7 +58,7 @@ async def test_the_head_renews_itself(root):
 async def test_while_nobody_renews_the_node_goes_on_and_says_so(root):
     async with head_of(root) as head:
         pass
-    async with member_of(head, root, enrolled=UTC_NOW - 70 * DAYS) as member:
+    async with member_of(head, root, enrolled=dt.datetime.now(dt.UTC) - 70 * DAYS) as member:
         (problem,) = member.driver.renewal.problems()
         assert re.search(r"20\.0 days.*renew", problem)
 
