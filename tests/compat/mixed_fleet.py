@@ -1,17 +1,18 @@
 """Run the programs of several releases in one fleet."""
 
-import asyncio
 import contextlib
 import subprocess
+import sys
 
 import aiohttp
 import numpy as np
 from daemon.conftest import WAIT_S
 from daemon.sharded.conftest import configure, tensors
-from local_fleet import COMMAND, Node, clean_environment
+from local_fleet import Node, clean_environment
 from support.checkpoints import model, stepped, write
+from support.timing import until
 
-CURRENT = (str(COMMAND),)
+CURRENT = (sys.executable, "-P", "-m", "patchswarm.daemon")
 
 
 def add(fleet, name, program, token=None, **settings):
@@ -47,12 +48,17 @@ def check(host, version, folder):
 
 
 async def until_status(endpoint, status, path="/abort_request", body=None):
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            with contextlib.suppress(aiohttp.ClientError):
-                if (answer := await endpoint.ask(path, body or {"abort_all": True})).status == status:
-                    return answer
-            await asyncio.sleep(0.1)
+    async def ask():
+        with contextlib.suppress(aiohttp.ClientError):
+            answer = await endpoint.ask(path, body or {"abort_all": True})
+            return answer.status == status and answer
+
+    return await until(ask)
+
+
+async def reaches(client, count):
+    """Return whether the router has reported that it reaches this many gateways."""
+    return sum(bool(each.reachable) for host in (await client.fleet("qwen")).hosts for each in host.gateways) == count
 
 
 class Service:

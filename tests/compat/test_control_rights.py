@@ -5,11 +5,11 @@ import shutil
 
 import pytest
 from compat.mixed_fleet import CURRENT, add, switch, until_status
-from daemon.conftest import WAIT_S
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from local_fleet import free_port
 from support.released import FIRST, THIRD, released_command
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import Access
@@ -71,26 +71,25 @@ async def test_a_released_gateway_of_another_stream_is_dropped_from_a_killed_hos
         return site.start(node.program, *line, port=port)
 
     _, service = gateway(dying, "qwen", first)
-    router, _ = site.start(CURRENT, "route", "--stream", "qwen", "--home", fleet.head.home)
-    while (await until_status(router, 200, "/generate", {"text": "hi"})).headers[
-        "X-Patchswarm-Gateway"
-    ] != f"127.0.0.1:{port}":
-        pass
+    router, routing = site.start(CURRENT, "route", "--stream", "qwen", "--home", fleet.head.home)
 
-    async def until_listed(count):
-        async with asyncio.timeout(WAIT_S):
-            while (await router.ask("/workers")).json()["workers"][0]["gateways"] != count:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
+    async def is_dialed_directly():
+        answer = await until_status(router, 200, "/generate", {"text": "hi"})
+        return answer.headers["X-Patchswarm-Gateway"] == f"127.0.0.1:{port}"
 
-    await until_listed(1)  # HAProxy may serve it earlier, and the next wait would end before any check has failed
+    async def lists(count):
+        return (await router.ask("/workers")).json()["workers"][0]["gateways"] == count
+
+    async def has_noticed():
+        assert (await router.generate()).status == 503
+        return "another gateway answers at its address" in routing.log.read_text()
+
+    await until(is_dialed_directly)
+    await until(lambda: lists(1))  # HAProxy may serve it earlier, and the next wait would end before a check fails
     service._process.kill()
     dying.kill()
-    await until_listed(0)
+    await until(lambda: lists(0))
     stranger, _ = gateway(other, "llama", second)
     await until_status(stranger, 200, "/generate", {"text": "hi"})
-    log = root / f"{router.url.rpartition(':')[2]}.log"
-    async with asyncio.timeout(WAIT_S):
-        while "another gateway answers at its address" not in log.read_text():
-            assert (await router.generate()).status == 503
-            await asyncio.sleep(0.1)
+    await until(has_noticed)
     assert len(second.generated) == 1

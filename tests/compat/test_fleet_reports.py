@@ -4,6 +4,7 @@ import pytest
 from compat.mixed_fleet import CURRENT, add, checkpoints
 from daemon.conftest import Fleet
 from support.released import FIFTH, FOURTH, RELEASES, THIRD, released_command
+from support.timing import PATIENCE_S, wait_until
 
 from patchswarm import __version__
 from patchswarm.daemon.client.errors import BarrierTimeoutError
@@ -28,8 +29,9 @@ def test_a_released_host_counts_until_it_is_killed(root, tmp_path):
             client.wait_fleet("qwen", timeout_s=0)
         assert [(peer.connected, peer.strikes) for peer in old.client.peers()] == [(True, 0)]
         old.kill()
+        wait_until(lambda: not any(each.online for each in client.fleet("qwen").hosts[1:]))
         with pytest.raises(BarrierTimeoutError, match="0 of 0 hosts"):
-            client.wait_fleet("qwen", 3, until="committed", timeout_s=1)
+            client.wait_fleet("qwen", 3, until="committed", timeout_s=0)
 
 
 @pytest.mark.extended
@@ -44,8 +46,8 @@ def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(root, tmp
             add(fleet, name, CURRENT, node={"listen": ""}).start()
         fleet.head.publish(next(checkpoints(tmp_path)), "qwen")
         client = fleet.nodes["a"].client
-        client.wait("qwen", 1, 120)
-        client.wait_fleet("qwen", 1, hosts=2, until="committed", timeout_s=120)
+        client.wait("qwen", 1, PATIENCE_S)
+        client.wait_fleet("qwen", 1, hosts=2, until="committed", timeout_s=PATIENCE_S)
         found = {each.site: each.release for each in client.fleet("qwen").hosts}
         named = "0.4.0" if release == FIFTH else "older"
         assert found == {"region/a": __version__, "region/b": __version__, "region/head": named}
@@ -71,12 +73,12 @@ def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, r
             fleet.nodes[stream].client.register_gateway("g", Registration(streams=served, ttl_s=600))
         client.wait_fleet("qwen", hosts=2, until="committed")
         assert [client.wait_fleet(stream, hosts="90%").total for stream in ("qwen", "llama")] == [1, 1]
-        assert Patience(client).wait_fleet("qwen", 1, "Most", "serving", 60).reached == 1
+        assert Patience(client).wait_fleet("qwen", 1, "Most", "serving", PATIENCE_S).reached == 1
         assert [each.stream for each in fleet.nodes["qwen"].client.streams()] == ["qwen"]
 
         downgraded = add(fleet, "downgraded", released_command(release), streams={"follow": ["*", "!not-served"]})
         downgraded.start()
-        assert downgraded.client.wait("qwen", 1, 120)
+        assert downgraded.client.wait("qwen", 1, PATIENCE_S)
 
 
 @pytest.mark.extended

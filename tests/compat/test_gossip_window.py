@@ -53,6 +53,6 @@ async def test_distant_numbers_reach_every_host_and_gossip_falls_silent(root, tm
         monkeypatch.setattr(AntiEntropy, "handle_message", count)
         home = Home.at(new.home)
         async with Single(home, Config.load(home)).running():
-            await until(lambda: len(agreed) == 2 and min(agreed.values()) >= 3, 60)
+            await until(lambda: len(agreed) == 2 and min(agreed.values()) >= 3)
         switch(new, released)
         publish()

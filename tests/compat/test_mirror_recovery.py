@@ -5,12 +5,12 @@ import shutil
 import pytest
 from compat.mixed_fleet import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
-from daemon.sharded.conftest import Cluster
 from local_fleet import Node
 from support.checkpoints import files_of
 from support.logs import said
 from support.mirrors import set_mirror
 from support.released import FIFTH, released_command
+from support.timing import wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -23,7 +23,7 @@ def test_a_released_backup_opens_a_released_mirror(root, tmp_path, is_early):
     def publish(version):
         folder = next(steps)
         assert head.publish(folder, "qwen")["version"] == version
-        Cluster.until(lambda: any(each["version"] == version for each in said(head, "mirrored")))
+        wait_until(lambda: any(each["version"] == version for each in said(head, "mirrored")))
         return files_of(folder)
 
     with Fleet(root) as fleet:
@@ -38,7 +38,7 @@ def test_a_released_backup_opens_a_released_mirror(root, tmp_path, is_early):
         latest = publish(2)
         if is_early:
             switch(head, CURRENT)
-            Cluster.until(lambda: any(mirror.glob("recovery/*/" + "?" * 32)))
+            wait_until(lambda: any(mirror.glob("recovery/*/" + "?" * 32)))
         head.kill()
         shutil.rmtree(head.home)
 

@@ -5,12 +5,12 @@ import subprocess
 
 import pytest
 from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch, until_status
-from daemon.conftest import WAIT_S
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.sharded.conftest import tensors
 from support.plain_job import job
 from support.released import FIFTH, THIRD, released_command, released_python
+from support.timing import until
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -31,11 +31,8 @@ async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):
             return version, folder
 
         async def served(version):
-            async with asyncio.timeout(WAIT_S):
-                while True:
-                    answer = await until_status(gateway, 200, "/generate", {"text": "hi"})
-                    if answer.headers.get("X-Weight-Version") == str(version):
-                        return
+            answer = await until_status(gateway, 200, "/generate", {"text": "hi"})
+            return answer.headers.get("X-Weight-Version") == str(version)
 
         publish(next(steps))
         config = head.home / "config.toml"
@@ -50,7 +47,7 @@ async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):
         engine = await site.enter(ContractSglang())
         options = ("--socket", socket, "--stream", "qwen", "--engine", "sglang", "--engine-url", engine.url)
         gateway, _ = site.start(released_command(THIRD), "gateway", *options)
-        await served(version)
+        await until(lambda: served(version))
         version, _ = await asyncio.to_thread(publish, folder := next(steps))
-        await served(version)
+        await until(lambda: served(version))
         check(head, version, folder)

@@ -10,7 +10,7 @@ from support.checkpoints import files_of
 from support.logs import said
 from support.mirrors import set_mirror
 from support.released import FIRST, RELEASES, released_command
-from support.timing import until
+from support.timing import until, wait_until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.replica.building.patch_reader import chunk_readers
@@ -84,9 +84,10 @@ def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
             result = fleet.publish(next(steps), "qwen")
             assert result["patch_bytes"] < result["full_bytes"] / 10
         for host in hosts:
-            assert [each["version"] for each in said(host, "committed") if "how" not in each] == [1, 2, 3, 4, 5]
             host.command("verify", "--stream", "qwen")
         assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
+    for host in hosts:  # a log is complete once its daemon has stopped
+        assert [each["version"] for each in said(host, "committed") if "how" not in each] == [1, 2, 3, 4, 5]
     assert bands_in_store(head) == {1}
 
 
@@ -97,7 +98,7 @@ def test_a_new_host_joins_by_blocks_from_a_release_at_its_site(root, tmp_path, r
         for name, program in (("head", released_command(release)), ("host", CURRENT)):
             add(fleet, name, program, node={"site": "region/one"}).start()
         fleet.publish(base, "qwen", "--base")
-        assert [each.get("how") for each in said(fleet.nodes["host"], "committed")] == ["blocks"]
+        assert [each.get("how") for each in wait_until(lambda: said(fleet.nodes["host"], "committed"))] == ["blocks"]
 
 
 @pytest.mark.parametrize("release", RELEASES[1:])

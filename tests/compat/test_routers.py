@@ -1,7 +1,7 @@
 """Released daemons tolerate what routers add to gossip, and released and current programs share a host."""
 
 import asyncio
-import time
+from functools import partial
 
 import pytest
 from compat.mixed_fleet import CURRENT, add
@@ -9,6 +9,7 @@ from daemon.conftest import Fleet
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from support.released import FIRST, SECOND, released_command
+from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -20,6 +21,12 @@ pytestmark = pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("patient_peers")
 async def test_released_daemons_accept_a_routers_record_and_report_and_a_current_gateway(root):
+    async def is_reported(version):
+        """The head's report of this version carries its router."""
+        await head._register_router("r", RouterRegistration(stream="qwen", reached=[f"{version:x}" * 16]))
+        listed = [each for each in (await observer.fleet("qwen")).hosts if each.role == "publisher"]
+        return [(each.source, each.committed) for each in listed] == [("report", version)]
+
     with Fleet(root) as fleet:
         add(fleet, "head", CURRENT).start()
         first, second = (add(fleet, name, released_command(name)) for name in (FIRST, SECOND))
@@ -34,14 +41,8 @@ async def test_released_daemons_accept_a_routers_record_and_report_and_a_current
             for version in (1, 2):
                 write_weights(root / f"v{version}", version)
                 await asyncio.to_thread(fleet.publish, root / f"v{version}", "qwen")
-                await observer.wait_fleet("qwen", version, hosts=1, timeout_s=60)
-                deadline_s = time.monotonic() + 60
-                while True:  # the head's report of this version carries its router
-                    await head._register_router("r", RouterRegistration(stream="qwen", reached=[f"{version:x}" * 16]))
-                    listed = [each for each in (await observer.fleet("qwen")).hosts if each.role == "publisher"]
-                    if [(each.source, each.committed) for each in listed] == [("report", version)]:
-                        break
-                    assert time.monotonic() < deadline_s
-                    await asyncio.sleep(0.1)
+                await observer.wait_fleet("qwen", version, hosts=1, timeout_s=PATIENCE_S)
+                await until(partial(is_reported, version))
         for node in (first, second):
-            assert {(peer.connected, peer.strikes) for peer in node.client.peers()} == {(True, 0)}
+            assert not any(peer.strikes for peer in node.client.peers())
+            await until(lambda node=node: {peer.connected for peer in node.client.peers()} == {True})

@@ -21,10 +21,12 @@ from local_fleet import Node, free_port
 from support.logs import said
 from support.plain_job import job
 from support.released import FIFTH, FOURTH, THIRD, released_command, released_python
+from support.timing import until
 
 from patchswarm import AsyncClient
 
 pytestmark = [
+    pytest.mark.preload("torch.distributed.fsdp"),
     pytest.mark.extended,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not find_spec("torch") or not shutil.which("haproxy"), reason="needs torch and HAProxy"),
@@ -133,15 +135,16 @@ class Trainer:
 
     async def until_all_answer(self):
         """Wait until the router has found every gateway, two of them through tunnels."""
-        async with AsyncClient(self._fleet.trainers[0].home / "patchswarm.sock") as head, asyncio.timeout(WAIT_S):
+
+        async def all_answer():
+            self._fleet.router.require_running()
+            with contextlib.suppress(aiohttp.ClientConnectorError):
+                names = {await self.generate(may_fail=True) for _ in range(GATEWAYS)} - {None}
+                return sorted(name.endswith(".tunnel") for name in names) == [False, True, True]
+
+        async with AsyncClient(self._fleet.trainers[0].home / "patchswarm.sock") as head:
             await head.wait_fleet("qwen", self.version, hosts=len(self._fleet.hosts), timeout_s=WAIT_S)
-            while True:
-                self._fleet.router.require_running()
-                with contextlib.suppress(aiohttp.ClientConnectorError):
-                    names = {await self.generate(may_fail=True) for _ in range(GATEWAYS)} - {None}
-                    if sorted(name.endswith(".tunnel") for name in names) == [False, True, True]:
-                        return
-                await asyncio.sleep(0.1)
+        await until(all_answer)
 
     async def abort_running_requests(self):
         body = {"text": "a", "sampling_params": {"max_new_tokens": engine.ENDLESS}, "stream": True}

@@ -3,9 +3,9 @@
 import pytest
 from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import WAIT_S, Fleet
-from daemon.sharded.conftest import Cluster
 from support.released import RELEASES, released_command
 from support.socket_ranks import Ranks, steps
+from support.timing import wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
@@ -26,7 +26,7 @@ def test_released_hosts_follow_a_streamed_sharded_publish(root):
                 if indexes is None:
                     new = chunks(trainer) - before
                     assert len(new) >= count > 0
-                    Cluster.until(lambda new=new: all(new <= chunks(host) for host in hosts))
+                    wait_until(lambda new=new: all(new <= chunks(host) for host in hosts))
                 version = ranks.commit().version
             for host in hosts:
                 assert host.client.wait("s", version, WAIT_S)

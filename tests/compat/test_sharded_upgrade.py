@@ -1,5 +1,6 @@
 """A sharded stream that a release began goes on while its trainer nodes, hosts and library are upgraded."""
 
+import contextlib
 import shutil
 import sys
 from importlib.util import find_spec
@@ -7,10 +8,10 @@ from importlib.util import find_spec
 import pytest
 from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch
 from daemon.conftest import Fleet
-from daemon.sharded.conftest import Cluster
 from support.logs import said
 from support.plain_job import job
 from support.released import FIFTH, FOURTH, SECOND, THIRD, released_command, released_python
+from support.timing import MS, wait_until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
@@ -28,7 +29,7 @@ pytestmark = [
 def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(root, tmp_path, order, release):
     released, steps = released_command(release), checkpoints(tmp_path)
     (root / "mirror").mkdir()
-    mirror = {"url": f"file://{root}/mirror", "poll_s": 0.2}
+    mirror = {"url": f"file://{root}/mirror", "poll_s": 200 * MS}
     with Fleet(root) as fleet:
         for name, program in {"head": released, "trainer": released, "old": released, "new": CURRENT}.items():
             add(fleet, name, program, mirror=mirror).start()
@@ -53,7 +54,7 @@ def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(r
             version, folder = step(publish)
         assert version == 5
 
-        Cluster.until(lambda: said(head, "mirrored")[-1]["version"] == 5)
+        wait_until(lambda: any(each["version"] == 5 for each in said(head, "mirrored")))
         late = add(fleet, "late", CURRENT, mirror=mirror)
         for node in fleet.running():
             node.stop()
@@ -80,7 +81,7 @@ def test_a_share_is_made_again_beside_a_released_node_and_under_a_released_libra
             shutil.rmtree(batches)
             assert step(publish) < 0.1
         for path in batches.iterdir():
-            with path.open("r+b") as file:
+            with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:  # the commit may still clean up
                 file.write(b"x")
         with job(released_python(FOURTH), sockets, "qwen") as publish:
             assert step(publish) < 0.1

@@ -77,6 +77,7 @@ async def test_a_released_replica_leases_withdraws_and_reports(tmp_path):
         async with head_of(root) as head:
             await head.publish("qwen", write_tree(tmp_path / "model", model(1)))
             slot, replica = await head.committed("qwen", 1), head.node.replicas["qwen"]
+            await head.settled("qwen")
             assert replica.committed_at(slot) <= time.time()
             assert (replica.rebuilding, replica.unchecked(), replica.compares_base) == (None, None, False)
             lease = await replica.lease_when_served(

@@ -4,11 +4,12 @@ import asyncio
 import shutil
 
 import pytest
-from compat.mixed_fleet import CURRENT, until_status
+from compat.mixed_fleet import CURRENT, reaches, until_status
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.single import head_of
 from support.released import FOURTH, THIRD, released_command
+from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
@@ -40,8 +41,7 @@ async def test_only_a_client_that_asks_gets_a_partial_result(site, root, router,
     await first.until(lambda: len(first.running) == 3)
     socket = head.config.local.socket
     async with host.gateway(socket, engine_url=second.url, wait_on_update_calls=True), AsyncClient(socket) as client:
-        while sum(bool(each.reachable) for one in (await client.fleet("qwen")).hosts for each in one.gateways) < 2:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        await until(lambda: reaches(client, 2))
         await asyncio.to_thread(preempted.stop)
         choices = [each.json()["choices"][0] for each in await answers]
     assert [(each["finish_reason"], each["text"]) for each in choices] == [*[("length", "1 " * 9)] * 2, ("abort", "")]
