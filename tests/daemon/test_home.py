@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.config.home import Home, write_private
 from patchswarm.daemon.errors import Exit, HomeError, InUseError
@@ -141,7 +142,7 @@ def test_a_making_cut_short_by_a_crash_is_made_again(home):
         "    (home.root / '.config.toml.1.tmp').write_bytes(b'torn')\n"
         "    os.kill(os.getpid(), 9)\n"
     )
-    assert subprocess.run([sys.executable, "-c", code, home.root], check=False, timeout=30).returncode == -9
+    assert subprocess.run([sys.executable, "-c", code, home.root], check=False, timeout=PATIENCE_S).returncode == -9
     assert (home.keys / "node.key").exists()
     with pytest.raises(HomeError, match="not a home yet"):
         home.check()
@@ -165,7 +166,7 @@ def test_a_second_daemon_is_refused_naming_the_first(home):
             pytest.fail("two hold the home")
         assert caught.value.exit is Exit.IN_USE
         first.kill()
-        first.wait(timeout=10)
+        first.wait(timeout=PATIENCE_S)
     with home.lock():
         assert home.lock_file.read_text() == f"{os.getpid()}\n"
 
@@ -203,7 +204,7 @@ def test_private_files_are_replaced_whole_and_never_readable_by_others(tmp_path)
 
 
 def test_two_threads_may_replace_one_private_file_at_once(tmp_path, monkeypatch):
-    path, both, fsync = tmp_path / "node.crt", threading.Barrier(2, timeout=20), os.fsync
+    path, both, fsync = tmp_path / "node.crt", threading.Barrier(2, timeout=PATIENCE_S), os.fsync
 
     def together(handle):
         if stat.S_ISREG(os.fstat(handle).st_mode):

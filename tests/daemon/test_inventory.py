@@ -6,8 +6,9 @@ import re
 import threading
 
 import pytest
-from support.homes import STREAM, WAIT_S, Cluster
+from support.homes import STREAM, Cluster
 from support.streams import model, write_tree
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.admin import backup, decommission
 from patchswarm.daemon.errors import Exit, RefusedError
@@ -46,7 +47,7 @@ async def test_a_trainer_node_leaves_only_once_a_host_has_its_part_and_then_keep
     await cluster.start("trainer")
     await cluster.join("host")
     assert await cluster.served("host", 1) == model(1)
-    await cluster.until(lambda: not only_copy(cluster, "trainer"))
+    await until(lambda: not only_copy(cluster, "trainer"))
     await cluster.stop("trainer")
     leave_litter(home.root)
     for name in ("patchswarm.sock", "patchswarm.sock.shm", ".config.toml.123.tmp"):
@@ -55,7 +56,7 @@ async def test_a_trainer_node_leaves_only_once_a_host_has_its_part_and_then_keep
     assert list(home.root.iterdir()) == []
     await cluster.join("trainer")
 
-    await cluster.until(lambda: re.search("only copy.*version 1", only_copy(cluster, "host")))
+    await until(lambda: re.search("only copy.*version 1", only_copy(cluster, "host")))
 
 
 @pytest.mark.extended
@@ -64,7 +65,7 @@ async def test_the_mirror_counts_as_a_copy(root):
     async with Cluster(root, mirror={"url": f"file://{root}/mirror", "poll_s": 0.1}) as cluster:
         await cluster.join("trainer")
         await cluster.publish_sharded(model(1))
-        await cluster.until(lambda: not only_copy(cluster, "trainer"))
+        await until(lambda: not only_copy(cluster, "trainer"))
         await asyncio.to_thread(decommission.check, cluster.homes["trainer"], force=False)
         await cluster.stop("trainer")
         await cluster.join("host")
@@ -79,22 +80,24 @@ async def test_a_rollout_host_leaves_while_the_head_is_down_if_another_has_the_v
     await cluster.served("trainer", 2)
     other = await cluster.join("host")
     await cluster.served("host", 2)
-    await cluster.until(lambda: other.driver.node in cluster.nodes["trainer"].driver.swarm.gossip.nodes)
+    await until(lambda: other.driver.node in cluster.nodes["trainer"].driver.swarm.gossip.connected)
     await cluster.stop("head")
     home = cluster.homes["trainer"]
     assert backup.omitted(home) == [home.root / "pins" / STREAM]
     with pytest.raises(RefusedError, match="pin of version 1"):
         await asyncio.to_thread(decommission.check, home, force=False)
     await asyncio.to_thread(cluster.client("trainer").unpin, STREAM, 1)
+    await until(lambda: not only_copy(cluster, "trainer"))
     await asyncio.to_thread(decommission.check, home, force=False)
     await cluster.stop("host")
+    await until(lambda: only_copy(cluster, "trainer"))
     with pytest.raises(RefusedError, match="only copy of version 2"):
         await asyncio.to_thread(decommission.check, home, force=False)
 
 
 async def test_freeing_the_only_copy_of_a_part_needs_force(cluster):
     await cluster.publish_sharded(model(1))
-    await cluster.until(lambda: cluster.nodes["trainer"].driver.view.with_metadata(STREAM))
+    await until(lambda: cluster.nodes["trainer"].driver.view.with_metadata(STREAM))
     await cluster.stop("trainer")
     home = cluster.homes["trainer"]
     home.config.write_text(home.config.read_text().replace('# follow = ["*"]', "follow = []"))
@@ -112,7 +115,7 @@ async def test_a_deletion_spares_only_what_a_running_process_has_staged(cluster)
     with staging.own_folder(home / "slots" / ".staging", STREAM) as in_use:
         leave_litter(home)
         assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
-        await cluster.until(lambda: cluster.of_stream("head") == [in_use] and not cluster.of_stream("trainer"))
+        await until(lambda: cluster.of_stream("head") == [in_use] and not cluster.of_stream("trainer"))
 
 
 async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(cluster, monkeypatch):
@@ -123,7 +126,7 @@ async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(clu
 
     def stalled():
         entered.set()
-        resume.wait(WAIT_S)
+        resume.wait(PATIENCE_S)
         try:
             return maintain()
         finally:
@@ -142,12 +145,12 @@ async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(clu
     monkeypatch.setattr(replica.monitor, "maintain", stalled)
     monkeypatch.setattr(node, "stop_replica", stop_then_resume)
     try:
-        await cluster.until(entered.is_set)
+        await until(entered.is_set)
         assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
         await cluster.freed("head")
     finally:
         resume.set()
-    await cluster.until(resumed.is_set)
+    await until(resumed.is_set)
     assert cluster.of_stream("head") == []
 
 
@@ -165,7 +168,7 @@ async def test_a_replica_that_late_work_starts_after_a_deletion_is_removed_too(c
     await cluster.freed("head")
     cluster.head.node.replica(STREAM)
     assert cluster.of_stream("head")
-    await cluster.until(lambda: not cluster.of_stream("head"))
+    await until(lambda: not cluster.of_stream("head"))
 
 
 async def test_a_deletion_frees_the_chunks_of_a_patch_whose_index_is_not_loaded_yet(cluster, monkeypatch):
@@ -213,7 +216,7 @@ async def test_a_trainer_node_that_missed_a_deletion_drops_its_share_though_the_
     await cluster.publish(model(2))
     await cluster.start("trainer")
     assert await cluster.served("trainer", 2) == model(2)
-    await cluster.until(lambda: not (cluster.homes["trainer"].root / "slots" / ".shares" / STREAM).exists())
+    await until(lambda: not (cluster.homes["trainer"].root / "slots" / ".shares" / STREAM).exists())
 
 
 async def test_a_file_of_an_unknown_kind_is_noticed(cluster):

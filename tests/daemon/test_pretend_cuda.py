@@ -17,7 +17,7 @@ from daemon.on_cuda import Experts, client  # noqa: F401
 from safetensors.torch import load_file
 from support.deltas import as_numpy, as_torch, delta_between, every_dtype
 
-from daemon.engines import test_repacking as repacking
+from daemon.engines import repacking
 from patchswarm import Publisher, apply_delta
 from patchswarm.daemon.compat.sharded import holdings_of
 from patchswarm.daemon.compat.weight_map import WeightMapMembers

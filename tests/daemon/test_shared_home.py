@@ -8,7 +8,7 @@ import sys
 
 import pytest
 from click.testing import CliRunner
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
@@ -18,6 +18,8 @@ from patchswarm.daemon.serve import daemon
 
 from .nodes import make_head
 from .single import short_path
+
+pytestmark = pytest.mark.preload("patchswarm.daemon")
 
 HOLDER = """
 import fcntl, os, sys, types
@@ -94,7 +96,7 @@ async def test_a_home_survives_a_power_cut_even_if_nothing_can_be_deleted_at_fir
     monkeypatch.setattr(type(home.root), "unlink", delete)
     monkeypatch.setattr(home_holder.os, "_exit", exits.append)
     monkeypatch.setattr(home_holder, "_DEAD_S", 0.0)
-    monkeypatch.setattr(home_holder, "_TOUCH_S", 0.01)
+    monkeypatch.setattr(home_holder, "_TOUCH_S", 10 * MS)
     with home.lock():
         await until(lambda: exits or getattr(home_holder.read(home.root), "is_here", False))
     assert not exits
@@ -103,19 +105,19 @@ async def test_a_home_survives_a_power_cut_even_if_nothing_can_be_deleted_at_fir
 def test_a_holder_that_was_taken_for_dead_ends(home):
     with held(home, "local locks") as other:
         (home.root / home_holder.NAME).write_text("third-boot gpu-18\n")
-        assert other.wait(30) == Exit.IN_USE
+        assert other.wait(PATIENCE_S) == Exit.IN_USE
     assert home_holder.other_machine(home.root) == "gpu-18"
 
 
 async def test_serve_waits_without_a_limit_only_for_a_daemon_on_its_own_machine(home, monkeypatch):
-    monkeypatch.setattr(daemon, "_POLL_S", 0.01)
+    monkeypatch.setattr(daemon, "_POLL_S", 10 * MS)
     monkeypatch.setattr(daemon, "_HUNG_S", 0.0)
     async with AsyncClient(home.root / "socket") as client:
         supervisor = daemon.DaemonSupervisor(None, client, home, "s", None, as_json=False)
         with held(home, "shared locks"), pytest.raises(InUseError, match="another machine, gpu-17"):
             await supervisor.run()
         with held(home, "container"), pytest.raises(TimeoutError):
-            await asyncio.wait_for(supervisor.run(), 0.3)
+            await asyncio.wait_for(supervisor.run(), 300 * MS)
         with home.lock_file.open() as file:  # as an earlier release holds it
             fcntl.flock(file, fcntl.LOCK_EX)
             with pytest.raises(InUseError, match="probably on another machine"):

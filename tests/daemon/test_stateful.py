@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model
+from support.timing import until
 
 from patchswarm.daemon.admin import decommission
 from patchswarm.daemon.client.errors import UnknownVersionError
@@ -144,7 +145,7 @@ class Run:
         await self.start_host()
         await self.check()
         lifecycle = cluster.nodes[name].node.service.lifecycle
-        await cluster.until(lambda: not any(each.only_copy for each in lifecycle.cluster_streams().streams))
+        await until(lambda: not any(each.only_copy for each in lifecycle.cluster_streams().streams))
         await cluster.stop(name)
         await asyncio.to_thread(decommission.leave, home, force=False)
         assert list(home.root.iterdir()) == []
@@ -158,9 +159,7 @@ class Run:
         if "mirror" not in cluster.settings or not self.versions:
             return False
         gossip = cluster.head.driver.swarm.gossip
-        await cluster.until(
-            lambda: STREAM in gossip.mirrors and gossip.mirrors[STREAM].epoch > gossip.deleted.get(STREAM, 0)
-        )
+        await until(lambda: STREAM in gossip.mirrors and gossip.mirrors[STREAM].epoch > gossip.deleted.get(STREAM, 0))
         (await cluster.join("island", seeds=[])).driver.learn(gossip.introductions())
         assert await cluster.served("island", self.last_number) == self.versions[-1].files
         await cluster.stop("island")
@@ -175,7 +174,7 @@ class Run:
                 await cluster.freed(name)
         elif "host" in cluster.nodes:
             host, latest = cluster.nodes["host"], cluster.head.driver.swarm.gossip.head_digest(STREAM)
-            await cluster.until(lambda: STREAM in host.node.replicas and host.node.replicas[STREAM].slots.find(latest))
+            await until(lambda: STREAM in host.node.replicas and host.node.replicas[STREAM].slots.find(latest))
             assert await cluster.served("host", self.last_number) == self.versions[-1].files
             self.host_has = self.versions[-1]
         for name in cluster.nodes:

@@ -5,6 +5,7 @@ import os
 import socket
 
 import pytest
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.node.systemd import ServiceManager
 
@@ -14,7 +15,7 @@ def ear(tmp_path):
     """The socket of a manager that listens."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as made:
         made.bind(str(tmp_path / "notify"))
-        made.settimeout(5)
+        made.settimeout(PATIENCE_S)
         yield made
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+from support.timing import PATIENCE_S, until
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
@@ -42,11 +43,9 @@ class Tab:
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
 
-    async def until(self, script: str, within_s: float = 20) -> None:
+    async def until(self, script: str, within_s: float = PATIENCE_S) -> None:
         """Wait until an expression is true."""
-        async with asyncio.timeout(within_s):
-            while not await self.run(script):  # noqa: ASYNC110 - the page is another process
-                await asyncio.sleep(0.05)
+        await until(lambda: self.run(script), within_s)
 
     async def be(self, width: int, height: int, *, dark: bool = False) -> None:
         """Have a window of this size, and a colour scheme."""

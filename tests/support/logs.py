@@ -22,6 +22,6 @@ def logging_restored():
 
 
 def said(node, message):
-    """What the node logged under this message."""
-    lines = (json.loads(line) for line in node.log.read_text().splitlines() if line.startswith("{"))
+    """What the node logged under this message, without a line that is still being written."""
+    lines = (json.loads(line) for line in node.log.read_text().split("\n")[:-1] if line.startswith("{"))
     return [line for line in lines if line["message"] == message]

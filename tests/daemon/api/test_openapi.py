@@ -56,7 +56,6 @@ async def test_it_names_every_endpoint(head):
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(300)
 async def test_the_daemon_answers_as_it_says(head, tmp_path):
     (tmp_path / "schemathesis.toml").write_text(CONFIG)
     process = await asyncio.create_subprocess_exec(

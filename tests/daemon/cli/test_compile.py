@@ -7,6 +7,7 @@ import sys
 
 import pytest
 from support.serving import alive, descendants
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.errors import Exit
 
@@ -33,6 +34,7 @@ main(["compile", "--target", "generic", "--target", "native"])
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, -signal.SIGTERM), (signal.SIGINT, Exit.INTERRUPTED)])
+@pytest.mark.preload("patchswarm.daemon")
 def test_it_reports_progress_into_a_pipe_and_ends_with_its_children_at_a_signal(number, code):
     with contextlib.ExitStack() as stack:
         line = [sys.executable, "-P", "-c", PROGRAM]
@@ -41,5 +43,5 @@ def test_it_reports_progress_into_a_pipe_and_ends_with_its_children_at_a_signal(
         assert "compiling kernels: generic 1 of 3\n" in process.stderr
         children = descendants(process.pid)
         process.send_signal(number)
-        assert process.wait(10) == code
+        assert process.wait(PATIENCE_S) == code
         assert (len(children), alive(children)) == (1, [])

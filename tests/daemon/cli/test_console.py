@@ -7,7 +7,11 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from patchswarm.daemon.cli import console
+
+pytestmark = pytest.mark.preload("patchswarm.daemon")
 
 SHOW = """
 import sys
@@ -20,11 +24,15 @@ print("done")
 """
 
 
-def on_a_terminal(*arguments, code=SHOW):
-    """Standard error of a program that shows progress there, standard error being a terminal."""
+def on_a_terminal(*arguments, code=SHOW, awaited=()):
+    """Standard error of a program that shows progress there, standard error being a terminal.
+
+    The program gets a line of input whenever the next of the `awaited` texts has been drawn.
+    """
     ours, theirs = pty.openpty()
     with subprocess.Popen(
         [sys.executable, "-c", code, *arguments],
+        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=theirs,
         text=True,
@@ -40,6 +48,9 @@ def on_a_terminal(*arguments, code=SHOW):
             if not part:
                 break
             shown += part
+            if awaited and awaited[0].encode() in shown:
+                awaited = awaited[1:]
+                print(file=process.stdin, flush=True)
         assert process.stdout.read() == "done\n"
         assert process.wait(timeout=30) == 0
     os.close(ours)
@@ -74,10 +85,10 @@ with console.progress(quiet=False) as show:
     for mib in (1, 2, 3):
         time.sleep(0.2)
         show("read", mib << 20, 4 << 20)
-    time.sleep(0.2)
+    input()
 print("done")
 """
-    shown = on_a_terminal(code=code)
+    shown = on_a_terminal(code=code, awaited=["MiB/s"])
     assert "MiB" in shown
     assert "MiB/s" in shown
     assert re.search(r"(?<!\d)00:0\d", shown), "minutes and seconds that are left"
@@ -85,15 +96,14 @@ print("done")
 
 def test_steps_that_cannot_be_measured_are_named_on_a_terminal():
     code = """
-import time
 from patchswarm.daemon.cli import console
 with console.steps(quiet=False) as told:
     for step in ("looking for the head", "enrolling"):
         told(step)
-        time.sleep(0.3)
+        input()
 print("done")
 """
-    shown = on_a_terminal(code=code)
+    shown = on_a_terminal(code=code, awaited=["looking for the head", "enrolling"])
     assert "looking for the head" in shown
     assert "enrolling" in shown
 

@@ -230,7 +230,7 @@ def test_a_version_that_is_not_held_is_one_line_that_says_which_are(monkeypatch,
 async def command(*arguments, code=Exit.OK):
     """Run the command beside the daemons of this test; what it printed, and what it complained of."""
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "patchswarm.daemon", "inspect", *map(str, arguments)),
+        *(sys.executable, "-P", "-m", "patchswarm.daemon", "inspect", *map(str, arguments)),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )

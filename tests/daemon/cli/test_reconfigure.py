@@ -11,6 +11,7 @@ from daemon.single import Single
 from structlog.testing import capture_logs
 from support.homes import Cluster, invite
 from support.streams import model
+from support.timing import MS, until
 
 from patchswarm.daemon.cli.cluster import joining
 from patchswarm.daemon.config import schema
@@ -30,7 +31,7 @@ async def cluster(root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.telemetry.logs.configure", Mock())
     monkeypatch.setattr("patchswarm.daemon.serve.main.run", Mock())
     monkeypatch.setattr("patchswarm.daemon.route.main.route", AsyncMock())
-    monkeypatch.setattr("patchswarm.daemon.net.head_search.TURN_S", 0.05)
+    monkeypatch.setattr("patchswarm.daemon.net.head_search.TURN_S", 50 * MS)
     monkeypatch.setattr(joining, "time", Mock(monotonic=itertools.count(step=10).__next__))
     async with Cluster(root) as cluster:
         cluster.homes["new"] = Home.at(root / "new")
@@ -58,7 +59,7 @@ async def test_a_host_moves_while_the_head_is_down_and_finds_it_under_its_new_na
     with before.home.lock():
         assert (await cluster.command("host", *line, "--reconfigure")).exit_code == 0, "a second engine on the host"
     nodes = (await cluster.start("head")).driver.swarm.gossip.nodes
-    await cluster.until(lambda: nodes[before.driver.node].site == "b")
+    await until(lambda: nodes[before.driver.node].site == "b")
     assert nodes[before.driver.node].addresses == (address,)
 
 
@@ -121,14 +122,14 @@ async def test_a_router_takes_the_right_of_a_new_token_but_starts_without_the_he
 async def test_a_host_with_peers_reports_another_cluster_at_its_heads_address_until_the_head_is_back(cluster, root):
     host, _ = await cluster.join("host"), await cluster.join("peer")
     await cluster.served("host", (await cluster.publish(model(1))).version)
-    await cluster.until(lambda: len(list(host.driver.swarm.connected())) >= 2)
+    await until(lambda: len(list(host.driver.swarm.connected())) >= 2)
     other = make_head(root / "other", cluster.head.config.node.listen)
     await cluster.stop("head")
     said = f"{other.config.node.listen} belongs to another cluster"
     with capture_logs() as logs:
         async with Single(other.home, other.config).running():
-            await cluster.until(lambda: said in str(logs) and said in str(host.driver.problems()))
+            await until(lambda: said in str(logs) and said in str(host.driver.problems()))
             assert said in (await cluster.command("host", "status")).output
             assert await cluster.served("host", 1) == model(1)
     await cluster.start("head")
-    await cluster.until(lambda: not host.driver.problems())
+    await until(lambda: not host.driver.problems())

@@ -5,6 +5,7 @@ import json
 
 from click.testing import CliRunner
 from daemon.single import head_of, member_of
+from local_fleet import Node
 from rich.console import Console
 from support.streams import model, write_tree
 from support.timing import until
@@ -49,7 +50,7 @@ async def test_control_characters_and_markup_are_shown_literally(root):
         assert durability.endswith("; version 1 is safe from the loss of all hosts and trainer nodes")
         assert doubt.startswith("qwen: weights of versions up to 1 that were read before")
         assert doubt.endswith(SHOWN)
-        document = (await output("peers --json")).splitlines()[-1]
+        (document,) = (await asyncio.to_thread(Node(root, "head", "").command, "peers", "--json")).stdout.splitlines()
         assert document.isprintable()
         assert json.loads(document)["peers"][0]["site"] == TEXT
         screen = Console(width=200, record=True)

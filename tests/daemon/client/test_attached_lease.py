@@ -3,7 +3,8 @@
 import asyncio
 import sys
 
-from daemon.gateway.test_command import checkpoint
+import pytest
+from daemon.gateway.host import checkpoint
 from support.timing import until
 
 from patchswarm import AsyncClient
@@ -16,6 +17,7 @@ with Client(sys.argv[1]).lease("qwen", ttl_s=3600, attached=True):
 """
 
 
+@pytest.mark.preload("patchswarm.daemon")
 async def test_a_killed_reader_loses_its_lease_and_a_living_one_keeps_it(head, tmp_path):
     await head.publish("qwen", checkpoint(tmp_path / "1", 1))
     await head.committed("qwen", 1)

@@ -5,10 +5,17 @@ import os
 import subprocess
 
 import pytest
+from daemon.conftest import fleet_of
 from local_fleet import COMMAND
 from support.checkpoints import files_of, model, write
 
 from patchswarm.daemon.errors import BadInputError
+
+
+@pytest.fixture(scope="module")
+def fleet(request):
+    with fleet_of(request, {}) as head_alone:
+        yield head_alone
 
 
 @pytest.fixture

@@ -1,21 +1,21 @@
 """Bad input: one clear line that names the thing and says what to do, the exit code of the table, nothing half-done."""
 
+import asyncio
 import json
 import os
 import re
 import shutil
 import socket
 import subprocess
-import threading
 
 import numpy as np
 import pytest
+from daemon.single import head_of, member_of
 from local_fleet import COMMAND, Node
-from support.checkpoints import model, stepped, write
+from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm.daemon.errors import Exit
-
-pytestmark = pytest.mark.timeout(300)  # a shared machine may be ten times slower than an idle one
+from patchswarm.storage.checkpoint.reader import Source
 
 
 def refused(node, code, *arguments):
@@ -37,13 +37,17 @@ def head(fleet):
 @pytest.fixture
 def published(fleet, stream, tmp_path):
     """One good version; it must still be the newest, and another publish work, when the test is over."""
-    tensors = model(layers=1)
-    directory = write(tmp_path / "good", tensors)
-    fleet.publish(directory, stream)
+
+    def publish(folder, version):
+        assert fleet.head.client.publish(folder, stream=stream).version == version
+        for node in fleet.running():
+            fleet.check(node, stream, version, files_of(folder))
+
+    tensors = model(layers=1, width=32)
+    publish(directory := write(tmp_path / "good", tensors), 1)
     yield directory
     assert [version.version for version in fleet.head.client.versions(stream)] == [1]
-    following = write(tmp_path / "following", stepped(tensors, np.random.default_rng(1)))
-    assert fleet.publish(following, stream)["version"] == 2
+    publish(write(tmp_path / "following", stepped(tensors, np.random.default_rng(1))), 2)
 
 
 def publish_refused(head, stream, directory, code=Exit.BAD_INPUT):
@@ -136,28 +140,23 @@ def test_a_link_that_leads_nowhere(head, stream, published, tmp_path):
     assert "tokenizer.json" in publish_refused(head, stream, bad)
 
 
-def test_a_directory_that_the_trainer_is_still_writing(head, stream, published, tmp_path):
-    bad = write(tmp_path / "bad", model(seed=9, layers=1))
-    done = threading.Event()
-
-    def keep_writing():
-        number = 0
-        with (bad / "model.safetensors").open("r+b") as file:
-            while not done.is_set():
-                number += 1
+async def test_a_directory_that_the_trainer_is_still_writing(root, monkeypatch):
+    def write_then_check(source, check=Source.check_unchanged):
+        if source.directory == bad:
+            with (bad / "model.safetensors").open("r+b") as file:
                 file.seek(-8, os.SEEK_END)
-                file.write(number.to_bytes(8, "little"))
-                file.flush()
+                file.write(bytes(8))
+        check(source)
 
-    trainer = threading.Thread(target=keep_writing)
-    trainer.start()
-    try:
-        line = publish_refused(head, stream, bad)
-    finally:
-        done.set()
-        trainer.join()
-    assert "model.safetensors" in line
-    assert "chang" in line
+    first, bad, following = (write(root / str(seed), model(seed, layers=1)) for seed in range(3))
+    monkeypatch.setattr(Source, "check_unchanged", write_then_check)
+    async with head_of(root) as head, member_of(head, root) as host:
+        await head.publish("s", first)
+        await host.committed("s", 1)
+        line = await asyncio.to_thread(publish_refused, Node(root, "head", ""), "s", bad)
+        assert "model.safetensors changed" in line
+        assert (await head.publish("s", following)).slot.version == 2
+        assert files_of((await host.committed("s", 2)).path) == files_of(following)
 
 
 @pytest.mark.parametrize("number", ["0", "1"])

@@ -7,6 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
+from support.logs import said
+from support.timing import MS, wait_until
 
 from patchswarm.daemon.client.connection import DaemonAddress, read_json, stream_path
 from patchswarm.daemon.client.errors import LeaseGoneError
@@ -57,10 +59,8 @@ def verified(node, stream, *options, expect=0):
 
 def twin_of(node, stream, version):
     """Wait until the twin of a version is made, as the next verification shows; its path."""
-    while True:
-        changed = [slot for slot in verified(node, stream) if slot["version"] == version and slot["twin"]]
-        if changed:
-            return Path(changed[0]["path"])
+    twins = wait_until(lambda: [slot for slot in node.client.verify(stream) if slot.version == version and slot.twin])
+    return Path(twins[0].path)
 
 
 def test_verify_tells_of_each_slot_that_its_blocks_are_right(fleet, stream, tmp_path):
@@ -169,7 +169,7 @@ def test_a_leased_version_is_never_rewritten(fleet, stream, tmp_path, random):
     wrong, stop = [], threading.Event()
 
     def read(path):
-        while not stop.is_set():
+        while not stop.wait(10 * MS):
             if files_of(path) != truth:
                 wrong.append(path)
 
@@ -215,11 +215,17 @@ def test_with_every_slot_leased_steps_gather_and_are_taken_in_one_go(fleet, stre
                 tensors = stepped(tensors, random)
                 directory = write(tmp_path / str(number), tensors)
                 fleet.publish(directory, stream, on=[fleet.nodes["east"]])
+            wait_until(
+                lambda: sum("complete" in each.moments for each in node.client.lives(stream) if each.version > 2) == 4
+            )
             assert node.client.version(stream).version == 2
     fleet.check(node, stream, 6, files_of(directory))
-    lines = node.log.read_text().splitlines()
-    committed = [line for line in lines if '"message":"committed"' in line and stream in line]
-    assert len(committed) == 3, "versions 1, 2 and 6: what lay between came along"
+
+    def committed():
+        return [each["version"] for each in said(node, "committed") if each["stream"] == stream]
+
+    wait_until(lambda: 6 in committed())
+    assert committed() == [1, 2, 6], "what lay between came along"
 
 
 def test_one_slot_changes_in_place(own_fleet, stream, tmp_path, random):

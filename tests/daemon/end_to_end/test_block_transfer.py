@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import wait_until
 
 
 @pytest.fixture
@@ -22,7 +23,7 @@ def test_a_joiner_without_the_base_takes_blocks_of_several_peers(own_fleet, stre
     late = fleet.add("late", "eu-west/b")
     fleet.check(late, stream, 1, files_of(base))
     assert late.client.status(stream).proven
-    assert '"how":"blocks"' in late.log.read_text()
+    wait_until(lambda: '"how":"blocks"' in late.log.read_text())
     tensors = stepped(tensors, random)
     side = {"big.bin": (base / "big.bin").read_bytes()}
     fleet.publish(write(tmp_path / "2", tensors, side=side), stream)

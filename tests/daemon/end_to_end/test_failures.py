@@ -4,10 +4,9 @@ import numpy as np
 import pytest
 from benchmarks.step.footprint import files_in
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import wait_until
 
-from patchswarm.daemon.client.errors import UnknownStreamError
-
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]  # a shared machine may be ten times slower
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
@@ -111,14 +110,13 @@ def test_a_node_killed_in_the_middle_of_a_fetch_goes_on_from_there(own_fleet, st
 
 
 def progress_of(node, stream, at_least_bytes):
-    """The first progress that `node` reports from so many bytes on. Asked without pause: there is no event for it."""
-    while True:
-        try:
-            progress = node.client.status(stream).progress
-        except UnknownStreamError:
-            continue
-        if progress is not None and progress.done_bytes >= at_least_bytes:
-            return progress
+    """The first progress that `node` reports from so many bytes on."""
+
+    def progress():
+        found = next((each.progress for each in node.client.streams() if each.stream == stream), None)
+        return found and found.done_bytes >= at_least_bytes and found
+
+    return wait_until(progress)
 
 
 def test_a_head_killed_after_a_publish_goes_on_from_there(own_fleet, stream, tmp_path, random):

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import subprocess
-import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import pytest
 from daemon.single import short_path
 from local_fleet import COMMAND, CommandError, Node, clean_environment
 from support.checkpoints import files_of, model, stepped, tensor, write
+from support.timing import MS, wait_until
 
 from patchswarm.daemon.errors import Exit
 from patchswarm.storage.files import Files
@@ -57,12 +57,10 @@ def fill(path):
             file.write(bytes(65536))
 
 
-def until(condition, timeout_s=60):
-    """Wait until something can be seen from outside only by looking."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+def first_error(node, stream):
+    """Wait until a node has heard of the stream and reports an error for it."""
+    wait_until(lambda: any(each.stream == stream for each in node.client.streams()))
+    return wait_until(lambda: node.client.status(stream).last_error).detail
 
 
 def chunks_in(folder):
@@ -89,12 +87,11 @@ def test_a_full_slot_dir_keeps_the_old_version_served_and_goes_on_by_itself(own_
         node.start()
         first = write(tmp_path / "1", tensors)
         fleet.publish(first, stream)
-        until(lambda: any(path.name.startswith(".twin") for path in (ram / stream).iterdir()))
+        wait_until(lambda: any(path.name.startswith(".twin") for path in (ram / stream).iterdir()))
         fill(ram / "ballast")
         second = write(tmp_path / "2", stepped(tensors, random), side={"big.bin": random.bytes(4 << 20)})
         fleet.head.publish(second, stream)
-        until(lambda: node.client.status(stream).last_error is not None)
-        assert "bytes free" in node.client.status(stream).last_error.detail
+        assert "bytes free" in first_error(node, stream)
         fleet.check(node, stream, 1, files_of(first))
         (ram / "ballast").unlink()
         fleet.check(node, stream, 2, files_of(second))
@@ -112,8 +109,7 @@ def test_chunks_that_will_not_fit_are_not_fetched_until_they_do(own_fleet, strea
         node.start()
         directory = write(tmp_path / "1", model(), side={"big.bin": random.bytes(14 << 20)})
         fleet.head.publish(directory, stream)
-        until(lambda: node.client.status(stream).last_error is not None)
-        assert "bytes free" in node.client.status(stream).last_error.detail
+        assert "bytes free" in first_error(node, stream)
         assert chunks_in(disk) == []
         ballast.unlink()
         fleet.check(node, stream, 1, files_of(directory))
@@ -135,7 +131,7 @@ def test_two_streams_never_count_on_the_same_bytes(own_fleet, stream, tmp_path, 
             fleet.head.publish(directory, name)
         for name, directory in made.items():
             fleet.check(node, name, 1, files_of(directory))
-        assert "not enough free space" in node.log.read_text()
+        wait_until(lambda: "not enough free space" in node.log.read_text())
         assert "chunk not stored" not in node.log.read_text()
         node.stop()
 
@@ -151,8 +147,7 @@ def test_a_version_that_no_slot_has_room_for_is_not_even_fetched(own_fleet, stre
         node.start()
         directory = write(tmp_path / "1", model(), side={"big.bin": random.bytes(14 << 20)})
         fleet.head.publish(directory, stream)
-        until(lambda: node.client.status(stream).last_error is not None)
-        assert f"{ram / stream} has" in node.client.status(stream).last_error.detail
+        assert f"{ram / stream} has" in first_error(node, stream)
         assert chunks_in(node.home / "chunks") == []
         ballast.unlink()
         fleet.check(node, stream, 1, files_of(directory))
@@ -162,7 +157,7 @@ def test_a_version_that_no_slot_has_room_for_is_not_even_fetched(own_fleet, stre
 def test_steps_on_a_slow_disk_gather_and_are_applied_in_one_go(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
     node = fleet.add("node", "eu-west/b", start=False)
-    storage(node, min_interval_s=8.0)
+    storage(node, min_interval_s=8000 * MS)
     node.start()
     for number in range(1, 5):
         directory = write(tmp_path / str(number), tensors)
@@ -182,7 +177,7 @@ def test_an_emptied_slot_dir_is_said_and_filled_again(own_fleet, stream, tmp_pat
     shutil.rmtree(node.home / "slots")
     node.start()
     fleet.check(node, stream, 1, files_of(directory))
-    assert "slot_dir was emptied" in node.log.read_text()
+    wait_until(lambda: "slot_dir was emptied" in node.log.read_text())
 
 
 def test_another_homes_slot_dir_is_refused_in_one_line(own_fleet, stream, tmp_path):
@@ -217,7 +212,7 @@ def test_a_version_from_before_a_reboot_is_verified_before_it_is_served(own_flee
     node = fleet.add("node", "eu-west/b")
     directory = write(tmp_path / "1", tensors)
     fleet.publish(directory, stream)
-    until(lambda: any(path.name.startswith(".twin") for path in (node.home / "slots" / stream).iterdir()))
+    wait_until(lambda: any(path.name.startswith(".twin") for path in (node.home / "slots" / stream).iterdir()))
     node.stop()
     slots = node.home / "slots" / stream
     other_boot(slots)
@@ -228,7 +223,7 @@ def test_a_version_from_before_a_reboot_is_verified_before_it_is_served(own_flee
         file.write(bytes((byte ^ 1,)))
     node.start()
     fleet.check(node, stream, 1, files_of(directory))
-    assert "wrong blocks" in node.log.read_text()
+    wait_until(lambda: "wrong blocks" in node.log.read_text())
     fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
 
 
@@ -257,7 +252,7 @@ def test_a_full_home_still_gives_leases_and_deltas_and_names_the_cause(own_fleet
             assert "no space left" in node.client.status(stream).last_error.detail
             assert len(node.client.delta(stream, 1)) > 0
         (node.home / "ballast").unlink()
-        until(lambda: node.client.status(stream).last_error is None)
+        wait_until(lambda: node.client.status(stream).last_error is None)
         fleet.publish(write(tmp_path / "3", stepped(tensors, random)), stream)
         node.stop()
 

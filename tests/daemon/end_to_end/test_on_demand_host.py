@@ -40,6 +40,7 @@ def test_steps_are_committed_without_the_files_until_they_are_read(run, name, tm
     (file,) = run.weights(host)
     before = file.stat().st_mtime_ns
     run.step(host, count=4)
+    wait_until(lambda: host.client.status(run.stream).state == "current")
     status = host.client.status(run.stream)
     assert (status.state, status.lag, status.proven) == ("current", 0, False)
     assert (status.current.version, status.current.path, status.current.on_demand) == (5, None, True)
@@ -146,5 +147,5 @@ def test_a_joiner_copies_an_old_slot_and_its_pending_steps_without_a_rebuild(own
     late.start()
     assert late.client.wait(run.stream, 4, WAIT_S)
     run.check(late, 4)
-    assert '"how":"blocks"' in late.log.read_text()
+    wait_until(lambda: '"how":"blocks"' in late.log.read_text())
     assert (run.files(host).version, run.files(host).pending_steps) == (1, 3)

@@ -8,8 +8,8 @@ import signal
 
 import numpy as np
 import pytest
-from daemon.sharded.conftest import Cluster
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import wait_until
 
 from patchswarm.daemon.client.probe import _Connection
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
@@ -58,14 +58,14 @@ def test_matching_blocks_are_reused_and_the_others_are_counted(own_fleet, stream
     assert host.client.status(stream).proven
     weights = sum(path.stat().st_size for path in latest.glob("*.safetensors"))
     assert BLOCK_BYTES < traffic(host, "received") < BLOCK_BYTES + weights / 5
-    assert traffic(fleet.head, "sent") >= traffic(host, "received")
+    wait_until(lambda: traffic(fleet.head, "sent") >= traffic(host, "received"))
     assert files_of(base) == before
     os.kill(host.pid, signal.SIGHUP)
-    Cluster.until(lambda: "reloaded" in host.log.read_text())
+    wait_until(lambda: "reloaded" in host.log.read_text())
 
     fleet.publish(write(tmp_path / "5", stepped(tensors, random), side=side), stream)
     assert "after a restart" not in host.log.read_text(), "--base is no change of config.toml"
     if not first:
         other = start(fleet, "other", stream, write(tmp_path / "other", model(seed=1, width=512), side=SIDE))
         fleet.check(other, stream, 5, files_of(tmp_path / "5"))
-        assert "too little of it matches" in other.log.read_text()
+        wait_until(lambda: "too little of it matches" in other.log.read_text())

@@ -13,8 +13,6 @@ from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.integrations.slime import publish_weights, wait_for_weights
 
-pytestmark = pytest.mark.timeout(300)
-
 
 def small(folder, seed=0, **options):
     return write(folder, model(seed=seed, layers=1, width=16), **options)

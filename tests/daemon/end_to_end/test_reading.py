@@ -9,10 +9,9 @@ import threading
 import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import wait_until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
-
-pytestmark = pytest.mark.timeout(300)  # a shared machine may be ten times slower than an idle one
 
 
 class UnixConnection(http.client.HTTPConnection):
@@ -49,7 +48,9 @@ def published(fleet, stream, tmp_path):
     tensors = model(layers=1)
     directories = [write(tmp_path / "1", tensors), write(tmp_path / "2", stepped(tensors, np.random.default_rng(1)))]
     for number, directory in enumerate(directories, start=1):
-        fleet.publish(directory, stream, "--label", f"step {number}")
+        fleet.head.client.publish(directory, stream=stream, label=f"step {number}")
+        for node in fleet.running():
+            fleet.check(node, stream, number, files_of(directory))
     return directories
 
 
@@ -146,6 +147,7 @@ def test_versions_lists_them_newest_first(stream, west, published):
 
 
 def test_status_shows_streams_and_peers(fleet, stream, west, published):
+    wait_until(lambda: west.client.status(stream).state == "current")
     text = west.command("status").stdout
     assert stream in text
     status = json.loads(west.command("status", "--json").stdout)

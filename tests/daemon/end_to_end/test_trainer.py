@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -14,15 +13,12 @@ import pytest
 from local_fleet import COMMAND, clean_environment
 from support.checkpoints import files_of, model, stepped, tensor, weights, write
 from support.slime_fleet import Host, Trainer
+from support.timing import PATIENCE_S, wait_until
 
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.trainer.errors import LayoutChangedError, RankMissingError
 from patchswarm.daemon.trainer.publisher import Publisher, share
 from patchswarm.daemon.trainer.tensors.arrays import Raw
-
-pytestmark = pytest.mark.timeout(300)  # a shared machine may be ten times slower than an idle one
-
-WAIT_S = 120
 
 
 @pytest.fixture
@@ -38,7 +34,7 @@ def publisher(fleet, stream, tmp_path):
 def everywhere(fleet, stream, version, truth):
     """Wait until every node has the version, and compare its tensors."""
     for node in fleet.running():
-        assert node.client.wait(stream, version, WAIT_S), node.log.read_text()[-3000:]
+        assert node.client.wait(stream, version, PATIENCE_S), node.log.read_text()[-3000:]
         with node.client.tensors(stream, version) as tensors:
             assert sorted(tensors) == sorted(truth)
             for name, array in truth.items():
@@ -171,20 +167,20 @@ def test_watched_folders_are_published_once_each_across_restarts_and_kills(fleet
     command = ("watch", out, "--stream", stream, "--poll", "0.05s", "--staging", tmp_path / "staging")
     with running(fleet.head, *command) as watching:
         truth = step(1)
-        assert west.client.find(stream, "step_1", WAIT_S).version == 1
+        assert west.client.find(stream, "step_1", PATIENCE_S).version == 1
         fleet.check(west, stream, 1, truth)
         step(2)
-        assert west.client.find(stream, "step_2", WAIT_S).version == 2
+        assert west.client.find(stream, "step_2", PATIENCE_S).version == 2
         code, said = watching.end(signal.SIGTERM)
         assert (code, said.splitlines()[0]) == (0, f"watching {out} for stream {stream}")
         assert "published step_2 as version 2" in said
     step(3)
     with running(fleet.head, *command) as watching:
-        assert west.client.find(stream, "step_3", WAIT_S).version == 3
+        assert west.client.find(stream, "step_3", PATIENCE_S).version == 3
         watching.end(signal.SIGKILL)  # before or after it wrote down that it had published
     with running(fleet.head, *command) as watching:
         truth = step(4)
-        assert west.client.find(stream, "step_4", WAIT_S).version == 4
+        assert west.client.find(stream, "step_4", PATIENCE_S).version == 4
         fleet.check(west, stream, 4, truth)
         assert watching.end(signal.SIGINT)[0] == 0
     assert [version.label for version in fleet.head.client.versions(stream)] == ["step_4", "step_3", "step_2", "step_1"]
@@ -206,7 +202,7 @@ def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, ra
     before, after = Host(tmp_path / "before", base), Host(tmp_path / "after", base)
     fleet.head.publish(base, stream, "--label", "weight_v000000")
     west = fleet.nodes["west"]
-    west.client.wait(stream, 1, WAIT_S)
+    west.client.wait(stream, 1, PATIENCE_S)
     with running(west, "write-deltas", tmp_path / "west", "--stream", stream, "--encoding", "overwrite") as writing:
         for number in (1, 2, 3):
             tensors = stepped(tensors, random)
@@ -217,7 +213,7 @@ def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, ra
             assert (result["version"], result["label"]) == (number + 1, delta.name)
             fleet.check(west, stream, number + 1, truth)
             before.pull(tmp_path / "deltas", number)
-            wait_for(tmp_path / "west" / delta.name)
+            wait_until((tmp_path / "west" / delta.name).is_dir)
             after.pull(tmp_path / "west", number)
             assert files_of(before.folder) == files_of(after.folder) == truth
         code, said = writing.end()
@@ -227,14 +223,6 @@ def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, ra
     assert "published already" in done.stderr
     refused = fleet.head.command("publish", delta, "--stream", stream, expect=Exit.BAD_INPUT)
     assert "publish it with --slime-delta" in refused.stderr
-
-
-def wait_for(folder):
-    """Wait until another process has written a folder: no event tells of that."""
-    deadline = time.monotonic() + WAIT_S
-    while not folder.is_dir():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def test_every_dtype_leaves_a_state_dict_as_it_was(fleet, stream, publisher, random):

@@ -22,7 +22,6 @@ from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
 from patchswarm.storage.catalog.database import Catalog
 
-pytestmark = pytest.mark.timeout(300)
 COMMAND = Path(sys.executable).parent / "patchswarm"
 
 

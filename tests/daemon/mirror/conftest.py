@@ -7,6 +7,7 @@ import socket
 import pytest
 from daemon.mirror.mirrored import Heads, Place
 from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, S3Front, s3_server, serving
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.mirror import audit, reader, service, writer
 from patchswarm.daemon.mirror.state import pins
@@ -50,11 +51,11 @@ def s3(s3_endpoint, closed_endpoint, monkeypatch):
 def quick(monkeypatch):
     """Turns come often: what waits in these tests waits for a mirror, not for a clock."""
     for module in (reader, service, writer):
-        monkeypatch.setattr(module, "TURN_S", 0.02)
-    monkeypatch.setattr(service, "RETRY_S", 0.1)
-    monkeypatch.setattr(mirror_fallback, "RETRY_S", 0.2)
-    monkeypatch.setattr(mirror_fallback, "PATIENCE_S", 0.2)
-    monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
+        monkeypatch.setattr(module, "TURN_S", 20 * MS)
+    monkeypatch.setattr(service, "RETRY_S", 100 * MS)
+    monkeypatch.setattr(mirror_fallback, "RETRY_S", 200 * MS)
+    monkeypatch.setattr(mirror_fallback, "PATIENCE_S", 200 * MS)
+    monkeypatch.setattr(maintenance, "RETENTION_S", 50 * MS)
 
 
 @pytest.fixture
@@ -65,16 +66,16 @@ def place(root):
 
 @pytest.fixture
 def frequent_listings(monkeypatch):
-    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.05)
+    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 50 * MS)
     monkeypatch.setattr(audit, "SECONDS_PER_CHUNK", 0)
 
 
 @pytest.fixture
 def heads(root, place, monkeypatch):
-    monkeypatch.setattr(state_writer, "RETRY_S", 0.05)
-    monkeypatch.setattr(pins, "TURN_S", 0.05)
+    monkeypatch.setattr(state_writer, "RETRY_S", 50 * MS)
+    monkeypatch.setattr(pins, "TURN_S", 50 * MS)
     for module in state_barrier, state_writer:
-        monkeypatch.setattr(module, "WAIT_S", 30.0)
-    for name, seconds in ("WAIT_S", 0.2), ("_SLACK_S", 30.0):
+        monkeypatch.setattr(module, "WAIT_S", PATIENCE_S)
+    for name, seconds in ("WAIT_S", 200 * MS), ("_SLACK_S", PATIENCE_S):
         monkeypatch.setattr(restore_guard, name, seconds)
     return Heads(root, place)

@@ -10,7 +10,7 @@ from daemon.nodes import Head, make_head, make_member
 from daemon.single import Single
 from local_fleet import free_port
 from support.streams import model, read_tree, write_tree
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config import schema
@@ -41,7 +41,8 @@ class Place:
 
     @property
     def chunks(self):
-        return {path: data for path, data in self.files.items() if path.parent.parent.name == "chunks"}
+        """The chunks, without the temporary files of uploads."""
+        return {path: data for path, data in self.files.items() if path.match("chunks/*/*") and "#" not in path.name}
 
     @property
     def list(self):
@@ -148,6 +149,6 @@ class Heads:
     def outage(self):
         away = self.place.folder.rename(self.root / "away")
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(state_barrier, "WAIT_S", 0.1)
+            patch.setattr(state_barrier, "WAIT_S", 100 * MS)
             yield
         away.rename(self.place.folder)

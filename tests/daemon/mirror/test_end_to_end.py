@@ -6,6 +6,10 @@ from support.mirrors import set_mirror
 from support.streams import model, write_tree
 from support.timing import until
 
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.pki.stored import query
+from patchswarm.protocol.wire.messages import ObjectKind
+
 
 async def test_a_member_that_was_off_catches_up_after_everybody_else_is_gone(own_fleet, stream, tmp_path):
     (tmp_path / "mirror").mkdir()
@@ -19,6 +23,7 @@ async def test_a_member_that_was_off_catches_up_after_everybody_else_is_gone(own
     own_fleet.publish(write_tree(tmp_path / "0", model(1, 0)), stream)
     await until(lambda: said(head, "mirrored"))
     own_fleet.publish(write_tree(tmp_path / "1", model(1, 1)), stream)
+    await until(lambda: query(Home.at(member.home), "SELECT 1 FROM objects WHERE kind = ?", ObjectKind.MIRROR.value))
     member.kill()
     for steps in (2, 3):
         head.publish(write_tree(tmp_path / str(steps), model(1, steps)), stream)

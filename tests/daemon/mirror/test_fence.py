@@ -22,7 +22,7 @@ from daemon.single import Single
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.mirrors import S3_BUCKET, S3Front, seaweedfs, serving
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home
@@ -72,11 +72,11 @@ class Homes:
 
 @pytest.fixture
 def homes(root, place, monkeypatch):
-    monkeypatch.setattr(restore_guard, "WAIT_S", 0.2)
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
-    monkeypatch.setattr(restore_guard, "_SLACK_S", 30.0)
+    monkeypatch.setattr(restore_guard, "WAIT_S", 200 * MS)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
+    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S)
     monkeypatch.setattr(restore_guard, "STALL_S", 600.0)  # no test may pass by giving up on a parent
-    monkeypatch.setattr(claims, "TIMEOUT_S", 60.0)  # a new SeaweedFS makes no volume for 10 s
+    monkeypatch.setattr(claims, "TIMEOUT_S", PATIENCE_S)  # a new SeaweedFS makes no volume for 10 s
     with contextlib.ExitStack() as stack:
         yield Homes(root, place.write, stack)
 
@@ -253,7 +253,7 @@ async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(ho
 
 
 async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, root, monkeypatch):
-    monkeypatch.setattr(claims, "POLL_S", 0.02)
+    monkeypatch.setattr(claims, "POLL_S", 20 * MS)
     (root / "moved").mkdir()
     moved = replace(homes.mirror, url=f"file://{root}/moved")
     async with homes.daemon(homes.first) as head:
@@ -288,7 +288,7 @@ async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(home
         await mirrored_up_to(head, await published(head, root, 0))
         with monkeypatch.context() as patched:
             patched.setattr(Bucket, "swap", lambda *_: asyncio.Event().wait())
-            patched.setattr(claims, "TIMEOUT_S", 0.3)
+            patched.setattr(claims, "TIMEOUT_S", 300 * MS)
             with pytest.raises(UnreachableError, match="no answer"):
                 await published(head, root, 1)
         assert whole(root, 0, await head.committed(STREAM, 1))
@@ -313,7 +313,7 @@ async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_hav
     async with homes.daemon(home) as new, Single(*a_member(root, home, new.config, place)).running() as host:
         for each in new, host:
             each.driver.learn(heard)
-        async with asyncio.timeout(120):
+        async with asyncio.timeout(PATIENCE_S):
             with pytest.raises(NotRisingError):
                 await new.publish(STREAM, root / "trainer" / "0", version=2)
             assert await published(new, root, 2) == 3
@@ -350,7 +350,7 @@ async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, pla
 
 
 async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place, monkeypatch):
-    monkeypatch.setattr(restore_evidence, "_LATE_POLL_S", 0.01)
+    monkeypatch.setattr(restore_evidence, "_LATE_POLL_S", 10 * MS)
     for steps in 0, 1:
         shutil.copytree(place.folder, older := root / f"copy{steps}")
         async with homes.daemon(homes.first) as old:

@@ -9,8 +9,9 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from daemon.single import Single
 from golden.protocol_examples import public
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.config import schema
@@ -63,18 +64,19 @@ async def revoke(head, key_id):
 async def who_finds_the_replacement(heads, readers, writes=1):
     """Return the readers that open any of its first objects."""
     found, done = set(), []
-    async with heads.restore().running() as head:
+    head = Single(heads.restore().home, schema.Config.load(heads.home))
 
-        async def put(bucket, path, data, put=head.driver.fence.put):
-            await put(bucket, path, data)
-            if path.startswith("addresses/"):
-                for name, keys in readers.items():
-                    read = head_address.AddressReader()(head.driver.node, *keys)
-                    if await asyncio.gather(read, return_exceptions=True) == [head.driver.addresses]:
-                        found.add(name)
-                done.append(path)
+    async def put(bucket, path, data, put=head.driver.fence.put):
+        await put(bucket, path, data)
+        if path.startswith("addresses/"):
+            for name, keys in readers.items():
+                read = head_address.AddressReader()(head.driver.node, *keys)
+                if await asyncio.gather(read, return_exceptions=True) == [head.driver.addresses]:
+                    found.add(name)
+            done.append(path)
 
-        head.driver.fence.put = put
+    head.driver.fence.put = put
+    async with head.running():
         await until(lambda: len(done) >= writes)
     return found
 
@@ -84,7 +86,7 @@ def slow_state(monkeypatch):
     """The state is not read before the start, and then takes longer than the other objects."""
 
     async def read(*arguments, read=writer._read):
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(500 * MS)
         return await read(*arguments)
 
     monkeypatch.setattr(writer, "WAIT_S", 0)
@@ -191,7 +193,7 @@ async def test_members_find_a_head_whose_disk_is_full(heads, monkeypatch):
 
 
 async def test_an_audit_repairs_the_object_without_reading_the_roster_again(heads, monkeypatch):
-    monkeypatch.setattr(head_address, "_AUDIT_S", 0.02)
+    monkeypatch.setattr(head_address, "_AUDIT_S", 20 * MS)
     monkeypatch.setattr(roster, "remaining", remaining := mock.Mock(wraps=roster.remaining))
     async with heads.running() as head:
         path = heads.place.folder / head_address._path(head.driver.node)

@@ -15,7 +15,7 @@ from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.streams import read_tree
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.cli.cluster.keys import mirror_change
@@ -143,7 +143,7 @@ async def test_no_old_token_is_admitted_until_the_heads_own_state_is_read(heads,
         own, context = head.identity, b"patchswarm head state 1\0"
         body = decrypt(path.read_bytes(), own.node_key, context)[64:]
         path.write_bytes(encrypt(bytes(64) + body, own.node_public_key, context) if fault == "unsigned" else b"x")
-    monkeypatch.setattr(state_barrier, "WAIT_S", 0.1)
+    monkeypatch.setattr(state_barrier, "WAIT_S", 100 * MS)
     async with heads.restore().running() as head:
         await until(lambda: f"{path.name} is damaged" in "".join(head.node.service.node().problems))
         with pytest.raises(UnreachableError, match="mirror"):
@@ -188,7 +188,7 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
     async def not_retained(*_):
         raise UnknownVersionError("no longer retained")
 
-    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.1)
+    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 100 * MS)
     async with heads.running() as head:
         history = head.node.service.history
         await history.pin(STREAM, await published(head, root, 0))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.util
 import re
 import shutil
 import sys
 import urllib.request
+from unittest import mock
 
 import pytest
 from daemon.mirror.mirrored import (
@@ -25,20 +25,19 @@ from daemon.mirror.mirrored import (
     whole,
 )
 from daemon.single import Single
-from support.checkpoints import model as tensors_of
-from support.checkpoints import write
+from support import socket_ranks
 from support.mirrors import S3_BUCKET, nginx, web_server
-from support.plain_job import job
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.mirror import audit, bucket, parts, reader, service, stream, transfer, writer
+from patchswarm.daemon.mirror import audit, bucket, parts, reader, stream, transfer, writer
 from patchswarm.daemon.mirror.record import inherited_url, written_records
 from patchswarm.daemon.net.data.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.publish import heartbeat
 from patchswarm.protocol.errors import SealError
+from patchswarm.protocol.swarm import mirror_fallback
 from patchswarm.protocol.wire.manifest import MirrorRecord, Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.mirror_index import chunk_path, list_path, open_list
@@ -130,14 +129,15 @@ async def test_a_member_that_runs_hears_of_new_versions_when_it_is_cut_off(root,
 
 
 async def test_peers_are_asked_and_not_the_mirror_when_there_are_some(root, place, monkeypatch):
-    async def never(*_):
-        raise AssertionError("a chunk was taken from the mirror")
-
     head, member = await with_one_version(root, place)
-    monkeypatch.setattr(reader.Reader, "_take", never)
+    monkeypatch.setattr(reader.Reader, "_take", take := mock.AsyncMock())
+    monkeypatch.setattr(mirror_fallback, "PATIENCE_S", PATIENCE_S)
     async with Single(*head).running() as running, Single(*member).running() as linked:
+        await until(lambda: any(linked.driver.swarm.connected()) and any(running.driver.swarm.connected()))
+        take.reset_mock()
         for step in (1, 2):
             await linked.committed(STREAM, await published(running, root, step))
+        take.assert_not_called()
 
 
 async def test_a_head_that_lost_its_chunks_is_helped_out_by_the_mirror(root, place):
@@ -201,7 +201,7 @@ async def test_an_old_list_takes_nobody_back(root, place):
 
 async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(root, place, monkeypatch):
     monkeypatch.setattr(writer, "BEACON_S", 0.0)
-    monkeypatch.setattr(heartbeat, "EVERY_S", 0.05)
+    monkeypatch.setattr(heartbeat, "EVERY_S", 50 * MS)
     head, member = await with_one_version(root, place)
     async with Single(*head).running(), dials_nobody(Single(*member), monkeypatch).running() as cut_off:
         known = cut_off.driver.swarm.gossip.beacons
@@ -345,13 +345,12 @@ async def test_a_mirror_that_never_answers_holds_up_no_publish(root, monkeypatch
 
 async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypatch):
     for module in (reader, writer):
-        monkeypatch.setattr(module, "MAX_WAIT_S", 0.1)
-    monkeypatch.setattr(service, "RETRY_S", 0.1)
+        monkeypatch.setattr(module, "MAX_WAIT_S", 100 * MS)
     place = Place(root / "mount")
     head_home, head_config = a_head(root, place)
     async with Single(head_home, head_config).running() as head:
         await published(head, root, 0)
-        await until(session(head).writer.problems)
+        await until(lambda: session(head).writer.problems() and "check" in session(head)._failures)
         (problem,) = head.node.service.node().problems  # not repeated for each stream
         assert "no such directory" in problem
         place.folder.mkdir()
@@ -412,12 +411,6 @@ async def test_without_the_package_the_daemon_says_what_to_install(root, place, 
 # -- losses and slow deletes ---------------------------------------------------------------------------------
 
 
-def sizes_in(place):
-    with contextlib.suppress(FileNotFoundError):  # a temporary file was renamed
-        return {path: len(data) for path, data in place.chunks.items()}
-    return None
-
-
 def opens(place, head):
     with contextlib.suppress(ValueError, SealError):
         return open_list(place.list.read_bytes(), head.driver.swarm.gossip.mirrors[STREAM])
@@ -445,10 +438,10 @@ async def test_what_the_mirror_loses_is_uploaded_again_while_nothing_is_publishe
     head, member = await with_one_version(root, place)
     async with Single(*head).running() as running:
         await mirrored_up_to(running, await published(running, root, 1))
-        before = sizes_in(place)
+        before = place.chunks
         for lose in LOSSES.values():
             lose(place)
-            await until(lambda: sizes_in(place) == before and opens(place, running))
+            await until(lambda: place.chunks == before and opens(place, running))
             await until(lambda: not running.node.service.node().problems)
     assert await starts_from_nothing(root, member, 1)
 
@@ -478,11 +471,21 @@ async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, pla
 @pytest.mark.extended
 @pytest.mark.usefixtures("frequent_listings")
 async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_permission(root, s3, monkeypatch):
-    if not importlib.util.find_spec("torch"):  # only the ranks import it
-        pytest.skip("torch is not installed")
-    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.5)  # more listings would leave the S3 server no time for uploads
-    monkeypatch.setattr(parts, "POLL_S", 0.05)
-    monkeypatch.setattr(parts, "RETRY_S", 0.1)
+    def step():
+        with socket_ranks.Ranks(
+            [node.config.local.socket for node in (head, trainer)], next(socket_ranks.steps())
+        ) as ranks:
+            ranks.commit()
+
+    async def is_complete():
+        found = await audit.list_contents(store, record)
+        return found.chunks == before and found.index_bytes
+
+    monkeypatch.setattr(
+        audit, "MIN_INTERVAL_S", 500 * MS
+    )  # more listings would leave the S3 server no time for uploads
+    monkeypatch.setattr(parts, "POLL_S", 50 * MS)
+    monkeypatch.setattr(parts, "RETRY_S", 100 * MS)
     monkeypatch.setattr(transfer, "PATIENCE_S", 600)  # the head passes nothing on
     s3.hides_missing = True
     place, store, listing = Place(root, s3.mirror_url), bucket.Bucket(s3.mirror_url), bucket.Bucket.sizes
@@ -491,11 +494,9 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
         Single(*a_head(root, place)).running() as head,
         Single(*a_member(root, head.home, head.config, place)).running() as trainer,
     ):
-        sockets = [node.config.local.socket for node in (head, trainer)]
-        with job((sys.executable, "-P"), sockets, STREAM) as publish:
-            await asyncio.to_thread(publish, write(root / "1", tensors_of()))
-        await mirrored_up_to(head, 1)
-        record = head.driver.swarm.gossip.mirrors[STREAM]
+        await asyncio.to_thread(step)
+        await until(lambda: head.driver.swarm.downloader.planner.mirrored.get("s"))
+        record = head.driver.swarm.gossip.mirrors["s"]
         before = (await audit.list_contents(store, record)).chunks
         assert not all(map(head.store.has, before))
 
@@ -507,16 +508,14 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
         for sizes in (listing, denied_to_the_trainer):
             monkeypatch.setattr(bucket.Bucket, "sizes", sizes)
             await store.delete([list_path(record), *(chunk_path(record, name) for name in before)])
-            async with asyncio.timeout(60):
-                while (found := await audit.list_contents(store, record)).chunks != before or not found.index_bytes:  # noqa: ASYNC110
-                    await asyncio.sleep(0.2)
+            await until(is_complete)
         await until(lambda: not head.node.service.node().problems and not trainer.node.service.node().problems)
 
 
 @pytest.mark.parametrize("fault", ["hang", "fail"])
 async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, monkeypatch, fault):
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
-    monkeypatch.setattr(writer, "MAX_WAIT_S", 0.05)
+    monkeypatch.setattr(writer, "MAX_WAIT_S", 50 * MS)
     began, healed, delete = asyncio.Event(), asyncio.Event(), bucket.Bucket.delete
 
     async def faulty(self, paths):
@@ -649,7 +648,7 @@ async def test_a_daemon_stops_although_a_chunk_arrives_from_the_mirror_just_then
     async with member.running():
         await until(arriving.is_set)
         member._task.cancel()
-        _, running = await asyncio.wait([member._task], timeout=20)
+        _, running = await asyncio.wait([member._task], timeout=PATIENCE_S)
         for task in asyncio.all_tasks() - {asyncio.current_task()} if running else ():
             task.cancel()  # so that the test fails instead of hanging
         assert not running

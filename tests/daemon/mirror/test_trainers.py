@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from benchmarks.step.footprint import files_in
 from daemon.conftest import WAIT_S
 from daemon.sharded.conftest import configure, tensors
 from local_fleet import Node, clean_environment
@@ -83,7 +84,7 @@ def run(own_fleet):
 
 
 def stored_bytes(node):
-    return sum(path.stat().st_size for path in (node.home / "chunks").rglob("*") if path.is_file())
+    return sum(file.st_size for file in files_in(node.home / "chunks").values())
 
 
 @pytest.mark.parametrize("release", [None, pytest.param(FIFTH, marks=pytest.mark.extended)])

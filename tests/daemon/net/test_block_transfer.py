@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.net import block_transfer as module
 from patchswarm.daemon.net.block_transfer import SENT_AT_ONCE, SENT_EACH, BlockTransferDriver
@@ -59,7 +60,7 @@ async def test_a_peer_that_stops_reading_blocks_no_other_peer(driver):
     deaf, honest = Taker(1, takes=False), Taker(2)
     holding = asyncio.create_task(send_all(driver, deaf, 2 * SENT_AT_ONCE))
     await asyncio.sleep(0)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(PATIENCE_S):
         await send_all(driver, honest, 3)
     assert len(honest.got) == 9
     assert len(deaf.got) == SENT_EACH
@@ -67,7 +68,7 @@ async def test_a_peer_that_stops_reading_blocks_no_other_peer(driver):
 
 
 async def test_a_peer_that_stops_reading_is_disconnected(driver, monkeypatch):
-    monkeypatch.setattr(module, "DRAIN_S", 0.01)
+    monkeypatch.setattr(module, "DRAIN_S", 10 * MS)
     deaf = Taker(1, takes=False)
     await send_all(driver, deaf, 1)
     assert deaf.closed

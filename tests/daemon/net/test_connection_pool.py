@@ -9,9 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 from daemon.single import member_of
+from support import patient_peers
 from support.chunk_files import chunk_file, contents
 from support.streams import model, read_tree, write_tree
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.net import connection_pool as pool_module
 from patchswarm.daemon.net import peer as peers
@@ -21,11 +22,16 @@ from patchswarm.daemon.net.data import data_connection as connection_module
 from patchswarm.daemon.net.data.congestion import LEAST_UNSENT_BYTES, Reading
 from patchswarm.daemon.net.data.data_connection import FIRST_BUFFER_BYTES, DataConnection
 from patchswarm.daemon.net.data.priority import TrafficPriority
-from patchswarm.daemon.net.peer import SECOND_CONNECTION_S
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.data_frames import DataFrameCodec, encode_preamble
 
 STREAM = "qwen"
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """A stall of this machine earns no strike."""
+    patient_peers.apply(monkeypatch.setattr)
 
 
 @pytest.fixture
@@ -140,7 +146,7 @@ async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root
         return None
 
     monkeypatch.setattr(ConnectionPool, "dial", blocked)
-    monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 0.05)
+    monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 50 * MS)
     ways = noting_ways(monkeypatch, head)
     async with member_of(head, root) as member:
         await travels(head, member, root)
@@ -149,11 +155,11 @@ async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root
 
 
 async def test_broken_data_connections_are_replaced(head, member, root, monkeypatch):
-    monkeypatch.setattr(peers, "GROWTH_S", 0.02)
-    monkeypatch.setattr(peers, "REOFFER_S", 0.05)
-    for connection in connections_of(head):
+    monkeypatch.setattr(peers, "GROWTH_S", 20 * MS)
+    monkeypatch.setattr(peers, "REOFFER_S", 50 * MS)
+    for connection in (broken := set(connections_of(head))):
         connection.close()
-    await until(lambda: connections_of(head) == [] or not set(connections_of(head)))
+    await until(lambda: broken.isdisjoint(connections_of(head)))
     await until(lambda: connections_of(head) and connections_of(member))
     await travels(head, member, root)
 
@@ -162,7 +168,7 @@ async def refused(head, preamble):
     """Whether the head closes a data connection with this preamble."""
     reader, writer = await asyncio.open_connection("127.0.0.1", int(head.config.node.listen.rpartition(":")[2]))
     writer.write(preamble)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(10_000 * MS):
         try:
             end = await reader.read()
         except ConnectionResetError:
@@ -215,12 +221,15 @@ async def test_a_lossy_wan_path_gets_a_second_connection_and_a_local_one_does_no
 
 
 async def test_loss_detected_at_both_ends_gives_two_connections_not_three(head, member, monkeypatch):
+    monkeypatch.setattr(peers, "SECOND_CONNECTION_S", 3600)
     monkeypatch.setattr(congestion, "NEAR_S", 0.0)
     for connected in (head.driver.peers, member.driver.peers):
         connected.uplink.mark_lossy()
         connected.monitor.sent()
-    await until(lambda: len(connections_of(member)) == 2)
-    await asyncio.sleep(1.5 * SECOND_CONNECTION_S)
+    await until(lambda: len(connections_of(member)) == len(connections_of(head)) == 2)
+    (peer,) = member.driver.peers.by_number.values()
+    peer._add_if_one()  # the dialing side's wait ends
+    await asyncio.sleep(500 * MS)
     assert len(connections_of(member)) == len(connections_of(head)) == 2
 
 
@@ -302,16 +311,16 @@ async def test_a_connection_detects_when_its_buffers_limit_it(
 
 
 async def test_connections_are_polled_only_while_data_is_being_sent(monkeypatch):
-    monkeypatch.setattr(pool_module, "LOOK_S", 0.001)
+    monkeypatch.setattr(pool_module, "LOOK_S", MS)
     looks = []
     connection = SimpleNamespace(watch=lambda: looks.append(1) or len(looks) % 5 != 0, is_sending=False)
     watch = ConnectionMonitor(lambda: [connection], TrafficPriority())
     running = asyncio.create_task(watch.run())
-    await asyncio.sleep(0.02)
+    await asyncio.sleep(20 * MS)
     assert looks == []
     watch.sent()
     await until(lambda: len(looks) == 5)
-    await asyncio.sleep(0.02)
+    await asyncio.sleep(20 * MS)
     assert len(looks) == 5
     watch.sent()
     await until(lambda: len(looks) == 10)

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 from support.chunk_files import chunk_file
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net.data import data_connection as module
@@ -51,7 +51,7 @@ class Ends:
         return self
 
     async def next(self):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(PATIENCE_S):
             return await self.came.get()
 
     async def close(self):
@@ -82,7 +82,7 @@ async def stalled(ends, name, chunk):
         socket.SOL_SOCKET, socket.SO_RCVBUF, SIZE // 16
     )  # otherwise the two buffers together hold a chunk
     task = asyncio.create_task(ends.near.send(name, chunk))
-    await until(lambda: ends.near.is_full and time.monotonic() - ends.near._sent_at_s > 0.1)
+    await until(lambda: ends.near.is_full and time.monotonic() - ends.near._sent_at_s > 100 * MS)
     return task
 
 
@@ -131,7 +131,7 @@ async def test_a_peer_that_does_not_read_does_not_block_the_event_loop(ends):
     data = sealed(1)
     task = await stalled(ends, digest(data), chunk_file(data))
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.05):
+        async with asyncio.timeout(50 * MS):
             await ends.near.ready()
     assert not task.done()
     ends.far.resume_reading()
@@ -146,7 +146,7 @@ async def test_a_connection_that_breaks_in_mid_chunk_ends_the_send(ends, side):
     data = sealed(1)
     task = await stalled(ends, digest(data), chunk_file(data))
     getattr(ends, side).close()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         assert not await task
         await ends.near.gone.wait()
         await ends.near.ready()
@@ -160,7 +160,7 @@ async def test_a_file_that_is_shorter_than_its_chunk_closes_the_connection(ends,
         (path,) = [path for path in tmp_path.rglob("*") if path.is_file()]
         os.truncate(path, SIZE // 2)
         assert not await ends.near.send(name, chunk)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         await ends.far.gone.wait()
     assert ends.came.empty()
 
@@ -170,7 +170,7 @@ async def test_the_last_data_arrives_before_the_connection_closes(ends):
     assert await ends.near.send(digest(data), chunk_file(data))
     finishing = asyncio.create_task(ends.near.finish())
     assert await ends.next() == (digest(data), data)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         await finishing
 
 
@@ -193,6 +193,7 @@ async def test_a_chunk_that_may_not_be_cached_is_read_in_a_thread_and_verified(s
 
 
 async def test_a_chunk_that_arrives_in_many_small_packets_takes_few_reads(ends, monkeypatch):
+    monkeypatch.setattr(module, "GATHER_S", PATIENCE_S)  # so the count does not depend on this machine's speed
     data, part, reads = sealed(1), 16 * 1024, []
     monkeypatch.setattr(
         DataConnection,
@@ -215,14 +216,14 @@ async def test_the_receive_buffer_is_far_larger_than_the_low_water_mark(ends):
 async def test_every_part_of_a_slow_chunk_is_reported_as_progress(ends):
     data = sealed(1)[: SIZE // 32]
     ends.far._expected = lambda _: len(data)
-    task = asyncio.create_task(slowly(ends, data, 8 * 1024, 0.04))
+    task = asyncio.create_task(slowly(ends, data, 8 * 1024, 40 * MS))
     await until(lambda: ends.far.received_bytes > len(data) // 4)
     assert ends.far.received_bytes < len(data) * 3 // 4
     await task
     assert await ends.next() == (digest(data), data)
 
 
-async def slowly(ends, data, part, pause_s=0.001):
+async def slowly(ends, data, part, pause_s=MS):
     """Send a chunk packet by packet, as a slow path delivers it."""
     whole = ends.near._codec.header(digest(data), len(data)) + data
     for begin in range(0, len(whole), part):
@@ -258,7 +259,8 @@ async def test_probes_follow_a_chunk_that_is_not_fully_acknowledged(ends, monkey
     await until(lambda: ends.far.received_bytes == padding + 3 * (chunk + MAX_PROBES * probe))
 
 
-async def test_bbr_is_reset_after_a_pause(ends):
+async def test_bbr_is_reset_after_a_pause(ends, monkeypatch):
+    monkeypatch.setattr(module, "PAUSE_S", PATIENCE_S)
     connection, anew = ends.near, []
     connection._congestion.restart_bbr = anew.append
 
@@ -292,6 +294,6 @@ async def test_excessive_or_empty_padding_closes_the_connection(ends, size):
     ends.far._expected = lambda _: None
     await pad(ends.near, 1)
     await pad(ends.near, size)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         await ends.far.gone.wait()
     assert ends.came.empty()

@@ -7,6 +7,7 @@ import pytest
 from local_fleet import free_port
 from support.homes import STREAM, Cluster
 from support.streams import model
+from support.timing import MS, until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home
@@ -22,9 +23,9 @@ from patchswarm.protocol.wire.manifest import Route
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(head_search, "TURN_S", 0.05)
-    monkeypatch.setattr(head_search, "RETRY_S", 0.1)
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.1)
+    monkeypatch.setattr(head_search, "TURN_S", 50 * MS)
+    monkeypatch.setattr(head_search, "RETRY_S", 100 * MS)
+    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
 
 
 def invite(cluster, config=None):
@@ -53,15 +54,15 @@ async def test_a_host_behind_nat_finds_the_head_and_gets_the_next_version_as_a_s
         host = await cluster.start("host")
         if way == "peer":
             await cluster.join("peer")
-            await cluster.until(lambda: len(list(host.driver.swarm.connected())) == 2)
+            await until(lambda: len(list(host.driver.swarm.connected())) == 2)
         await cluster.head.driver.persist()
         file = await cluster.backup()
         await cluster.served("host", (await cluster.publish(model(1))).version)
         address = await move(cluster, file)
         if way == "--address":
             assert (await cluster.command("host", "join", token, "--site=host", "--address", address)).exit_code == 0
-        async with asyncio.timeout(30):
-            await cluster.until(lambda: host.driver.node in cluster.head.driver.swarm.gossip.connected)
+        async with asyncio.timeout(30_000 * MS):
+            await until(lambda: host.driver.node in cluster.head.driver.swarm.gossip.connected)
         assert (await cluster.publish(model(1, 1))).version == 2
         assert await cluster.served("host", 2) == model(1, 1)
         assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == 2]
@@ -71,14 +72,13 @@ async def test_a_token_from_before_the_move_leads_to_the_head_and_the_mirror_alo
     (root / "mirror").mkdir()
     async with Cluster(root, mirror={"url": f"file://{root}/mirror"}) as cluster:
         await enroll(cluster, "never started", token := invite(cluster))
-        await cluster.until(lambda: any(root.glob("mirror/addresses/" + "?" * 32)))
-        (path,) = root.glob("mirror/addresses/*")
+        (path,) = await until(lambda: list(root.glob("mirror/addresses/" + "?" * 32)))
         before = path.read_bytes()
         address = await move(cluster, await cluster.backup())
-        await cluster.until(lambda: path.read_bytes() != before)
+        await until(lambda: path.read_bytes() != before)
         assert (await enroll(cluster, "new", token)).issuer == address
         host = await cluster.start("never started")
-        await cluster.until(lambda: any(host.driver.swarm.connected()))
+        await until(lambda: any(host.driver.swarm.connected()))
 
         for secret in address.encode(), cluster.head.identity.node_public_key:
             assert secret not in path.read_bytes()

@@ -7,9 +7,9 @@ import time
 
 import numpy as np
 import pytest
-from daemon.single import head_of, member_of, short_path
+from daemon.single import head_of, member_of
 from support.checkpoints import files_of, model, stepped, write
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.config.schema import Config, Limits
@@ -18,12 +18,6 @@ from patchswarm.daemon.runtime.threads import Reserved
 
 STREAM = "qwen"
 MB = 1_000_000
-
-
-@pytest.fixture
-def root():
-    with short_path() as made:
-        yield made
 
 
 def checkpoint(directory, number, size=4 * MB):
@@ -60,7 +54,7 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
                 member.driver.peers.chunk_io.set_limits(Limits(download=rate))
             if len(reached_while_behind) == 4:
                 break
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(300 * MS)
         assert len(reached_while_behind) == 4
         member.driver.peers.chunk_io.set_limits(Limits())
         slot = await member.committed(STREAM, number)
@@ -97,7 +91,7 @@ async def test_an_engine_is_answered_while_long_work_occupies_all_default_thread
         await head.publish(STREAM, write(tmp_path / "2", stepped(first, np.random.default_rng(1))))
         long_work = [asyncio.get_running_loop().run_in_executor(None, over.wait) for _ in range(64)]
         try:
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(PATIENCE_S):
                 await service.renew(STREAM, held.lease, 60.0)
                 assert len((await engine.do(client.tensor_list, STREAM, 2)).tensors) == len(first)
                 async with service.open_delta(STREAM, 1, 2) as delta:

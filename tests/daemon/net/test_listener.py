@@ -6,6 +6,7 @@ import socket
 
 import pytest
 from daemon.nodes import make_head, make_member
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.errors import InUseError
 from patchswarm.daemon.net import listener as module
@@ -40,7 +41,8 @@ class Port:
 
 
 @pytest.fixture
-async def port(tmp_path):
+async def port(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "FIRST_BYTES_S", 3600)  # or it would close what a test expects to be closed at once
     made = Port(make_head(tmp_path / "head"))
     accepting = Listener(made.listening, made.head.identity.server_tls(), made.control, made.lane)
     made.accepting = accepting
@@ -54,7 +56,7 @@ async def port(tmp_path):
 
 async def closed(reader):
     """Wait until the other side has closed."""
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         try:
             return await reader.read() == b""
         except ConnectionResetError:
@@ -65,7 +67,7 @@ async def works(port, tmp_path):
     """Whether a member still gets in."""
     home = make_member(port.head, tmp_path / "member")
     tls = Identity.load(home).client_tls()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         _, writer = await asyncio.open_connection("127.0.0.1", port.head.port, ssl=tls)
         assert await port.controls.get() is not None
     writer.close()
@@ -82,7 +84,7 @@ async def test_a_preamble_is_read_whole_however_it_is_split(port):
     for byte in preamble:
         writer.write(bytes([byte]))
         await writer.drain()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         assert await port.lanes.get() == preamble
     writer.close()
 
@@ -101,7 +103,7 @@ GARBAGE = {
 async def test_garbage_is_disconnected_and_does_no_harm(port, tmp_path, said):
     reader, writer = await port.dial()
     writer.write(said)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         with contextlib.suppress(ConnectionResetError):
             await reader.read()  # to its end: an alert may come first
     writer.close()
@@ -109,7 +111,7 @@ async def test_garbage_is_disconnected_and_does_no_harm(port, tmp_path, said):
 
 
 async def test_a_silent_client_is_disconnected(port, tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_BYTES_S", 0.1)
+    monkeypatch.setattr(module, "FIRST_BYTES_S", 100 * MS)
     reader, writer = await port.dial()
     assert await closed(reader)
     writer.close()
@@ -118,7 +120,7 @@ async def test_a_silent_client_is_disconnected(port, tmp_path, monkeypatch):
 
 
 async def test_an_endless_preamble_is_disconnected(port, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_BYTES_S", 0.1)
+    monkeypatch.setattr(module, "FIRST_BYTES_S", 100 * MS)
     reader, writer = await port.dial()
     writer.write(encode_preamble(LANE, KEY)[:20])
     assert await closed(reader)
@@ -127,7 +129,7 @@ async def test_an_endless_preamble_is_disconnected(port, monkeypatch):
 
 
 async def test_an_endless_handshake_is_disconnected(port, tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_BYTES_S", 0.1)
+    monkeypatch.setattr(module, "FIRST_BYTES_S", 100 * MS)
     reader, writer = await port.dial()
     writer.write(b"\x16\x03\x01\x02\x00\x01")
     assert await closed(reader)

@@ -1,19 +1,9 @@
 """Reports of a lossy path between whole daemons."""
 
-import pytest
-from daemon.single import head_of, member_of, short_path
+from daemon.single import member_of, short_path
 from support.timing import until
 
 from patchswarm.daemon.net.data.congestion import LEAST_STRAY, Path
-
-pytestmark = pytest.mark.timeout(60)
-
-
-@pytest.fixture
-async def head():
-    with short_path() as root:
-        async with head_of(root) as head:
-            yield head
 
 
 async def test_loss_that_one_host_sees_is_known_at_both_ends_of_the_path_and_nowhere_else(head):

@@ -7,6 +7,7 @@ import time
 
 import pytest
 from support.chunk_files import chunk_file, contents
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.net import peer as module
 from patchswarm.daemon.net.data import uploader
@@ -113,7 +114,7 @@ class Wire:
 
     async def hear(self):
         """The next message of the peer; None when it has closed."""
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(PATIENCE_S):
             while not self.heard:
                 try:
                     data = await self.reader.read(65536)
@@ -125,7 +126,7 @@ class Wire:
         return self.heard.pop(0)
 
     async def ended(self):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(PATIENCE_S):
             await self.running
 
     async def close(self):
@@ -145,7 +146,7 @@ async def wire():
 @pytest.fixture
 def no_wait(monkeypatch):
     """Send chunks over TLS at once when there is no data connection."""
-    monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 0.02)
+    monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 20 * MS)
 
 
 class FakeConnection:
@@ -341,7 +342,7 @@ async def test_a_queued_chunk_can_be_withdrawn(wire):
     connection.taken.set()
     for _ in range(2):
         await connection.sent.get()
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(10 * MS)
     assert connection.sent.empty()
     assert wire.heard == []
     connection.close()
@@ -385,17 +386,17 @@ async def test_a_data_connection_that_opens_while_its_peer_is_closing_is_closed(
 
 
 async def test_a_peer_whose_data_connections_broke_is_offered_another(monkeypatch):
-    monkeypatch.setattr(module, "GROWTH_S", 0.01)
-    monkeypatch.setattr(module, "REOFFER_S", 0.02)
+    monkeypatch.setattr(module, "GROWTH_S", 10 * MS)
+    monkeypatch.setattr(module, "REOFFER_S", 20 * MS)
     wire = await Wire(None).open()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE_S):
         assert await wire.owner.offers.get() is wire.peer
     await wire.close()
 
 
 async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them(monkeypatch):
-    monkeypatch.setattr(module, "GROWTH_S", 0.01)
-    monkeypatch.setattr("patchswarm.daemon.net.data.pool_size.TRIAL_S", 0.03)
+    monkeypatch.setattr(module, "GROWTH_S", 10 * MS)
+    monkeypatch.setattr("patchswarm.daemon.net.data.pool_size.TRIAL_S", 30 * MS)
     wire = await Wire("host:1").open()
     connection = FakeConnection(wire.peer)
     connection.is_full = connection.path_is_full = True
@@ -410,7 +411,7 @@ async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them(m
     for request in range(3):
         wire.peer.uploader.serve(request, NAME, secure=False)
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.1):
+        async with asyncio.timeout(100 * MS):
             await wire.hear()
     connection.path_is_full = False  # until now, more connections would have added nothing
     assert await wire.hear() == Widen()

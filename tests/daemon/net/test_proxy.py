@@ -7,6 +7,7 @@ import subprocess
 import pytest
 from local_fleet import CommandError, Node
 from support.checkpoints import files_of, model, write
+from support.timing import MS
 
 from patchswarm.daemon.config.proxy import Proxy
 from patchswarm.daemon.config.schema import Node as NodeConfig
@@ -65,7 +66,7 @@ async def test_the_whole_reply_is_read_and_a_refusal_names_the_proxy(lines, erro
     async def answer(reader, writer):
         requests.append(await reader.readuntil(b"\r\n\r\n"))
         for line in lines:
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(5 * MS)
             writer.write(line)
         if error is None:
             writer.write(await reader.readexactly(4))

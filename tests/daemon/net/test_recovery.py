@@ -9,7 +9,7 @@ import time
 import pytest
 from daemon.single import member_of
 from support.checkpoints import model, write
-from support.timing import until
+from support.timing import until, wait_until
 
 from patchswarm.protocol.wire.manifest import Beacon
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -33,13 +33,14 @@ main()
         pytest.param(48, "48.0 h ahead", False, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.preload("patchswarm.daemon")
 def test_a_wrong_clock_is_named_and_leaves_no_trace(own_fleet, tmp_path, hours, words, restart):
     marker = tmp_path / "wrong clock"
     marker.touch()
     host = own_fleet.add("host", "b", start=False)
     host.daemon = (sys.executable, "-P", "-c", SHIFTED_DAEMON, str(marker), str(hours * 3600), "daemon")
     host.start()
-    asyncio.run(until(lambda: any(words in problem for problem in host.client.node().problems), 60))
+    wait_until(lambda: any(words in problem for problem in host.client.node().problems))
     if restart:
         host.stop()
     marker.unlink()

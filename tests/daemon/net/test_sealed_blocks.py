@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 from daemon.single import head_of, member_of, short_path
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net import block_transfer
@@ -41,7 +41,7 @@ async def test_every_block_arrives_by_the_way_that_suits(monkeypatch, case):
             if case == "low limit":
                 serving.chunk_io.set_limits(Limits(upload=block_transfer._WHOLE_BLOCK_RATE - 1))
             await until(lambda: serving.data_connections() and asking.data_connections())
-            async with asyncio.timeout(20):  # far less than a request's own timeout
+            async with asyncio.timeout(20_000 * MS):  # far less than a request's own timeout
                 assert await asking.blocks.fetch(bytes(32), range(len(BLOCKS)), DIGESTS) == dict(enumerate(BLOCKS))
     assert bool(frames) is (case not in ("other site", "low limit"))
     assert not any(block[:64] in frame for frame in frames for block in BLOCKS if len(block) > 64)

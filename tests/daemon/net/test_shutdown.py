@@ -6,23 +6,16 @@ import inspect
 import numpy as np
 import pytest
 from daemon.nodes import free_port
-from daemon.single import head_of, member_of, short_path
+from daemon.single import head_of, member_of
 from support.checkpoints import files_of, model, write
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net import peers
 from patchswarm.protocol.wire.messages import Bye
 
-pytestmark = pytest.mark.timeout(120)
 STREAM = "qwen"
 MIB = 1 << 20
-
-
-@pytest.fixture
-def root():
-    with short_path() as made:
-        yield made
 
 
 def listen():
@@ -44,7 +37,7 @@ def note_messages(node):
 @pytest.mark.extended
 async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_twice(root, tmp_path, monkeypatch):
     """tests/protocol/swarm/test_core.py checks how soon it continues, in virtual time."""
-    monkeypatch.setattr(peers, "LEAVE_S", 60.0)  # a busy machine must not cut the hand-over short
+    monkeypatch.setattr(peers, "LEAVE_S", PATIENCE_S)  # a busy machine must not cut the hand-over short
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(96 * MIB)})
     async with head_of(root) as head, member_of(head, root, "relay", site="b", listen=listen()) as relay:
         published = await head.publish(STREAM, directory)
@@ -56,7 +49,7 @@ async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_
             await until(lambda: got["site"] > 2 * MIB)
             await relay.stop()
             await until(lambda: Bye("stopping") in heard)
-            slot = await receiver.committed(STREAM, 1, within_s=60)
+            slot = await receiver.committed(STREAM, 1)
             assert got["site"] < published.patch_bytes, "the relay stopped in the middle"
             assert sum(got.values()) <= published.patch_bytes + MIB, "the chunks in flight arrived"
             assert files_of(slot.path) == files_of(directory)
@@ -68,12 +61,13 @@ async def test_a_node_without_transfers_stops_at_once(root, monkeypatch):
         await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
         heard = note_messages(head)
         await member.stop()
-        await until(lambda: Bye("stopping") in heard)
-        assert not head.driver.peers.by_number
+        await until(lambda: Bye("stopping") in heard and not head.driver.peers.by_number)
 
 
-async def test_after_its_bye_a_node_lets_the_peer_close_first(root):
+async def test_after_its_bye_a_node_lets_the_peer_close_first(root, monkeypatch):
     """Otherwise a peer that is writing would find the connection reset and never read the Bye."""
+    monkeypatch.setattr("patchswarm.daemon.net.peer.HANG_UP_S", PATIENCE_S)
+    monkeypatch.setattr(peers, "LEAVE_S", PATIENCE_S)
     closed = []
 
     def note_close(name, node):
@@ -95,7 +89,7 @@ async def test_after_its_bye_a_node_lets_the_peer_close_first(root):
 
 
 async def test_a_peer_that_stops_reading_does_not_delay_shutdown(root, tmp_path, monkeypatch):
-    monkeypatch.setattr(peers, "LEAVE_S", 0.3)
+    monkeypatch.setattr(peers, "LEAVE_S", 300 * MS)
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(64 * MIB)})
     async with head_of(root) as head, member_of(head, root) as member:
         member.driver.peers.chunk_io.set_limits(Limits(download=64 * 1024))  # reads next to nothing
@@ -111,7 +105,7 @@ async def test_a_stopping_node_neither_dials_nor_accepts(root):
         await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
         await head.driver.leave()
         await until(lambda: not member.driver.peers.by_number)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(PATIENCE_S):
             await member.driver.handshaker.dial(head.config.node.listen)  # returns when the connection has ended
         assert not head.driver.peers.by_number
         assert not member.driver.peers.by_number

@@ -13,7 +13,7 @@ from daemon.single import Single, member_of
 from local_fleet import Node
 from msgspec.structs import replace
 from support.released import released_command
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
@@ -30,11 +30,12 @@ from patchswarm.protocol.wire.signatures import peek, sign
 async def run(home, *arguments, expect=0):
     result = await asyncio.to_thread(CliRunner().invoke, main, [*map(str, arguments), "--home", str(home)])
     assert result.exit_code == expect, result.output
-    return result.stderr if expect else result.stdout.splitlines()[-1]
+    return result.stderr
 
 
-async def invite(node, uses=1):
-    return await run(node.home.root, "invite", "--uses", uses)
+async def invite(node, *options):
+    """Run `invite` in its own process, because the daemons in this one log to standard output."""
+    return await asyncio.to_thread(Node(node.home.root.parent, node.home.root.name, "").invite, *options)
 
 
 async def join(home, token, *arguments, expect=0):
@@ -59,7 +60,7 @@ async def standby(head, root):
 
 
 async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head, standby, root):
-    token = await invite(head, 2)
+    token = await invite(head, "--uses=2")
     await join(root / "one", token)
     await until(lambda: len(standby.driver.swarm.gossip.nodes) == 3)
     await head.stop()
@@ -71,7 +72,7 @@ async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head,
 
 
 async def test_another_issuer_cannot_give_the_right_to_publish(head, standby, root):
-    token = decode_token(await run(head.home.root, "invite", "--publish", "s"))
+    token = decode_token(await invite(head, "--publish", "s"))
     assert not token.grant
     (standby.home.invites / (name := f"{token.invite.hex()}.json")).write_bytes((head.home.invites / name).read_bytes())
     elsewhere = replace(token, issuer=standby.driver.node, addresses=standby.config.node.addresses)
@@ -85,7 +86,7 @@ async def test_another_issuer_cannot_give_the_right_to_publish(head, standby, ro
 
 
 async def test_a_withdrawal_on_one_issuer_holds_on_the_other(head, standby, root):
-    first, second = await invite(head, 5), await invite(head, 5)
+    first, second = await invite(head, "--uses=5"), await invite(head, "--uses=5")
     await run(head.home.root, "invite", "--withdraw", decode_token(first).invite.hex())
     await run(standby.home.root, "invite", "--withdraw", second)
     await until(lambda: all(node.driver.swarm.gossip.members.revoked == 2 for node in (head, standby)))
@@ -94,12 +95,12 @@ async def test_a_withdrawal_on_one_issuer_holds_on_the_other(head, standby, root
             assert "withdrawn" in await join(
                 root / "x", token, "--address", node.config.node.listen, expect=Exit.REFUSED
             )
-    listed = json.loads(await run(head.home.root, "invite", "--list", "--json"))["invites"]
+    listed = json.loads(await invite(head, "--list", "--json"))["invites"]
     assert [each["uses_left"] for each in listed] == [0]  # only the standby's own invite
 
 
 async def test_another_issuer_refuses_single_use_altered_and_expired_tokens(head, standby, root):
-    single, token = await invite(head), decode_token(await invite(head, 2))
+    single, token = await invite(head), decode_token(await invite(head, "--uses=2"))
     await head.stop()
     address = "--address", standby.config.node.listen
     assert re.search(r"node .*created", await join(root / "x", single, *address, expect=Exit.REFUSED))
@@ -123,7 +124,7 @@ async def test_a_proof_holds_only_for_its_node_and_a_valid_key(head, standby):
 
 
 async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, root):
-    token = await invite(head, 9)
+    token = await invite(head, "--uses=9")
     for name in ("one", "two"):
         await join(root / name, token)
     assert head.node.service.peers() == []
@@ -139,7 +140,7 @@ async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, 
 
 async def test_a_node_without_an_issuer_among_its_neighbors_is_renewed(head, root, monkeypatch):
     monkeypatch.setattr(topology.Topology, "wanted", lambda _, **__: set())
-    monkeypatch.setattr(renewal, "ASK_EVERY_S", 0.2)
+    monkeypatch.setattr(renewal, "ASK_EVERY_S", 200 * MS)
     async with member_of(head, root, "relay", listen=f"127.0.0.1:{free_port()}") as relay:
         monkeypatch.setattr(relay, "identity", head.identity)  # the CA signs for `far`, whose only seed is the relay
         async with member_of(relay, root, "far", enrolled=UTC_NOW - dt.timedelta(days=70)) as far:
@@ -161,7 +162,7 @@ async def test_an_issuer_replaces_a_certificate_from_a_wrong_clock(root, days):
 async def test_a_released_host_joins_and_connects_with_a_reusable_token(head, root):
     old = Node(root, "old", "b")
     old.use(released_command())
-    await asyncio.to_thread(old.join, await invite(head, 2))
+    await asyncio.to_thread(old.join, await invite(head, "--uses=2"))
     await asyncio.to_thread(old.start)
     try:
         await until(lambda: any(peer.connected for peer in old.client.peers()))

@@ -9,8 +9,8 @@ from daemon.nodes import make_head
 
 from patchswarm.daemon.pki import tls
 
-HELD_S = 5.0
-"""Far less than asyncio's timeout for a TLS shutdown."""
+HELD_S = 20.0
+"""Less than asyncio's timeout for a TLS shutdown."""
 
 
 @pytest.fixture
