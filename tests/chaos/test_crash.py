@@ -11,7 +11,7 @@ from chaos_engine import Answer
 
 from patchswarm.daemon.config.schema import Storage
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.real_sync]
 
 
 @pytest.mark.timeout(600)
