@@ -15,7 +15,7 @@ from daemon.single import Single, head_of, member_of
 from support import tampering
 from support.streams import model, resharded, write_tree
 from support.tampering import OPERATIONS, exact_tree
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import LocalError, UnknownVersionError
@@ -41,6 +41,10 @@ class Fleet:
     def published(self, version):
         return exact_tree(self.root / "trainer" / str(version))
 
+    def served(self, name, path):
+        with self.nodes[name].node.replicas[STREAM].slots._lock:  # a verification replaces the state file
+            return exact_tree(Path(path))
+
     async def publish(self):
         """Publish a step, sometimes with another layout, and compare it on both nodes as soon as it is served."""
         self.version += 1
@@ -48,8 +52,8 @@ class Fleet:
         tree["state.json"] = b"x" * (2 + self.version // 3)
         await self.nodes["head"].publish(STREAM, write_tree(self.root / "trainer" / str(self.version), tree))
         for name, node in self.nodes.items():
-            slot = await node.committed(STREAM, self.version, within_s=90)
-            assert exact_tree(slot.path) == self.published(self.version), name
+            slot = await node.committed(STREAM, self.version)
+            assert self.served(name, slot.path) == self.published(self.version), name
         assert exact_tree(self.outside) == self.outside_tree, "files outside the slots were changed"
 
     @contextlib.asynccontextmanager
@@ -62,7 +66,7 @@ class Fleet:
 
     @contextlib.asynccontextmanager
     async def between_steps(self, name):
-        await until(lambda: not self.nodes[name].node.replicas[STREAM].schedule.needed(), 90)
+        await until(lambda: not self.nodes[name].node.replicas[STREAM].schedule.needed())
         async with self.nodes[name].node.replicas[STREAM].building_lock:
             yield
 
@@ -103,12 +107,12 @@ class Fleet:
     async def read(self, name):
         with contextlib.suppress(UnknownVersionError):  # a refusal is truthful too
             async with self.leased(name) as lease:
-                assert exact_tree(Path(lease.path)) == self.published(lease.version)
+                assert self.served(name, lease.path) == self.published(lease.version)
 
     async def verify(self, name):
         for check in await self.nodes[name].node.service.verify(STREAM, repair=True):
             if not (check.left or check.problem or check.twin) and check.version == self.version:
-                assert exact_tree(Path(check.path)) == self.published(check.version)
+                assert self.served(name, check.path) == self.published(check.version)
 
     async def pull(self, name):
         out = self.root / "pulled"
@@ -121,12 +125,12 @@ class Fleet:
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
-    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 0.05)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 50 * MS)
+    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 50 * MS)
     monkeypatch.setattr(schedule, "READ_WINDOW_S", 0.0)
-    monkeypatch.setattr(monitor, "AUDIT_S", 0.2)
-    monkeypatch.setattr(scrubber, "RETRY_S", 0.05)
-    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.2)
+    monkeypatch.setattr(monitor, "AUDIT_S", 200 * MS)
+    monkeypatch.setattr(scrubber, "RETRY_S", 50 * MS)
+    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 200 * MS)
 
 
 @contextlib.asynccontextmanager

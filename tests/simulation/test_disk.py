@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 from daemon_simulator.disk import Disks
+from support.timing import MS
 
 from patchswarm.storage.catalog.database import Catalog, LeaseRow
 from patchswarm.storage.chunk_store import ChunkStore
@@ -141,7 +142,7 @@ def test_a_capture_shows_one_moment_while_another_thread_writes(disk, monkeypatc
         saved = save(path, found)
         if path == str(first) and writer.ident is None:
             writer.start()
-            writer.join(0.2)
+            writer.join(200 * MS)
         return saved
 
     write(b"old")

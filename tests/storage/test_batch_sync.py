@@ -4,6 +4,7 @@ import shutil
 import threading
 
 import pytest
+from support.timing import PATIENCE_S
 
 from patchswarm.storage import batch_sync
 from patchswarm.storage.chunk_store import ChunkStore
@@ -36,7 +37,7 @@ def test_on_a_busy_file_system_every_file_and_directory_is_flushed_concurrently(
         inodes.add(files.fstat(fd).st_ino)
         if len(inodes) >= 8:
             overlapping.set()
-        assert overlapping.wait(20)
+        assert overlapping.wait(PATIENCE_S)
 
     monkeypatch.setattr(batch_sync, "_syncfs_is_cheap", lambda *_: False)
     monkeypatch.setattr(Files, "sync", sync)

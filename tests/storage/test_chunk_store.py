@@ -3,6 +3,7 @@
 import threading
 
 import pytest
+from support.timing import PATIENCE_S
 
 from patchswarm.protocol.ids import digest
 from patchswarm.storage import chunk_store
@@ -231,7 +232,7 @@ class Slow(Files):
 
     def pread(self, fd, size, offset):
         self.opened.set()
-        assert self.may_go_on.wait(10)
+        assert self.may_go_on.wait(PATIENCE_S)
         return super().pread(fd, size, offset)
 
 
@@ -243,11 +244,11 @@ def test_a_file_that_is_being_read_is_not_written_over(tmp_path):
     got = []
     reader = threading.Thread(target=lambda: got.append(store.get(NAME)))
     reader.start()
-    assert files.opened.wait(10)
+    assert files.opened.wait(PATIENCE_S)
     store.remove(NAME)
     store.put(digest(other), other)
     files.may_go_on.set()
-    reader.join(10)
+    reader.join(PATIENCE_S)
     assert got == [DATA]
 
 

@@ -25,8 +25,7 @@ class GuardedSlot(Slot):
 
     def check(self):
         for backing in self.backing.values():
-            assert np.all(backing[:GUARD] == 0xA5)
-            assert np.all(backing[-GUARD:] == 0xA5)
+            assert backing[:GUARD].tobytes() == backing[-GUARD:].tobytes() == b"\xa5" * GUARD
 
 
 def valid_chunks():

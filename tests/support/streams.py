@@ -11,7 +11,7 @@ import numpy as np
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.wire.layout import match_regions
+from patchswarm.protocol.wire.layout import BLOCK_BYTES, match_regions
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.checkpoint.mapped_files import RegionTable
 from patchswarm.storage.checkpoint.reader import Source, scan
@@ -100,19 +100,20 @@ def transition(old: Source | None, new: Source) -> list[bytes]:
     table = RegionTable(new.layout)
     before = RegionTable(old.layout) if old else None
     match = match_regions(old.layout, new.layout) if old else [-1] * len(table.size)
-    spans = []
+    # A large first version only sets a test up, and small dense chunks are slow to encode.
+    spans, chunk_bytes = [], BLOCK_BYTES if old is None and new.layout.size > BLOCK_BYTES else CHUNK_BYTES
     for placed in new.layout.placed():
         was, size = match[placed.number], placed.region.size
         data = new.read(placed.file, placed.offset, size)
         base = old.read(int(before.file[was]), int(before.offset[was]), size) if old and before and was >= 0 else None
-        for at in range(0, size, CHUNK_BYTES):
-            part = slice(at, at + CHUNK_BYTES)
+        for at in range(0, size, chunk_bytes):
+            part = slice(at, at + chunk_bytes)
             spans.append(Span(placed.number, placed.region.kind, at, None if base is None else base[part], data[part]))
     # One call per few spans, so that even a small model makes several chunks.
     return [
         chunk.data
         for at in range(0, len(spans), 3)
-        for chunk in encode_spans(spans[at : at + 3], CodecOptions(), CHUNK_BYTES)
+        for chunk in encode_spans(spans[at : at + 3], CodecOptions(), chunk_bytes)
     ]
 
 

@@ -25,8 +25,9 @@ class Memory(GuardedSlot):
 
 def by_batches(before, data):
     memory = Memory(before)
+    untouched = memory.contents()
     batches = list(_batches.decode_chunk(data, memory))
-    assert memory.contents() == Memory(before).contents()
+    assert memory.contents() == untouched
     for batch in batches:
         assert batch.positions is None or np.all(np.diff(batch.positions.astype(np.int64)) > 0)
         batch.write(memory)
@@ -38,9 +39,11 @@ def by_batches(before, data):
 @pytest.mark.parametrize("kind", list(Kind))
 def test_every_kind_decodes_exactly(kind, bands, monkeypatch):
     monkeypatch.setattr(_batches, "MAX_EVENTS", 300)
-    sizes = [0, 8, 40_000, 72, 100_008, *[16] * 1100]
+    sizes = [0, 8, 40_000, 72, 100_008, 16 * 1100]
     before = {i: random_bytes(kind, 2 * size, seed=i)[:size] for i, size in enumerate(sizes)}
     after = {i: stepped(kind, data, i) if i != 2 else data for i, data in before.items()}
+    for regions in before, after:
+        regions.update(enumerate(regions[5].reshape(1100, 16), 5))
     (chunk,) = encode_spans(spans_of(kind, before, after), CodecOptions(bands), 1 << 20)
     assert by_batches(before, chunk.data) == Memory(after).contents()
     assert any(batch.scanned for batch in _batches.decode_chunk(chunk.data, Memory(before))) == (bands > 1)

@@ -294,15 +294,14 @@ def test_a_file_truncated_under_an_open_read_is_a_short_read_and_no_fault(tmp_pa
             source.read(0, 50, 50)
 
 
-def open_files():
-    return sum(1 for _ in Path("/proc/self/fd").iterdir())
+def open_files(folder):
+    return sum(fd.resolve().is_relative_to(folder) for fd in Path("/proc/self/fd").iterdir())
 
 
 def test_few_descriptors_are_open_whatever_the_number_of_files(tmp_path, monkeypatch):
     monkeypatch.setattr(reader, "OPEN_FILES", 4)
     count = 40
     write_tree(tmp_path, {f"{number:03}": b"%d" % number for number in range(count)})
-    before = open_files()
     with scan(tmp_path) as source:
         wrong = []
 
@@ -318,5 +317,5 @@ def test_few_descriptors_are_open_whatever_the_number_of_files(tmp_path, monkeyp
         for thread in threads:
             thread.join()
         assert not wrong
-        assert open_files() - before <= 4
-    assert open_files() == before
+        assert 0 < open_files(tmp_path) <= 4
+    assert not open_files(tmp_path)

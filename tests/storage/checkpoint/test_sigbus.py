@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from support.timing import PATIENCE_S
 
 from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.checkpoint.reader import scan
@@ -40,7 +41,11 @@ print("alive")
 
 def run(path, case):
     return subprocess.run(
-        [sys.executable, "-P", "-c", PROGRAM, str(path), case], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-P", "-c", PROGRAM, str(path), case],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+        check=False,
     )
 
 

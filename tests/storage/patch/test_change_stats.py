@@ -153,7 +153,7 @@ def test_tensors_larger_than_a_tile_are_whole_in_the_end(tmp_path):
 def test_memory_does_not_grow_with_the_model(tmp_path):
     warm_up()
     random = np.random.default_rng(5)
-    before = {"a": weights((12_000, 4096), random)}  # 94 MiB
+    before = {"a": Tensor("BF16", (12_000, 4096), np.tile(weights((120, 4096), random).data, 100))}  # 94 MiB
     old, new = write(tmp_path / "1", before), write(tmp_path / "2", stepped(before, random, fraction=0.001))
     del before
     compare(old, old)

@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pytest
 from storage.patch.head import Head, flip
-from support.streams import Stream, manifest_of, safetensors_bytes
+from support.streams import Stream, manifest_of, model, safetensors_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.dtypes import Kind
@@ -208,9 +208,9 @@ def test_a_trainer_that_writes_on_is_an_error(head):
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("job_blocks", [2, 64])
 def test_the_chunks_do_not_depend_on_the_number_of_threads(tmp_path, job_blocks):
-    names = []
+    names, versions = [], [model(1, steps, elements=3_000_000) for steps in (0, 1)]
     for threads in (1, 64):
-        head = Head(tmp_path / str(threads), elements=3_000_000)
+        head = Head(tmp_path / str(threads), one=versions[0], two=versions[1])
         found, _ = head.publish(threads=threads, job_bytes=job_blocks * BLOCK_BYTES)
         names.append({made.name for made in found.chunks})
     assert names[0] == names[1]

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from support.ram import use_as_ram
 from support.sums import plain_sum
+from support.timing import PATIENCE_S
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_chunk
 from patchswarm.protocol.dtypes import BITS, Kind
@@ -256,7 +257,7 @@ def test_a_spare_thread_takes_runs_only_while_a_full_chunk_is_verified(tmp_path,
         for_each(lambda _: serve(encoder, *arguments), range(2), 2)
 
     def take_together(chunk):
-        together.wait(30)
+        together.wait(PATIENCE_S)
         return Rows.take(rows, chunk)
 
     def advance_until_full(chunk, queue):

@@ -4,6 +4,7 @@ import threading
 
 import pytest
 from support.streams import Stream, manifest_of, model, read_tree
+from support.timing import MS, wait_until
 
 from patchswarm.storage.errors import SlotGoneError, SlotsBusyError
 from patchswarm.storage.verify import block_digests
@@ -64,7 +65,7 @@ class Readers:
                 return work()
             except SlotsBusyError:
                 with self.released:
-                    self.released.wait(1)
+                    self.released.wait(100 * MS)
 
 
 def test_readers_never_see_a_mix_of_two_versions(stream):
@@ -72,8 +73,8 @@ def test_readers_never_see_a_mix_of_two_versions(stream):
         for version in range(2, VERSIONS + 1):
             readers.patiently(lambda version=version: stream.commit(version - 1, version))
             readers.patiently(lambda version=version: stream.twin(version - 1, version))
+        wait_until(lambda: VERSIONS in readers.seen)
     assert not readers.wrong
-    assert max(readers.seen) == VERSIONS
     assert stream.holds(stream.slots.current(), VERSIONS)
 
 

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from daemon_simulator.disk import Disks
 from support.crashing import FaultyFiles, Stopped
-from support.streams import Stream, manifest_of, model, read_tree, resharded
+from support.streams import Stream, manifest_of, model, read_tree, resharded, write_tree
 from trainer import Trainer
 
 from patchswarm.protocol.codec import chunk as codec
@@ -259,7 +259,7 @@ def beginnings(root):
     for name, (prepare, play, count) in SCENARIOS.items():
         folder = root / "beginnings" / name.replace(" ", "-")
         for version, tree in TREES.items():
-            Stream(folder).add(version, tree)
+            write_tree(folder / "trainer" / str(version), tree)
         world = World(folder, count=count)
         prepare(world)
         world.close()
@@ -275,7 +275,8 @@ def beginnings(root):
 
 def copy_of(folder, target):
     shutil.rmtree(target, ignore_errors=True)
-    shutil.copytree(folder, target, symlinks=True)
+    shutil.copytree(folder, target, symlinks=True, ignore=lambda *_: ["trainer"])
+    (target / "trainer").symlink_to(folder / "trainer")  # it is only read
     files = Files()
     for slot in (target / "slots" / "qwen").iterdir():  # the copy stands for the original, despite its new inodes
         state = read_state(files, slot)

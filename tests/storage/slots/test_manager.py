@@ -7,6 +7,7 @@ import msgspec
 import numpy as np
 import pytest
 from support.streams import Stream, manifest_of, model, read_tree, resharded, safetensors_bytes, transition, write_tree
+from support.timing import PATIENCE_S
 
 from patchswarm.protocol.errors import BaseMismatchError, CodecError
 from patchswarm.storage.checkpoint.base import verify_base
@@ -701,7 +702,7 @@ def test_readers_are_served_while_a_long_abort_copies(stream):
         def pwrite(self, fd, data, offset):
             if threading.current_thread() is not threading.main_thread() and len(data) > 1000:
                 copying.set()
-                go_on.wait(30)
+                go_on.wait(PATIENCE_S)
             return super().pwrite(fd, data, offset)
 
     stream.files = Slow()
@@ -709,7 +710,7 @@ def test_readers_are_served_while_a_long_abort_copies(stream):
     building = stream.build(2, 3)
     aborting = threading.Thread(target=building.abort)
     aborting.start()
-    assert copying.wait(30)
+    assert copying.wait(PATIENCE_S)
     lease = stream.slots.leases.take(None, 60, 0)
     assert lease.version == 2
     with pytest.raises(SlotsBusyError):

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 from support.streams import Stream, model
+from support.timing import PATIENCE_S
 
 from patchswarm.storage.errors import SlotGoneError
 
@@ -27,11 +28,11 @@ def elsewhere(lock):
     def hold():
         with lock:
             held.set()
-            over.wait(30)
+            over.wait(PATIENCE_S)
 
     thread = threading.Thread(target=hold)
     thread.start()
-    held.wait(30)
+    held.wait(PATIENCE_S)
     try:
         yield
     finally:
