@@ -163,7 +163,10 @@ class GatewayState:
     @property
     def model(self) -> Stream:
         """The stream of the model's own weights. It has no name if the gateway follows only adapters."""
-        return next((each for each in self.streams.values() if not each.adapter), None) or Stream("")
+        for each in self.streams.values():
+            if not each.adapter:
+                return each
+        return Stream("")
 
     @property
     def foremost(self) -> Stream:

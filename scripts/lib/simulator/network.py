@@ -356,7 +356,7 @@ class Network:
 
 def per_link(links: NDArray[np.intp], amounts: Floats, size: int) -> Floats:
     """Sum of the flows' `amounts` over each of `size` links; `links` has a column per flow."""
-    return np.bincount(links.ravel(), np.tile(amounts, len(links)), size).astype(np.float64, copy=False)
+    return np.bincount(links.ravel(), amounts[None].repeat(len(links), 0).ravel(), size).astype(np.float64, copy=False)
 
 
 def fair_shares(links: NDArray[np.intp], demand: Floats, free: Floats) -> tuple[Floats, Floats]:

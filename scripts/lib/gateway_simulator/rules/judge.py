@@ -81,7 +81,7 @@ class Judge:
         self.changed()
         if self._seen.now_s < self.pauses.trainer_until_s:
             turns.check_urgency(self._seen, self.pauses.trainer_since_s)
-        labels.check_registered(self._seen, registration)
+        labels.check_registered(self._seen, registration, self._served)
         self.service.registered(registration)
         self.service.check_progress(self._served)
         self.service.has_served |= not registration.problem and all(registration.streams.values())

@@ -71,9 +71,8 @@ def _check_precision(
         seen.fail("prefix", f"{what} with a cache of {cache}, but has no session")
 
 
-def check_registered(seen: Evidence, registration: Registration) -> None:
+def check_registered(seen: Evidence, registration: Registration, served: Mapping[str, int]) -> None:
     """Barriers and routers believe the registration, so it names no version that the engine has yet to load."""
-    served = seen.served()
     for stream, told in registration.streams.items():
         if told and told.version > served.get(stream, told.version):
             seen.fail("status", f"it registers {told.version}-{stream}, and serves {served}")
