@@ -13,6 +13,8 @@ from support.timing import wait_until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
 
+SHARED = "shared"
+
 
 class UnixConnection(http.client.HTTPConnection):
     """HTTP on a unix socket: what `curl --unix-socket` does."""
@@ -42,11 +44,10 @@ def west(fleet):
     return fleet.nodes["west"]
 
 
-@pytest.fixture
-def published(fleet, stream, tmp_path):
+def publish_two(fleet, stream, folder):
     """Two versions; their directories."""
     tensors = model(layers=1)
-    directories = [write(tmp_path / "1", tensors), write(tmp_path / "2", stepped(tensors, np.random.default_rng(1)))]
+    directories = [write(folder / "1", tensors), write(folder / "2", stepped(tensors, np.random.default_rng(1)))]
     for number, directory in enumerate(directories, start=1):
         fleet.head.client.publish(directory, stream=stream, label=f"step {number}")
         for node in fleet.running():
@@ -54,7 +55,14 @@ def published(fleet, stream, tmp_path):
     return directories
 
 
-def test_a_long_poll_returns_when_the_version_is_committed(fleet, stream, west, published, tmp_path):
+@pytest.fixture(scope="module")
+def published(fleet, tmp_path_factory):
+    """Two versions of SHARED, for the tests that only read."""
+    return publish_two(fleet, SHARED, tmp_path_factory.mktemp("published"))
+
+
+def test_a_long_poll_returns_when_the_version_is_committed(fleet, stream, west, tmp_path):
+    publish_two(fleet, stream, tmp_path)
     answers = []
     waiter = threading.Thread(target=lambda: answers.append(get(west, f"/v1/streams/{stream}/version?min=3&wait=60")))
     waiter.start()
@@ -65,8 +73,8 @@ def test_a_long_poll_returns_when_the_version_is_committed(fleet, stream, west, 
     assert json.loads(answer[2])["version"] == 3
 
 
-def test_a_wait_in_vain_is_a_problem_that_says_so(stream, west, published):
-    status, headers, body = get(west, f"/v1/streams/{stream}/version?min=9&wait=0.1")
+def test_a_wait_in_vain_is_a_problem_that_says_so(west, published):
+    status, headers, body = get(west, f"/v1/streams/{SHARED}/version?min=9&wait=0.1")
     problem = json.loads(body)
     assert status == 404
     assert headers["Content-Type"].startswith("application/problem+json")
@@ -83,7 +91,8 @@ def test_a_client_can_wait_for_a_stream_before_its_first_version(fleet, stream, 
     assert [version.version for version in found] == [1]
 
 
-def test_a_lease_keeps_its_version_while_newer_ones_come(fleet, stream, west, published, tmp_path):
+def test_a_lease_keeps_its_version_while_newer_ones_come(fleet, stream, west, tmp_path):
+    published = publish_two(fleet, stream, tmp_path)
     with west.client.lease(stream) as lease:
         assert lease.version == 2
         truth = files_of(published[1])
@@ -98,30 +107,31 @@ def test_a_lease_keeps_its_version_while_newer_ones_come(fleet, stream, west, pu
     fleet.check(west, stream, 5, files_of(directory))
 
 
-def test_every_host_has_a_version_under_the_same_name(fleet, stream, published):
+def test_every_host_has_a_version_under_the_same_name(fleet, published):
     for node in fleet.running():
-        with node.client.lease(stream) as lease:
-            assert lease.path == node.home / "slots" / stream / "v2"
+        with node.client.lease(SHARED) as lease:
+            assert lease.path == node.home / "slots" / SHARED / "v2"
 
 
-def test_leasing_a_version_that_is_not_here_names_it(stream, west, published):
-    with pytest.raises(UnknownVersionError, match="99"), west.client.lease(stream, 99):
+def test_leasing_a_version_that_is_not_here_names_it(west, published):
+    with pytest.raises(UnknownVersionError, match="99"), west.client.lease(SHARED, 99):
         pass
 
 
-def test_tensors_are_numpy_views_of_the_slot(stream, west, published):
-    with west.client.tensors(stream) as tensors:
+def test_tensors_are_numpy_views_of_the_slot(west, published):
+    with west.client.tensors(SHARED) as tensors:
         assert "layers.0.up.weight" in tensors
         assert tensors["layers.0.up.weight"].shape == (512, 256)
 
 
-def test_pull_copies_a_version_out(stream, west, published, tmp_path):
-    said = west.command("pull", "--stream", stream, "--out", tmp_path / "out").stdout
-    assert f"pulled {stream} version 2" in said
+def test_pull_copies_a_version_out(west, published, tmp_path):
+    said = west.command("pull", "--stream", SHARED, "--out", tmp_path / "out").stdout
+    assert f"pulled {SHARED} version 2" in said
     assert files_of(tmp_path / "out") == files_of(published[1])
 
 
-def test_pull_waits_for_a_version_to_come(fleet, stream, west, published, tmp_path):
+def test_pull_waits_for_a_version_to_come(fleet, stream, west, tmp_path):
+    publish_two(fleet, stream, tmp_path)
     pulled = []
 
     def pull():
@@ -137,21 +147,21 @@ def test_pull_waits_for_a_version_to_come(fleet, stream, west, published, tmp_pa
     assert files_of(tmp_path / "out") == files_of(directory)
 
 
-def test_versions_lists_them_newest_first(stream, west, published):
-    lines = west.command("versions", "--stream", stream).stdout.splitlines()
+def test_versions_lists_them_newest_first(west, published):
+    lines = west.command("versions", "--stream", SHARED).stdout.splitlines()
     assert lines[0].split()[:2] == ["VERSION", "LABEL"]
     assert [line.split()[0] for line in lines[1:]] == ["2", "1"]
     assert "step 2" in lines[1]
-    listed = json.loads(west.command("versions", "--stream", stream, "--json").stdout)["versions"]
+    listed = json.loads(west.command("versions", "--stream", SHARED, "--json").stdout)["versions"]
     assert [version["label"] for version in listed] == ["step 2", "step 1"]
 
 
-def test_status_shows_streams_and_peers(fleet, stream, west, published):
-    wait_until(lambda: west.client.status(stream).state == "current")
+def test_status_shows_streams_and_peers(fleet, west, published):
+    wait_until(lambda: west.client.status(SHARED).state == "current")
     text = west.command("status").stdout
-    assert stream in text
+    assert SHARED in text
     status = json.loads(west.command("status", "--json").stdout)
-    (mine,) = [each for each in status["streams"] if each["stream"] == stream]
+    (mine,) = [each for each in status["streams"] if each["stream"] == SHARED]
     assert mine["state"] == "current"
     assert mine["lag"] == 0
     assert not mine["publisher"]
@@ -159,13 +169,13 @@ def test_status_shows_streams_and_peers(fleet, stream, west, published):
     assert {peer["site"] for peer in status["peers"]} == {"us-east/a"}
     assert len(status["peers"]) == 2
     assert any(peer["connected"] for peer in status["peers"])
-    (head_sees,) = [each for each in fleet.head.client.streams() if each.stream == stream]
+    (head_sees,) = [each for each in fleet.head.client.streams() if each.stream == SHARED]
     assert head_sees.publisher
 
 
-def test_curl_on_the_socket(stream, west, published):
+def test_curl_on_the_socket(west, published):
     path = west.home / "patchswarm.sock"
-    line = ["curl", "-sf", "--unix-socket", str(path), f"http://localhost/v1/streams/{stream}/version"]
+    line = ["curl", "-sf", "--unix-socket", str(path), f"http://localhost/v1/streams/{SHARED}/version"]
     try:
         done = subprocess.run(line, capture_output=True, text=True, check=True)
     except FileNotFoundError:
@@ -173,8 +183,8 @@ def test_curl_on_the_socket(stream, west, published):
     assert json.loads(done.stdout)["version"] == 2
 
 
-def test_files_over_http_with_range_and_etag(stream, west, published):
-    base = f"/v1/streams/{stream}/versions/2/files"
+def test_files_over_http_with_range_and_etag(west, published):
+    base = f"/v1/streams/{SHARED}/versions/2/files"
     status, _, body = get(west, base)
     listed = {file["path"]: file["size_bytes"] for file in json.loads(body)["files"]}
     assert status == 200
@@ -193,11 +203,11 @@ def test_files_over_http_with_range_and_etag(stream, west, published):
     assert (status, body) == (304, b"")
 
 
-def test_one_tensor_over_http(stream, west, published):
-    status, _, body = get(west, f"/v1/streams/{stream}/versions/2/tensors")
+def test_one_tensor_over_http(west, published):
+    status, _, body = get(west, f"/v1/streams/{SHARED}/versions/2/tensors")
     assert status == 200
     entry = next(each for each in json.loads(body)["tensors"] if each["name"] == "layers.0.norm.weight")
-    status, _, body = get(west, f"/v1/streams/{stream}/versions/2/tensors/layers.0.norm.weight")
+    status, _, body = get(west, f"/v1/streams/{SHARED}/versions/2/tensors/layers.0.norm.weight")
     assert status == 200
     whole = (published[1] / entry["file"]).read_bytes()
     assert body == whole[entry["offset"] : entry["offset"] + entry["size_bytes"]]
