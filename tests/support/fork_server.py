@@ -157,7 +157,7 @@ def run(arguments):
     """Do what the interpreter does with these arguments."""
     program, *rest = arguments[1:] if arguments[0] in {"-c", "-m"} else arguments
     is_command = program == DAEMON or program.endswith(("/patchswarm", "cli import main; main()"))
-    is_supervisor = is_command and SUPERVISORS.intersection(rest[:1])
+    is_supervisor = is_command and (SUPERVISORS.intersection(rest[:1]) or (rest[:1] == ["route"] and "--join" in rest))
     sys.argv = [program, *rest]
     if is_supervisor and (keeper := split_off_keepers()):
         run(keeper)

@@ -7,7 +7,7 @@ shares the server's seed for `hash()`. A test to which that matters is marked `r
 its files only if the test does (see no_sync.py).
 
 Commands on a host of the WAN lab are forked too, and so are those that a forked `serve`, `train` or `check` starts.
-That includes an engine of `stand_in_engine.install(forked=True)`.
+The same goes for the daemon of `route --join`, and an engine of `stand_in_engine.install(forked=True)`.
 
 A test marked `preload(*modules)` also forks its Python programs, from a server that has loaded only those modules, and
 the engines of `serve` and `check` that are Python scripts. It may add to PYTHONPATH. A server lasts for the whole run,

@@ -14,7 +14,7 @@ from support.timing import wait_until
 torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import save  # noqa: E402
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.preload("torch", "patchswarm.daemon.engines.worker")]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")]
 KEY = "sk-very-secret"
 
 

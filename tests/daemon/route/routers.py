@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import subprocess
 
 import aiohttp
 import pytest
@@ -70,6 +71,12 @@ async def route_command(node, *options, prefix=()):
         with contextlib.suppress(ProcessLookupError):
             process.kill()
         await process.wait()
+
+
+async def command(*words):
+    """Return what a command prints. CliRunner would mix in the log lines of this process's daemons."""
+    line = [COMMAND, *map(str, words)]
+    return (await asyncio.to_thread(subprocess.run, line, stdout=subprocess.PIPE, text=True, check=False)).stdout
 
 
 async def complete(client, headers=None, path="/v1/completions", **body):

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
-from click.testing import CliRunner
 from daemon.route.join_router import cluster_behind_nat
 from daemon.route.routers import (
+    command,
     complete,
     router_of,
 )
@@ -29,7 +29,6 @@ from support.timing import PATIENCE_S, until
 import patchswarm
 from daemon.route import reported, storing_fleet
 from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
-from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.constraint import Constraint
 from patchswarm.daemon.route import forwarding, haproxy, holds, placement
@@ -74,10 +73,6 @@ def during_arrival(monkeypatch, wait):
     monkeypatch.setattr(holds, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
 
 
-async def command(*words):
-    return await asyncio.to_thread(CliRunner().invoke, main, [str(each) for each in words])
-
-
 async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkeypatch):
     sessions = [{"X-Session-Id": str(number)} for number in range(3)]
     assert len({await run.who(each) for each in sessions}) == 3
@@ -110,10 +105,10 @@ async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkey
     answer = await run.router.ask("/v1/completions", data=packed, headers={"Content-Encoding": "gzip"})
     assert answer.headers["X-Weight-Version"] == "1"
 
-    table = (await command("fleet", "--stream", "qwen", "--socket", head.config.local.socket)).output
+    table = await command("fleet", "--stream", "qwen", "--socket", head.config.local.socket)
     states = {line.partition(" ago")[2].strip() for line in table.splitlines()[1:]}
     assert states == {f"{run.teacher.url} held at 1, current", "held at 2"}
-    assert "qwen: an engine is held at 1\n" in (await command("status", "--socket", head.config.local.socket)).output
+    assert "qwen: an engine is held at 1\n" in await command("status", "--socket", head.config.local.socket)
     assert (await run.client.wait_fleet("qwen", until="committed")).total == 1
     status = await run.client.fleet("qwen")
     metrics = generate_latest(FleetCollector(lambda: [status])).decode()
@@ -130,7 +125,7 @@ async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkey
     assert (await complete(run.router, weight_version={"exact_version": 2})).status == 409
 
     released = await command("release", held.node, "--endpoint", f"127.0.0.1:{free_port()},{run.router.url}")
-    assert f"{held.host} follows the latest version of qwen\n" in released.output
+    assert f"{held.host} follows the latest version of qwen\n" in released
     assert (await run.step(4)).total == 2
     assert {await run.who() for _ in range(4)} == {("trainee", 4), ("judge", 4)}
 
@@ -176,11 +171,11 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run,
     assert (await run.step(3)).total == 1
     assert (await complete(run.router, weight_version={"exact_version": 1, "wait_s": 0})).status == 503
     forced = await command("hold", run.trainee.url, "--version", 3, "--force", "--endpoint", run.router.url)
-    assert " is held at version 3 of qwen\n" in forced.output
+    assert " is held at version 3 of qwen\n" in forced
     assert await run.who(exact_version=3) == ("trainee", 3)
     for line, version in ((("hold", "--version", 3), 3), (("release",), None)):
         printed = await command(*line, run.trainee.url, "--json", "--endpoint", run.router.url)
-        (told,) = (json.loads(each) for each in printed.stdout.splitlines() if each.startswith("{"))  # others log here
+        told = json.loads(printed)
         assert (told["version"], told["reached"]) == (version, True)
 
 

@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 from daemon.route.join_router import Router, cluster_behind_nat
 from daemon.route.routers import (
+    command,
     complete,
     succeeds,
 )
@@ -23,6 +24,10 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.route.config import READY_PATH
+
+
+async def publish_token(cluster):
+    return (await command("invite", "--publish", STREAM, "--home", cluster.head.home.root)).strip()
 
 
 @contextlib.asynccontextmanager
@@ -40,7 +45,7 @@ async def streaming(cluster, router):
 @pytest.mark.extended
 async def test_two_routers_carry_a_run_while_either_or_the_head_is_down(root):
     async with cluster_behind_nat(root) as cluster:
-        token = (await cluster.command("head", "invite", "--publish", STREAM)).stdout.strip()
+        token = await publish_token(cluster)
         backup = await cluster.backup()  # which knows neither router
         a, b = (Router(cluster, name, "--join", token, "--peer-listen", f"127.0.0.1:{free_port()}") for name in "ab")
         await asyncio.gather(a.until_ready(), b.until_ready())
@@ -102,7 +107,7 @@ async def test_a_router_that_moves_while_the_head_is_down_is_ready_only_once_it_
         return await router.version()
 
     async with cluster_behind_nat(root) as cluster:
-        token = (await cluster.command("head", "invite", "--publish", STREAM)).stdout.strip()
+        token = await publish_token(cluster)
         line = "--join", token, "--reconfigure", "--shutdown-delay=0.1s", "--peer-listen"
         a, b = (Router(cluster, name, *line, f"127.0.0.1:{free_port()}") for name in "ab")
         assert await asyncio.gather(first_answer(a), first_answer(b)) == [1, 1]
@@ -141,7 +146,7 @@ async def test_haproxys_sockets_survive_a_cleaner_and_come_back_after_a_deletion
 
 async def test_only_join_joins_and_a_mistake_spends_no_token(root):
     async with Cluster(root) as cluster:
-        token = (await cluster.command("head", "invite", "--publish", STREAM)).stdout.strip()
+        token = await publish_token(cluster)
         taken = cluster.head.config.node.listen
         line = ["route", "--stream", STREAM, "--home", str(root / "new"), "--listen", f"127.0.0.1:{free_port()}"]
         for arguments, code in (

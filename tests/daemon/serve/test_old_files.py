@@ -113,7 +113,7 @@ def run(root):
 
 
 @pytest.mark.extended
-@pytest.mark.preload("torch", "patchswarm.daemon.engines.worker")
+@pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")
 def test_a_start_a_restart_and_a_second_engine_each_cost_one_load_and_no_rebuild(run):
     node = run.host()
     run.step()
@@ -128,7 +128,7 @@ def test_a_start_a_restart_and_a_second_engine_each_cost_one_load_and_no_rebuild
 
 
 @pytest.mark.extended
-@pytest.mark.preload("torch", "patchswarm.daemon.engines.worker")
+@pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")
 def test_the_nodes_of_an_engine_start_on_their_newest_files_and_keep_them_together(run):
     nodes, port = [run.host(), run.host()], str(free_port())
     for _ in range(3):
