@@ -78,13 +78,23 @@ async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(vllm, storage):
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("on_head", [False, True])
 @pytest.mark.parametrize("slots", [1, 2])
-async def test_a_later_step_that_finds_the_damage_reloads_the_engine(vllm, slots, on_head):
+async def test_a_later_step_that_finds_the_damage_reloads_the_engine(vllm, slots, on_head, monkeypatch):
     """With two slots, the damaged one has become the standby of another version by then."""
+    only_slot = asyncio.Lock() if on_head and slots == 1 else contextlib.nullcontext()
+
+    @contextlib.asynccontextmanager
+    async def holding(*given, real=Group.holding):
+        """A head refuses to publish while its only slot is leased, as for the reload after that publish's finding."""
+        async with only_slot, real(*given) as lease:
+            yield lease
+
+    monkeypatch.setattr(Group, "holding", holding)
     async with fleet_of(vllm, slots=slots, on_head=on_head) as fleet:
         await fleet.load_damaged()
         for version in (2, 3):
-            await fleet.commit(version)
-            await fleet.gateway.at(version)  # a lease on a head's only slot would postpone the next publish
+            async with only_slot:
+                await fleet.commit(version)
+            await fleet.gateway.at(version)
         await fleet.repaired(3)
         assert await fleet.step(4) == "delta"
 

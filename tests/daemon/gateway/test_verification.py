@@ -8,7 +8,7 @@ pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, weights
 from prometheus_client.parser import text_string_to_metric_families
-from support.timing import MS
+from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm.daemon.engines.checks import comparison
@@ -62,7 +62,9 @@ async def test_one_wrong_element_is_found_repaired_and_counted(serve, step, vllm
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("head", "update"), [(1, "auto"), (2, "full")], indirect=["head"])
-async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm, short_slices, monkeypatch, update):
+async def test_a_pass_survives_updates_between_all_its_slices(
+    serve, step, head, vllm, short_slices, monkeypatch, update
+):
     monkeypatch.setattr(_verifier, "LEASE_S", 0)  # one slice per lease
 
     async def starve(verifier, _follower):
@@ -73,6 +75,8 @@ async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm,
     async with serve(verify_period_s=MS, update=update, delta_check=False) as gateway:
         for version in range(1, 12):
             await step(gateway, version)
+            # The slice follows under the update's lease, which would make a head with one slot refuse the next publish.
+            await until(lambda: not head.node.replicas[host.STREAM].slots.leases.count())
             if (info := gateway.status.verification).passes:
                 break
     assert (info.passes, info.mismatches) == (1, 0), info

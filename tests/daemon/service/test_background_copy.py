@@ -21,7 +21,6 @@ from patchswarm.daemon.trainer import collective, host_copy, outage
 from patchswarm.daemon.trainer.errors import BadTensorError
 from patchswarm.daemon.trainer.publisher import suits_background
 from patchswarm.daemon.trainer.transport.channel import Channel
-from patchswarm.daemon.trainer.transport.messages import socket_path
 
 
 def state(rows=300):
@@ -144,7 +143,7 @@ async def test_a_daemon_that_takes_no_files_asks_for_blocks_or_reads_staging(run
     monkeypatch.setattr(socket, "recv_fds", lambda own, size, most: receive(own, size, most % host_copy.MAX_FILES))
     await run.step(tensors := state())
     assert run.blocks > run.directories == 0
-    socket_path(run.client.socket).unlink()
+    monkeypatch.setattr("patchswarm.daemon.trainer.transport.channel.socket_path", lambda api: api.with_name("none"))
     await run.step(tensors)
     assert run.directories == 1
 

@@ -37,12 +37,13 @@ def files(slot):
     return {file.path: (slot.path / file.path).read_bytes() for file in slot.layout.files}
 
 
-async def test_nothing_is_staged_and_the_files_equal_staged_ones(head, root):
+async def test_nothing_is_staged_and_the_files_equal_staged_ones(head, root, monkeypatch):
     client, options = Client(head.config.local.socket), {"shard_bytes": 1 << 20, "piece_bytes": 100_000}
     (root / "no-staging").touch()
     direct = Publisher("direct", client=client, staging=root / "no-staging", **options)
     await asyncio.to_thread(direct.publish, state(), dtype="float16")
-    socket_path(client.socket).unlink()  # as with a daemon of the first release
+    # As with a daemon of the first release. This one would restore a deleted socket.
+    monkeypatch.setattr("patchswarm.daemon.trainer.transport.channel.socket_path", lambda api: api.with_name("none"))
     await asyncio.to_thread(Publisher("staged", client=client, **options).publish, state(), dtype="float16")
 
     assert files(await head.committed("direct", 1)) == files(await head.committed("staged", 1))
