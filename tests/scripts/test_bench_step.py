@@ -1,6 +1,7 @@
 """The step benchmark's models, its checks and meters, and the arithmetic of its projection."""
 
 import os
+import socket
 from types import SimpleNamespace
 
 import numpy as np
@@ -87,6 +88,16 @@ def test_the_footprint_counts_cached_pages_and_deleted_files_that_are_open(tmp_p
         (tmp_path / "deleted").unlink()
         footprint.write_back(tmp_path, os.getpid())
         assert footprint.allocated_bytes(tmp_path) < 1 << 20 <= footprint.allocated_bytes(tmp_path, os.getpid())
+
+
+def test_writing_back_skips_a_descriptor_that_has_been_reused(tmp_path, monkeypatch):
+    with (tmp_path / "file").open("wb") as file, socket.socket() as other:
+        listed = footprint.files_in(tmp_path, os.getpid())
+        monkeypatch.setattr(footprint, "files_in", lambda *_: listed)
+        monkeypatch.setattr(os, "fdatasync", (synced := []).append)
+        os.dup2(other.fileno(), file.fileno())
+        footprint.write_back(tmp_path, os.getpid())
+    assert (len(listed), len(synced)) == (2, 1)
 
 
 def test_made_up_subtrees_lie_where_real_ones_do():

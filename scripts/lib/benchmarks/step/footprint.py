@@ -7,7 +7,7 @@ import ctypes
 import mmap
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -60,7 +60,10 @@ def evict(folder: Path) -> None:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def _opened(paths: Iterable[Path]) -> Iterator[int]:
-    for path in paths:
-        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-            yield file.fileno()
+def _opened(files: dict[Path, os.stat_result]) -> Iterator[int]:
+    for path, status in files.items():
+        with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as stack:
+            # A process may have reused a descriptor's number, for a folder, a socket or a pipe.
+            stack.callback(os.close, pinned := os.open(path, os.O_PATH))
+            if stat.S_ISREG((now := os.fstat(pinned)).st_mode) and now.st_dev == status.st_dev:
+                yield stack.enter_context(Path(f"/proc/self/fd/{pinned}").open("rb")).fileno()
