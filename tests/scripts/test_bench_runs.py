@@ -1,6 +1,6 @@
 """Every benchmark and each of its parts runs at a tiny size.
 
-test_bench_downloads.py has those that need downloads, and test_bench_start.py has the first start.
+test_bench_downloads.py has those that need downloads. test_bench_start.py and test_bench_sharded.py have one each.
 """
 
 import importlib.util
@@ -8,6 +8,7 @@ import re
 import shutil
 from dataclasses import replace
 from functools import partial
+from multiprocessing import forkserver
 from pathlib import Path
 
 import codec_data
@@ -17,6 +18,7 @@ from benchmarks.step import __main__ as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
 from benchmarks.week import events as week
+from rank_pool import PRELOAD
 from support import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
@@ -27,6 +29,7 @@ pytestmark = pytest.mark.extended
 ROOT = Path(__file__).parents[2]
 MIB = 2**20
 
+forks_torch = pytest.mark.preload("torch.distributed.fsdp")
 needs_lab = pytest.mark.skipif(bool(missing()), reason=f"the WAN lab needs {missing()}")
 needs_haproxy = pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")
 
@@ -46,7 +49,7 @@ def values(document):
 
 
 def only(plan, *names):
-    """Return a plan of the lab with fewer hosts. Each daemon in the lab starts without the fork server."""
+    """Return a plan of the lab with fewer hosts."""
     hosts = tuple(host for host in plan.hosts if host.name in names)
     sites = tuple(site for site in plan.sites if site.name in {host.site for host in hosts})
     return replace(plan, hosts=hosts, sites=sites, delays_s={("a", "b"): 0.005})
@@ -109,8 +112,10 @@ def test_codec_on_synthetic_weights(run, monkeypatch):
     assert 0 < found["bands 4"]["bytes"] < found["total"]
 
 
-def test_data_path(start):
-    assert len(start("benchmarks.bulkpath", "--gb 0.01 --rounds 1")["targets"]) == 2
+@pytest.mark.preload("patchswarm.daemon")
+def test_data_path(run, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.runtime.allocator.keep_freed", lambda: None)  # it would outlast the test
+    assert len(run("benchmarks.bulkpath.__main__", "--gb 0.01 --rounds 1")["targets"]) == 2
 
 
 def test_engine_as_a_client(run, monkeypatch):
@@ -118,6 +123,7 @@ def test_engine_as_a_client(run, monkeypatch):
     assert len(run("benchmarks.engine", "--mib 16 --rounds 1")["targets"]) == 6
 
 
+@forks_torch
 @pytest.mark.parametrize("part", ["many", "large"])
 def test_inside_an_engine(run, monkeypatch, part):
     monkeypatch.setattr("benchmarks.engine_cost.SHARES", (0.01,))
@@ -125,8 +131,10 @@ def test_inside_an_engine(run, monkeypatch, part):
     assert {"pause at 1.0%, ms", "relative pause at 1.0%, ms"} <= found.keys()
 
 
-def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(start):
-    found = start("benchmarks.models", "--models gpt-oss-120b --only publish --layers 8")["models"]["gpt-oss-120b"]
+@forks_torch
+def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(run, monkeypatch):
+    monkeypatch.setattr("benchmarks.models.__main__.isolate", lambda: None)  # its process group opens no socket
+    (found,) = run("benchmarks.models.__main__", "--models gpt-oss-120b --only publish --layers 8")["models"].values()
     assert found["fsdp2"]["planned_gb"] == found["megatron"]["planned_gb"] == found["gb"]
 
 
@@ -218,11 +226,16 @@ def test_every_row_of_the_step_benchmark_has_a_run():
     assert sorted(",".join(STEP_RUNS).split(",")) == sorted(step.ROWS)
 
 
+@pytest.mark.real_sync
 @pytest.mark.parametrize("rows", STEP_RUNS)
 def test_step(run, monkeypatch, rows):
+    # A process has one fork server for ranks, and later tests need more modules in it than this one.
+    forkserver.set_forkserver_preload(PRELOAD)
+    forkserver.ensure_running()
     # The cold start's test runs the GIL meter. Daemons that preload it cannot come from the fork server.
     monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
     monkeypatch.setattr("benchmarks.step.fleet.WARM_UP_STEPS", 0)
+    monkeypatch.setattr("benchmarks.step.join.BACKLOG_STEPS", 2)
     monkeypatch.setattr(step, "MISSED_STEPS", 2)
     monkeypatch.setattr(step, "OTHER_SHARES", (0.01,))
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)

@@ -15,6 +15,7 @@ LACKING = "place_segments"
 
 def test_a_host_answers_first_and_compiles_only_what_it_lacks(tmp_path, monkeypatch):
     install, measure, log = first_start.fresh_install, first_start.measure, []
+    left_out = shutil.ignore_patterns("*.pyc*", "*.tmp*", f"*.{LACKING}-*")  # other workers' temporary files vanish
 
     def install_all_but_one(folder):
         command = install(folder)
@@ -22,7 +23,7 @@ def test_a_host_answers_first_and_compiles_only_what_it_lacks(tmp_path, monkeypa
             variant.load()
         for package, cache in {(each.name.rsplit(".", 2)[0], each.cache.cache_path) for each in all_variants()}:
             copy = folder.joinpath(*package.split("."), "__pycache__")
-            shutil.copytree(cache, copy, ignore=shutil.ignore_patterns("*.pyc", f"*.{LACKING}-*"), dirs_exist_ok=True)
+            shutil.copytree(cache, copy, ignore=left_out, dirs_exist_ok=True)
         return command
 
     def measure_and_keep_log(root, *arguments):

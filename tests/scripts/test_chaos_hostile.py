@@ -5,8 +5,8 @@ import time
 
 import pytest
 from daemon.nodes import Head, make_member
-from daemon.single import head_of, short_path
 from support.little_room import keep_little
+from support.timing import until
 from targets import MISSED, exit_code
 from wanlab.attacker import ATTACKS, Attacker
 from wanlab.hostile import ALL, QUIET, WAYS, Round, Way, targets
@@ -67,24 +67,14 @@ def test_a_member_lies_for_as_long_as_it_is_told_to(tmp_path):
         witnesses.set_lies("x", "wrogn")
 
 
-@pytest.fixture
-async def head():
-    with short_path() as root:
-        async with head_of(root) as running:
-            yield running
-
-
-async def attacked(head, root, attack, until, within_s=120.0):
+async def attacked(head, root, attack, condition):
     """Carry out an attack on a head until something holds; the attacker."""
     home = make_member(Head(head.home, head.config, head.identity), root)
     attacker = Attacker(home)
     attacking = asyncio.create_task(attacker.keep_on(attack, head.config.node.listen))
     try:
-        deadline_s = time.monotonic() + within_s
-        while not until(attacker):
-            assert not attacking.done(), attacking.exception()
-            assert time.monotonic() < deadline_s, f"{attack} came to nothing"
-            await asyncio.sleep(0.02)
+        await until(lambda: attacking.done() or condition(attacker))
+        assert not attacking.done(), attacking.exception()
     finally:
         attacking.cancel()
         await asyncio.gather(attacking, return_exceptions=True)

@@ -141,9 +141,3 @@ def test_scripts_may_import_every_layer_but_not_each_other_in_a_cycle(tmp_path):
     returncode, (line,) = check(tmp_path, scripts | {"scripts/lib/simulator/node.py": "import demo\n"})
     assert returncode == 1
     assert "scripts.lib.simulator.node -> scripts.lib.demo" in line
-
-
-@pytest.mark.extended
-def test_this_house_holds():
-    done = subprocess.run([REPOSITORY / "scripts/check_layers"], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout

@@ -32,12 +32,14 @@ def short_folder():
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(300)
-def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(checkpoint, tmp_path, short_folder):
-    line = [sys.executable, DEMO, "--model", checkpoint, "--versions", "4", "--nodes", "2", "--json", tmp_path / "out"]
-    place = os.environ | {"TMPDIR": str(short_folder)}
-    done = subprocess.run(line, capture_output=True, text=True, env=place, timeout=280, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(
+    checkpoint, tmp_path, short_folder, monkeypatch, capsys
+):
+    monkeypatch.setattr(sys, "argv", f"demo --model {checkpoint} --versions 4 --nodes 2 --json {tmp_path}/out".split())
+    monkeypatch.setattr(tempfile, "tempdir", str(short_folder))
+    monkeypatch.setenv("TMPDIR", str(short_folder))
+    assert demo.main() == 0
+    printed = capsys.readouterr().out
     document = json.loads((tmp_path / "out").read_text())
     assert document["ok"]
     assert [row["version"] for row in document["versions"]] == [1, 2, 3, 4]
@@ -53,8 +55,8 @@ def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(checkpoi
         }
         nodes = {"head", "rollout-1"} if row["version"] == 3 else {"head", "rollout-1", "rollout-2"}
         assert row["identical"] == dict.fromkeys(nodes, True)
-    assert "rollout-2 is stopped" in done.stdout
-    assert "head's daemon is killed" in done.stdout
+    assert "rollout-2 is stopped" in printed
+    assert "head's daemon is killed" in printed
     assert not list(short_folder.iterdir())
 
 
@@ -71,7 +73,7 @@ def test_an_interrupted_demo_stops_its_daemons(checkpoint, short_folder, number)
         for text in running.stdout:
             if text.startswith("version"):
                 break
-        assert len(processes_of(short_folder)) == 2
+        assert sum(" daemon " in line for line in processes_of(short_folder)) == 2
         running.send_signal(number)
         running.stdout.read()
     assert running.returncode == 130

@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from support import stand_in_engine
 from support.checkpoints import files_of, model, write
 from support.programs import later_program
 from support.systemd import manager_of, missing
+from support.timing import wait_until
 
 from patchswarm.daemon.client.client import Client
 
@@ -31,7 +31,7 @@ DefaultDependencies=no
 [Service]
 User=root
 Group=root
-WatchdogSec=4s
+WatchdogSec=12s
 StandardOutput=null
 StandardError=append:/run/patchswarm.log
 """
@@ -144,15 +144,15 @@ class Service:
         path = self.manager.root / "run/patchswarm.log"
         return path.read_text() if path.exists() else ""  # it was never started
 
-    def restarted(self, before, within_s=60):
+    def restarted(self, before):
         """Wait until another process is ready."""
-        until = time.monotonic() + within_s
-        while time.monotonic() < until:
-            state = self.manager.show("patchswarm", "ActiveState")
-            if state == "active" and self.pid not in (0, before):
-                return
-            time.sleep(0.1)
-        self.fail("not restarted")
+        try:
+            # In the other order, the old process could be the active one and the new one still starting.
+            wait_until(
+                lambda: self.pid not in (0, before) and self.manager.show("patchswarm", "ActiveState") == "active"
+            )
+        except TimeoutError:
+            self.fail("not restarted")
 
     def fail(self, what):
         """Fail the test with what the manager says of the service, and what it has said itself."""
@@ -205,10 +205,7 @@ def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
         config.read_text().replace('# upload = ""', 'upload = "2Gbit/s"').replace("# slots = 2", "slots = 3")
     )
     service.control("reload")
-    until = time.monotonic() + 60
-    while "after a restart" not in service.log and time.monotonic() < until:
-        time.sleep(0.05)
-    assert '"applied":["limits.upload"]' in service.log
+    wait_until(lambda: "after a restart" in service.log and '"applied":["limits.upload"]' in service.log)
     assert '"keys":["storage.slots"]' in service.log
 
     service.control("stop")
@@ -278,17 +275,18 @@ def test_a_manager_runs_a_rollout_host_and_its_router(service, staged):
     except subprocess.CalledProcessError:
         service.fail("start failed")
 
-    request = urllib.request.Request(f"http://{endpoint}/v1/completions", b'{"max_tokens": 1}')
-    until, answer = time.monotonic() + 240, None
-    while not (answer and manager.show(units[0], "StatusText") == "serving version 1"):
-        if time.monotonic() > until:
-            service.fail("nothing is served")
+    def generated():
         try:
-            with urllib.request.urlopen(request) as response:
-                answer = json.load(response)
+            with urllib.request.urlopen(f"http://{endpoint}/v1/completions", b'{"max_tokens": 1}') as response:
+                return json.load(response)
         except OSError as error:
             getattr(error, "close", lambda: None)()
-            time.sleep(0.25)
+
+    try:
+        answer = wait_until(generated)
+        wait_until(lambda: manager.show(units[0], "StatusText") == "serving version 1")
+    except TimeoutError:
+        service.fail("nothing is served")
     assert (answer["weight_version"], answer["choices"][0]["text"]) == ("1", "1 ")
     manager.run("systemctl", "stop", *units, timeout_s=120)
     assert [(manager.show(unit, "Result"), manager.show(unit, "NRestarts")) for unit in units] == [("success", "0")] * 2

@@ -13,6 +13,7 @@ from daemon.nodes import free_port
 from daemon.single import head_of
 from prometheus_client.parser import text_string_to_metric_families
 from support.streams import model, write_tree
+from support.timing import until
 
 MONITORING = Path(__file__).parents[2] / "scripts/deploy/monitoring"
 STREAM = "qwen"
@@ -67,37 +68,31 @@ async def test_a_real_prometheus_reads_the_daemon_and_says_when_it_is_gone(head,
         f"--web.listen-address={address}", "--log.level=warn",
     )  # fmt: skip
     try:
-        async with aiohttp.ClientSession(f"http://{address}") as session, asyncio.timeout(60):
-            while not (found := await asked(session, "query", query="patchswarm_version"))["result"]:  # noqa: ASYNC110 - another process
-                await asyncio.sleep(0.1)
-            (sample,) = found["result"]
+        async with aiohttp.ClientSession(f"http://{address}") as session:
+            (sample,) = await until(lambda: asked(session, "query", "result", query="patchswarm_version"))
             assert sample["metric"]["stream"] == STREAM
             assert sample["value"][1] == "1"
-            # On a busy machine, a scrape can exceed its 250 ms. The alert for that must clear by itself.
-            for _ in range(150):
-                names = (each["labels"]["alertname"] for each in (await asked(session, "alerts"))["alerts"])
-                if not (alerts := [name for name in names if name != "PatchswarmAtRisk"]):  # a lone head is at risk
-                    break
-                assert alerts == ["PatchswarmDown"]
-                await asyncio.sleep(0.1)
-            assert alerts == []
 
+            async def down_is(state):
+                alerts = {
+                    each["labels"]["alertname"]: each["state"] for each in await asked(session, "alerts", "alerts")
+                }
+                assert state or alerts.keys() <= {"PatchswarmDown", "PatchswarmAtRisk"}  # a lone head is at risk
+                return alerts.get("PatchswarmDown") == state
+
+            # On a busy machine, a scrape can exceed its 250 ms. The alert for that must clear by itself.
+            await until(lambda: down_is(None))
             await head.stop()
-            while "PatchswarmDown" not in firing(await asked(session, "alerts")):  # noqa: ASYNC110 - another process
-                await asyncio.sleep(0.1)
+            await until(lambda: down_is("firing"))
     finally:
         process.kill()
         await process.wait()
 
 
-async def asked(session, what, **query):
+async def asked(session, what, field, **query):
     """What the server answers; nothing while it starts."""
     try:
         async with session.get(f"/api/v1/{what}", params=query) as answer:
-            return (await answer.json())["data"] if answer.status == 200 else {"result": []}
+            return (await answer.json())["data"][field] if answer.status == 200 else None
     except aiohttp.ClientConnectionError:
-        return {"result": []}
-
-
-def firing(data):
-    return {alert["labels"]["alertname"] for alert in data.get("alerts", []) if alert["state"] == "firing"}
+        return None

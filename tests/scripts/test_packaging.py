@@ -61,8 +61,8 @@ def wheel(tmp_path_factory):
 
 
 def test_every_package_is_named_where_it_is_installed_from():
-    packages = {f"patchswarm.{'.'.join(path.parent.relative_to(ROOT).parts)}" for path in ROOT.glob("*/**/__init__.py")}
-    house = {each for each in packages if each.split(".")[1] in FLOORS}
+    files = [path for floor in FLOORS for path in (ROOT / floor).rglob("__init__.py")]
+    house = {f"patchswarm.{'.'.join(path.parent.relative_to(ROOT).parts)}" for path in files}
     house.remove(f"patchswarm.{PUBLIC.replace('/', '.')}")
     assert set(PROJECT["tool"]["setuptools"]["packages"]) == house | {"patchswarm", "patchswarm.integrations"}
     folders = PROJECT["tool"]["setuptools"]["package-dir"]

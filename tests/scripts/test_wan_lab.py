@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from support.timing import PATIENCE_S
 from wanlab import __main__ as command
 from wanlab.baselines import gateways, mesh
 from wanlab.cases import case
@@ -231,8 +232,8 @@ def test_real_tcp_runs_over_the_lab_and_nothing_of_it_is_left():
             try:
                 assert receiver.stdout.readline() == "up\n"
                 with start("head", send, lab.hosts["c1"].address, str(2 * MIB)) as sender:
-                    assert sender.wait(60) == 0
-                assert receiver.communicate(timeout=30)[0] == f"{2 * MIB}\n"
+                    assert sender.wait(PATIENCE_S) == 0
+                assert receiver.communicate(timeout=PATIENCE_S)[0] == f"{2 * MIB}\n"
             finally:
                 receiver.kill()  # else leaving the context waits for a peer that never came
         counters = lab.counters()

@@ -27,7 +27,7 @@ def fresh_install(folder: Path) -> tuple[str, ...]:
     """Copy the package as pip leaves it, with bytecode and without kernels. Returns its `patchswarm` command."""
     package = folder / "patchswarm"
     for layer in ("protocol", "storage", "daemon"):
-        shutil.copytree(ROOT / layer, package / layer, ignore=shutil.ignore_patterns("__pycache__"))
+        shutil.copytree(ROOT / layer, package / layer, ignore=shutil.ignore_patterns("*.nb[ci]*", "*.pyc.*"))
     shutil.copy(ROOT / "__init__.py", package)
     python = ("env", "-u", "NUMBA_CACHE_DIR", f"XDG_CACHE_HOME={folder / 'cache'}", *python_in(folder))
     subprocess.run([*python, "-m", "compileall", "-q", package], check=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import random
+import numpy as np
 
 from patchswarm.daemon.net.data.chunk_io import WAITING_BYTES
 from patchswarm.protocol.wire.encryption import ChunkSealer
@@ -29,7 +29,7 @@ def distinct(size: int) -> int:
 
 def contents(number: int, size: int) -> bytes:
     """Contents of chunk `number` before sealing."""
-    return random.Random(number).randbytes(size)  # noqa: S311 -- the same bytes in every process
+    return np.random.SFC64(number).random_raw(size // 8).tobytes()
 
 
 def sealer() -> ChunkSealer:
