@@ -1,5 +1,7 @@
 """What the ranks of the sharded publishing tests run. `job` is the rank's own namespace."""
 
+import functools
+import gc
 import os
 import signal
 import threading
@@ -35,10 +37,22 @@ def new_model(kind):
     return transformers.Qwen3MoeForCausalLM(config)
 
 
+@functools.cache
+def grid(*shape):
+    """Made once, because every gloo group has a thread that polls for as long as the rank lives."""
+    return init_device_mesh("cpu", shape, mesh_dim_names=("outer", "inner"))
+
+
+def forget(job):
+    """Drop the model and the publishers, each of which has a gloo group."""
+    for name in vars(job).keys() - {"rank", "world"}:
+        delattr(job, name)
+    gc.collect()
+
+
 def start(job, stream, kind="dense", *, replicas=1, sharded=True, **options):
     job.kind, job.model, job.publisher = kind, new_model(kind), Publisher(stream, **options)
-    shape, names = ((replicas, job.world // replicas), ("replica", "shard")) if replicas > 1 else ((job.world,), None)
-    mesh = init_device_mesh("cpu", shape, mesh_dim_names=names)
+    mesh = grid(replicas, job.world // replicas) if replicas > 1 else init_device_mesh("cpu", (job.world,))
     for module in (*job.model.model.layers, job.model) if sharded else ():
         fully_shard(module, mesh=mesh)
     job.optimizer = torch.optim.AdamW(job.model.parameters(), lr=3e-7, fused=True)
@@ -147,11 +161,11 @@ def die_while_swapping(job, rank, **options):
 def start_in_two_dimensions(job, stream):
     """FSDP2 on top of tensor parallelism, whose rows are strided shards."""
     job.kind, job.model, job.publisher = "moe", new_model("moe"), Publisher(stream)
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
+    mesh = grid(2, 2)
     for layer in job.model.model.layers:
         plan = {"q_proj": ColwiseParallel(), "k_proj": ColwiseParallel(), "o_proj": RowwiseParallel()}
-        parallelize_module(layer.self_attn, mesh["tensor"], plan)
-    fully_shard(job.model, mesh=mesh["data"])
+        parallelize_module(layer.self_attn, mesh["inner"], plan)
+    fully_shard(job.model, mesh=mesh["outer"])
 
 
 def start_stages(job, stream):
@@ -162,7 +176,7 @@ def start_stages(job, stream):
         job.model.model.embed_tokens = None
     else:
         job.model.model.norm = job.model.lm_head = None
-    fully_shard(job.model, mesh=init_device_mesh("cpu", (2, job.world // 2), mesh_dim_names=("stage", "data"))["data"])
+    fully_shard(job.model, mesh=grid(2, job.world // 2)["inner"])
 
 
 def start_shards(job, stream, base, tensors=None):
@@ -210,7 +224,7 @@ def publish_without(job, rank, **options):
 def mixed_placements(job, stream, folder, **options):
     """Tensors of 4 ranks in every kind of placement. `folder` gets them whole."""
     torch.manual_seed(1)
-    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
+    mesh = grid(2, 2)
     placements = {
         "columns": (Replicate(), Shard(1)),
         "tiles": (Shard(0), Shard(1)),

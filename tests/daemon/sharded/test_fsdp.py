@@ -65,9 +65,15 @@ def assert_failed(outcomes, kind, text):
 
 
 @pytest.fixture(scope="module")
-def four(running_cluster):
+def four_ranks(running_cluster):
     with running_cluster.ranks(2, 1, 0, 3) as ranks:  # the head need not have rank 0
         yield ranks
+
+
+@pytest.fixture
+def four(four_ranks):
+    yield four_ranks
+    four_ranks.run(jobs.forget)
 
 
 @pytest.fixture(scope="module")
@@ -593,8 +599,8 @@ torch.distributed.destroy_process_group()
     cluster.check(cluster.head.client.versions("torchrun")[0], reference=tmp_path / "saved")
 
 
-def test_snapshots_serve_late_joiners_repair_and_the_mirror(cluster, four, tmp_path):
-    stream, mirror = "snapshots", {"url": f"file://{tmp_path}"}
+def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, four, tmp_path):
+    cluster, stream, mirror = running_cluster, "snapshots", {"url": f"file://{tmp_path}"}
     cluster.renew(mirror=mirror)
     four.run(jobs.start, stream, "moe")
     results = [cluster.step(four) for _ in range(4)]
