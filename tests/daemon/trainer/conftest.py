@@ -1,5 +1,9 @@
 """What tests of the trainer side share."""
 
+import os
+import subprocess
+import sys
+
 import numpy as np
 import pytest
 from support.local_api import api, local_config
@@ -19,3 +23,36 @@ def publisher(head, staging):
 @pytest.fixture
 def random():
     return np.random.default_rng(6)
+
+
+@pytest.fixture(autouse=True)
+def _seeded_torch():
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
+
+
+@pytest.fixture
+def environment(head, staging):
+    return os.environ | {
+        "PATCHSWARM_SOCKET": str(head.socket),
+        "PATCHSWARM_STAGING": str(staging),
+        "GLOO_SOCKET_IFNAME": "lo",
+    }
+
+
+@pytest.fixture
+def run_ranks(environment, tmp_path):
+    """Run a script as ranks 0 and 1. Its arguments are the rank and a path."""
+
+    def run(script, path=tmp_path / "ranks", pythons=((sys.executable, "-P"),) * 2):
+        ranks = [
+            subprocess.Popen([*python, "-c", script, str(rank), path], env=environment)
+            for rank, python in enumerate(pythons)
+        ]
+        try:
+            assert [rank.wait() for rank in ranks] == [0, 0]
+        finally:
+            for rank in ranks:
+                rank.kill()
+
+    return run

@@ -1,16 +1,13 @@
 """Two real ranks publish together: under each of torch's data-parallel wrappers, and only to one stream."""
 
-import os
-import subprocess
-import sys
-
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from support.hf_models import save_base
+from support.hf_models import save_base, torch
 from support.trainer_head import tensors_of
 
 from support.fp8_bases import save_file, save_fp8_base  # isort: skip
+from safetensors.torch import load_file as load_torch  # isort: skip
 
 pytestmark = pytest.mark.preload("torch.distributed.fsdp")
 
@@ -135,6 +132,7 @@ from unittest import mock
 from patchswarm import Publisher, ShardedPublishError
 from patchswarm.daemon.errors import BadInputError, DaemonError
 from patchswarm.daemon.trainer import collective
+from patchswarm.daemon.trainer.sharded import group
 from patchswarm.daemon.trainer.sharded.publisher import _Publish
 
 rank = int(sys.argv[1])
@@ -150,7 +148,7 @@ def refused(publish, *arguments, **options):
 
 def fall_behind(late, publish, label):
     if rank != late:
-        with pytest.raises(ShardedPublishError, match="within 0.1 s"):
+        with mock.patch.object(group, "_GRACE_S", 0), pytest.raises(ShardedPublishError, match="within 0.1 s"):
             publish(part(1), label=label, timeout_s=0.1)
     dist.barrier()
 
@@ -189,7 +187,9 @@ os._exit(0)
 
 RETRY = """
 import os, sys, pytest, torch, torch.distributed as dist
+from unittest import mock
 from patchswarm import Publisher, Shard, ShardedPublishError
+from patchswarm.daemon.trainer.sharded import group
 
 rank = int(sys.argv[1])
 dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=rank, world_size=2)
@@ -199,7 +199,7 @@ shards = {"w": Shard(weight, (8, 4), (4 * rank, 0))}
 
 def fall_behind(late, source, label):
     for _ in range(2 * (rank != late)):
-        with pytest.raises(ShardedPublishError, match="within 0.1 s"):
+        with mock.patch.object(group, "_GRACE_S", 0), pytest.raises(ShardedPublishError, match="within 0.1 s"):
             Publisher("qwen").publish_model(source, label=label, timeout_s=0.1)
     dist.barrier()
 
@@ -234,58 +234,87 @@ dist.barrier()
 os._exit(0)
 """
 
+STAGED_SHARES = """
+import sys
+import torch, torch.distributed as dist
+from torch.distributed.tensor import distribute_tensor, init_device_mesh, Replicate, Shard
+from patchswarm.daemon.trainer.errors import BadTensorError
+from patchswarm.daemon.trainer.publisher import Publisher, share
 
-def run_ranks(script, head, staging, base):
-    env = os.environ | {
-        "PATCHSWARM_SOCKET": str(head.socket),
-        "PATCHSWARM_STAGING": str(staging),
-        "GLOO_SOCKET_IFNAME": "lo",
-    }
-    ranks = [subprocess.Popen([sys.executable, "-P", "-c", script, rank, base], env=env) for rank in "01"]
-    try:
-        assert [rank.wait() for rank in ranks] == [0, 0]
-    finally:
-        for rank in ranks:
-            rank.kill()
+rank, store = int(sys.argv[1]), sys.argv[2]
+dist.init_process_group("gloo", rank=rank, world_size=2, init_method=f"file://{store}")
+mesh = init_device_mesh("cpu", (2,))
+state = {}
+for number in range(6):
+    whole = torch.arange(30, dtype=torch.float32).reshape(10, 3) + 100 * number
+    state[f"layer{number}"] = distribute_tensor(whole, mesh, [Shard(number % 2)])
+state["norm"] = distribute_tensor(torch.ones(4), mesh, [Replicate()])
+state["step"] = torch.tensor(7)
+publisher = Publisher("qwen")
+try:
+    publisher.publish(state)
+except BadTensorError as error:
+    assert "DTensor" in str(error) and "share(" in str(error)
+else:
+    raise AssertionError("half a tensor was published")
+publisher.stage(share(state, rank, 2), rank=rank, world=2, label="step 7", dtype=torch.bfloat16)
+dist.barrier()
+if rank == 0:
+    assert publisher.commit(world=2, label="step 7") == 1
+dist.barrier()
+dist.destroy_process_group()
+"""
 
 
-def test_ranks_that_name_different_streams_all_get_an_error(head, staging, tmp_path):
-    run_ranks(DISAGREE, head, staging, tmp_path / "ranks")
+@pytest.mark.extended
+def test_dtensors_of_two_ranks_become_one_version(head, run_ranks):
+    run_ranks(STAGED_SHARES)
+    found = {name: each for path in head.path().glob("*.safetensors") for name, each in load_torch(path).items()}
+    for number in range(6):
+        expected = (torch.arange(30, dtype=torch.float32).reshape(10, 3) + 100 * number).to(torch.bfloat16)
+        assert torch.equal(found[f"layer{number}"], expected)
+    assert torch.equal(found["norm"], torch.ones(4, dtype=torch.bfloat16))
+    assert found["step"] == 7
+    assert len(list(head.path().glob("*.safetensors"))) == 3, "rank 1 has a file of floats, rank 0 one of integers too"
 
 
-def test_ranks_wait_as_their_leader_decides_and_stay_in_step_through_rollouts(head, staging, tmp_path):
-    run_ranks(OUTAGES, head, staging, tmp_path / "ranks")
+def test_ranks_that_name_different_streams_all_get_an_error(run_ranks):
+    run_ranks(DISAGREE)
 
 
-def test_ranks_in_different_calls_are_all_refused_until_a_new_label_joins_them(head, staging, tmp_path):
-    run_ranks(LATE, head, staging, tmp_path / "ranks")
+def test_ranks_wait_as_their_leader_decides_and_stay_in_step_through_rollouts(run_ranks):
+    run_ranks(OUTAGES)
+
+
+def test_ranks_in_different_calls_are_all_refused_until_a_new_label_joins_them(head, run_ranks):
+    run_ranks(LATE)
     assert head.labels()[::8] == ["only on rank 0", "step 11"]
     assert {float(half[0, 0]) for half in load_file(head.path() / "model.safetensors").values()} == {11}
 
 
 @pytest.mark.extended
-def test_a_rank_may_try_the_same_weights_again_until_a_late_one_comes(head, staging, tmp_path):
-    run_ranks(RETRY, head, staging, tmp_path / "ranks")
+def test_a_rank_may_try_the_same_weights_again_until_a_late_one_comes(head, run_ranks):
+    run_ranks(RETRY)
     assert head.labels() == ["step 0", "step 1", "step 4"]
 
 
-def test_a_later_rank_may_hold_the_draft_layer_as_an_fp8_base_stores_it(head, staging, tmp_path):
+def test_a_later_rank_may_hold_the_draft_layer_as_an_fp8_base_stores_it(head, run_ranks, tmp_path):
     save_file(save_fp8_base(tmp_path / "base", draft=True), tmp_path / "base.plain")
-    run_ranks(STORED_DRAFT, head, staging, tmp_path / "base")
+    run_ranks(STORED_DRAFT, tmp_path / "base")
     assert tensors_of(head.path()) == tensors_of(tmp_path / "base")
 
 
 @pytest.mark.extended
-def test_offloaded_shards_need_no_backend_for_the_cpu_and_faults_of_gloo_are_named(head, staging, tmp_path):
-    run_ranks(NCCL_ONLY, head, staging, tmp_path / "ranks")
+def test_offloaded_shards_need_no_backend_for_the_cpu_and_faults_of_gloo_are_named(head, run_ranks):
+    run_ranks(NCCL_ONLY)
     for version in (1, 2):
         assert np.array_equal(load_file(head.path(version) / "model.safetensors")["w"], np.arange(24).reshape(4, 6))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_every_wrapper_gives_the_base_checkpoint_and_an_error_reaches_both_ranks(head, staging, tmp_path):
+def test_every_wrapper_gives_the_base_checkpoint_and_an_error_reaches_both_ranks(head, run_ranks, tmp_path):
     base = save_base(tmp_path / "base")
-    run_ranks(RANK, head, staging, base)
+    run_ranks(RANK, base)
     for version in (1, 2, 3, 4):
         assert tensors_of(head.path(version)) == tensors_of(base)

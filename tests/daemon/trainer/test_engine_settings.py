@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 from daemon.single import head_of, member_of, short_path
 from safetensors.numpy import save_file
+from support.timing import PATIENCE_S
 
 from patchswarm import BarrierTimeoutError, Client, Declaration, EngineSettings, Publisher
 from patchswarm.daemon.cli.app import main
@@ -48,7 +49,7 @@ async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_i
 
     def train(head, host):
         def arrived(version):
-            return Declaration.decode(host.wait("s", version, 60).engine_settings)
+            return Declaration.decode(host.wait("s", version, PATIENCE_S).engine_settings)
 
         publisher = Publisher("s", client=head)
         ways = [(publisher.publish, TENSORS), (publisher.publish, tmp_path), (publisher.publish_async, TENSORS)]

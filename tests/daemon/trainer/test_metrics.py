@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from daemon.single import head_of, short_path
 from support.checkpoints import model, write
+from support.timing import PATIENCE_S
 
 from patchswarm import (
     Client,
@@ -55,7 +56,7 @@ def run(monkeypatch):
     state = SimpleNamespace(now=100, hosts=[], metrics=TrainerMetrics(fleet), publish=publish)
     for module in (metrics, fleet_monitor):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: state.now))
-    monkeypatch.setattr(fleet_monitor, "_ANSWER_S", 30)
+    monkeypatch.setattr(fleet_monitor, "_ANSWER_S", PATIENCE_S)
     state.metrics.watch()
     return state
 
@@ -123,6 +124,7 @@ async def test_a_publisher_measures_its_own_calls(run, tmp_path):
         publisher.publish(write(tmp_path / "base", model(layers=1, width=16)), base=True)
         assert "changed_fraction" not in collect(publisher.metrics)
         serve(publisher.publish(iter(weights.items()), layout_change=True))
+        collect(publisher.metrics)  # a late answer that lists no engine would end the timing of the next version
         send = client.publish
 
         def slowly(*args, **kwargs):

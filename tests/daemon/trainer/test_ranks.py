@@ -1,20 +1,21 @@
 """Ranks write their shards of one version side by side; one commits, or nothing is published."""
 
 import json
-import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import numpy as np
 import pytest
 from support.local_service import STREAM
+from support.timing import PATIENCE_S
 from support.trainer_head import tensors_of
 
 from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError, RankMissingError, StagingError
 from patchswarm.daemon.trainer.publisher import Publisher, share
+
+pytestmark = pytest.mark.preload("patchswarm.daemon")
 
 WORLD = 4
 
@@ -73,9 +74,9 @@ def test_the_commit_waits_for_ranks_that_are_late(ranks, state, head):
     for rank in (0, 1, 3):
         ranks[rank].stage(share(state, rank, WORLD), rank=rank, world=WORLD, label="x")
     with ThreadPoolExecutor() as pool:
-        committing = pool.submit(ranks[0].commit, world=WORLD, label="x", timeout_s=60)
+        committing = pool.submit(ranks[0].commit, world=WORLD, label="x", timeout_s=PATIENCE_S)
         ranks[2].stage(share(state, 2, WORLD), rank=2, world=WORLD, label="x")
-        assert committing.result(60) == 1
+        assert committing.result() == 1
 
 
 def test_a_rank_that_died_leaves_nothing_published_and_is_named(ranks, state, head, staging):
@@ -103,9 +104,8 @@ def shard():
 Publisher("qwen", client=Client(sys.argv[1]), staging=sys.argv[2]).stage(shard(), rank=1, world=2, label="x")
 """
     ranks[0].stage({"other": np.ones(3)}, rank=0, world=2, label="x")
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3] / ".tooling")}
-    line = [sys.executable, "-c", program, head.socket, staging]
-    done = subprocess.run(line, env=environment, timeout=60, check=False)
+    line = [sys.executable, "-P", "-c", program, head.socket, staging]
+    done = subprocess.run(line, check=False)
     assert done.returncode == -9
     with pytest.raises(RankMissingError, match="rank 1 of 2"):
         ranks[0].commit(world=2, label="x", timeout_s=0)
@@ -130,10 +130,7 @@ tensors = ((f"layer{number}", buffer.T) for number in range(4))
 publisher.stage(tensors, rank=0, world=1, label="y", dtype="float16")
 print(peak() - before)
 """
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3] / ".tooling")}
-    done = subprocess.run(
-        [sys.executable, "-c", program, staging], env=environment, timeout=100, check=True, capture_output=True
-    )
+    done = subprocess.run([sys.executable, "-P", "-c", program, staging], check=True, capture_output=True)
     staged = sum(path.stat().st_size for path in staging.rglob("*.safetensors"))
     assert staged > 128 * 1000**2
     assert int(done.stdout) < 24, "MiB that 128 MiB of weights took"

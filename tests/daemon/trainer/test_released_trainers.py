@@ -1,6 +1,5 @@
 """Trainers of 0.2.0 share a job with current ones, and the streams that they began go on after an upgrade."""
 
-import os
 import subprocess
 import sys
 
@@ -60,27 +59,10 @@ publisher.publish_model(load_file(plain), dtype="bf16", fp8_block=16, layout_cha
 """
 
 
-@pytest.fixture
-def environment(head, staging):
-    return os.environ | {
-        "PATCHSWARM_SOCKET": str(head.socket),
-        "PATCHSWARM_STAGING": str(staging),
-        "GLOO_SOCKET_IFNAME": "lo",
-    }
-
-
 @pytest.mark.parametrize("released_rank", [0, 1])
-def test_ranks_of_both_releases_publish_together(head, environment, tmp_path, released_rank):
+def test_ranks_of_both_releases_publish_together(head, run_ranks, released_rank):
     pythons = [released_python(THIRD) if rank == released_rank else (sys.executable, "-P") for rank in (0, 1)]
-    ranks = [
-        subprocess.Popen([*python, "-c", RANK, str(rank), tmp_path / "store"], env=environment)
-        for rank, python in enumerate(pythons)
-    ]
-    try:
-        assert [rank.wait() for rank in ranks] == [0, 0]
-    finally:
-        for rank in ranks:
-            rank.kill()
+    run_ranks(RANK, pythons=pythons)
     assert tensors_of(head.path()).keys() == {"half0", "half1"}
 
 

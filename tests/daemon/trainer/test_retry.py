@@ -6,6 +6,7 @@ import threading
 import numpy as np
 import pytest
 from support.local_service import STREAM
+from support.timing import MS, PATIENCE_S
 from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
@@ -21,7 +22,7 @@ def test_the_trainer_continues_while_its_snapshot_is_published(publisher, head):
     release, publish = threading.Event(), head.api.service.publishing
 
     async def held(*arguments):
-        await asyncio.to_thread(release.wait, 60)
+        await asyncio.to_thread(release.wait, PATIENCE_S)
         return await publish(*arguments)
 
     head.api.service.publishing = held
@@ -46,7 +47,7 @@ def test_a_background_error_is_raised_once_by_the_next_call(publisher, head, sta
 
 @pytest.mark.parametrize("committed", [True, False])
 def test_a_lost_connection_gives_exactly_one_version(head, staging, monkeypatch, committed):
-    publisher = Publisher(STREAM, client=head.client, staging=staging, retry_s=60)
+    publisher = Publisher(STREAM, client=head.client, staging=staging, retry_s=PATIENCE_S)
     publisher.publish({"x": np.zeros(2)}, label="same")
 
     def broken(*arguments, **options):
@@ -63,7 +64,7 @@ def test_a_lost_connection_gives_exactly_one_version(head, staging, monkeypatch,
 
 def test_a_repeat_passes_over_the_numbers_that_a_new_head_skips(head, staging, monkeypatch):
     publisher, publish, asked = (
-        Publisher(STREAM, client=head.client, staging=staging, retry_s=60),
+        Publisher(STREAM, client=head.client, staging=staging, retry_s=PATIENCE_S),
         head.client.publish,
         [],
     )
@@ -84,4 +85,4 @@ def test_a_repeat_passes_over_the_numbers_that_a_new_head_skips(head, staging, m
 def test_retries_end(tmp_path, monkeypatch):
     monkeypatch.setenv("PATCHSWARM_SOCKET", str(tmp_path / "none"))
     with pytest.raises(NotRunningError):
-        Publisher(STREAM, retry_s=0.01).publish({"x": np.ones(2)})
+        Publisher(STREAM, retry_s=10 * MS).publish({"x": np.ones(2)})

@@ -1,9 +1,4 @@
-"""A state dict of torch: every dtype and view, tied weights, DTensors of several ranks. Skipped without torch."""
-
-import os
-import subprocess
-import sys
-from pathlib import Path
+"""A state dict of torch: every dtype and view, and tied weights. Skipped without torch."""
 
 import numpy as np
 import pytest
@@ -149,61 +144,3 @@ def test_tensors_without_plain_bytes_are_named(publisher, head, make, says):
     with pytest.raises(BadTensorError, match=f"tensor 'odd' is .*{says}"):
         publisher.publish({"odd": make()})
     assert head.labels() == []
-
-
-RANK = """
-import sys
-import torch, torch.distributed as dist
-from torch.distributed.tensor import distribute_tensor, init_device_mesh, Replicate, Shard
-from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.trainer.errors import BadTensorError
-from patchswarm.daemon.trainer.publisher import Publisher, share
-
-socket, staging, rank, store = sys.argv[1], sys.argv[2], int(sys.argv[3]), sys.argv[4]
-dist.init_process_group("gloo", rank=rank, world_size=2, init_method=f"file://{store}")
-mesh = init_device_mesh("cpu", (2,))
-state = {}
-for number in range(6):
-    whole = torch.arange(30, dtype=torch.float32).reshape(10, 3) + 100 * number
-    state[f"layer{number}"] = distribute_tensor(whole, mesh, [Shard(number % 2)])
-state["norm"] = distribute_tensor(torch.ones(4), mesh, [Replicate()])
-state["step"] = torch.tensor(7)
-publisher = Publisher("qwen", client=Client(socket), staging=staging)
-try:
-    publisher.publish(state)
-except BadTensorError as error:
-    assert "DTensor" in str(error) and "share(" in str(error)
-else:
-    raise AssertionError("half a tensor was published")
-publisher.stage(share(state, rank, 2), rank=rank, world=2, label="step 7", dtype=torch.bfloat16)
-dist.barrier()
-if rank == 0:
-    print(publisher.commit(world=2, label="step 7"))
-dist.barrier()
-dist.destroy_process_group()
-"""
-
-
-@pytest.mark.extended
-def test_dtensors_of_two_ranks_become_one_version(head, staging, tmp_path):
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3] / ".tooling"), "OMP_NUM_THREADS": "1"}
-    ranks = [
-        subprocess.Popen(
-            [sys.executable, "-c", RANK, head.socket, staging, str(rank), tmp_path / "store"],
-            env=environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for rank in range(2)
-    ]
-    said = [process.communicate(timeout=110) for process in ranks]
-    assert [process.returncode for process in ranks] == [0, 0], said
-    assert said[0][0] == "1\n"
-    found = loaded(head)
-    for number in range(6):
-        expected = (torch.arange(30, dtype=torch.float32).reshape(10, 3) + 100 * number).to(torch.bfloat16)
-        assert torch.equal(found[f"layer{number}"], expected)
-    assert torch.equal(found["norm"], torch.ones(4, dtype=torch.bfloat16))
-    assert found["step"] == 7
-    assert len(list(head.path().glob("*.safetensors"))) == 3, "rank 1 has a file of floats, rank 0 one of integers too"

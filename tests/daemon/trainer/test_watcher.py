@@ -11,6 +11,7 @@ import pytest
 from support.checkpoints import files_of, model, stepped, write
 from support.local_service import STREAM
 from support.slime_fleet import Trainer
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import BadSourceError, NotPublisherError, PublishBusyError, UnavailableError
@@ -297,29 +298,29 @@ async def test_a_watch_that_is_told_to_end_gives_up_what_it_publishes(watch, hea
 
     publishing, head.api.service.publishing = head.api.service.publishing, slow
     running = asyncio.create_task(watch.run())
-    await asyncio.wait_for(begun.wait(), 30)
+    await asyncio.wait_for(begun.wait(), PATIENCE_S)
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
-    await asyncio.wait_for(gave_up.wait(), 30)
+    await asyncio.wait_for(gave_up.wait(), PATIENCE_S)
     head.api.service.publishing = publishing
     await watch.run()
     assert head.labels() == ["step_1"]
 
 
 async def test_it_looks_again_until_it_is_told_to_stop(watch, head):
-    settings = Options(directory=watch.directory, stream=STREAM, poll_s=0.01, staging=watch.root / "staging")
+    settings = Options(directory=watch.directory, stream=STREAM, poll_s=10 * MS, staging=watch.root / "staging")
     stop = asyncio.Event()
     with open_record(watch.root / "state", STREAM, watch.directory) as record:
         async with AsyncClient(head.socket) as client:
             watcher = Watcher(settings, client, head.client, record, watch.said.append)
             running = asyncio.create_task(watcher.run(stop))
             watch.checkpoint("step_1")
-            assert await client.find(STREAM, "step_1", 30) is not None
+            assert await client.find(STREAM, "step_1", PATIENCE_S) is not None
             watch.checkpoint("step_2")
-            assert await client.find(STREAM, "step_2", 30) is not None
+            assert await client.find(STREAM, "step_2", PATIENCE_S) is not None
             stop.set()
-            await asyncio.wait_for(running, 30)
+            await asyncio.wait_for(running, PATIENCE_S)
 
 
 HOUSEKEEPING = {

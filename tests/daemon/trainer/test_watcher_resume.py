@@ -12,6 +12,7 @@ from support import checkpoints
 from support.homes import STREAM, Cluster
 from support.slime_fleet import Trainer
 from support.streams import model, read_tree
+from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.fleet import Registration
@@ -23,7 +24,7 @@ from patchswarm.protocol.wire.reports import UpdateCall
 
 @pytest.fixture
 async def cluster(root, monkeypatch):
-    monkeypatch.setattr(registration, "RENEW_S", 0.05)
+    monkeypatch.setattr(registration, "RENEW_S", 50 * MS)
     monkeypatch.setattr(update_calls, "_REPORT_AFTER_S", 0)
     async with Cluster(root) as running:
         await running.join("host")
@@ -36,14 +37,17 @@ async def calling(cluster, on_event=None):
 
     async def call(path, **body):
         answer = asyncio.create_task(gateway.ask(path, body))
-        while not (await asyncio.wait([answer], timeout=0.05))[0]:
+        while not (await asyncio.wait([answer], timeout=50 * MS))[0]:
             for event in await cluster.watch():
                 if on_event:
                     await on_event(event)
         assert answer.result().status == 200, answer.result().body
         return answer.result().json()["version"]
 
-    socket, settings = cluster.nodes["host"].config.local.socket, {"wait_on_update_calls": True, "load_timeout_s": 90}
+    socket, settings = (
+        cluster.nodes["host"].config.local.socket,
+        {"wait_on_update_calls": True, "load_timeout_s": PATIENCE_S},
+    )
     async with (
         ContractVllm() as engine,
         host.gateway(socket, engine="vllm", engine_url=engine.url, **settings) as gateway,
@@ -111,8 +115,8 @@ async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(c
             "g", Registration(streams={STREAM: None}, calls=calls, ttl_s=99)
         )
         observe = cluster.head.node.service.hosts._observe
-        await cluster.until(lambda: sum(each.online for each in observe(STREAM)) == len(cluster.nodes))
-        await cluster.until(lambda: (node, calls[0]) in [(each.record.site, each.call) for each in observe(STREAM)])
+        await until(lambda: sum(each.online for each in observe(STREAM)) == len(cluster.nodes))
+        await until(lambda: (node, calls[0]) in [(each.record.site, each.call) for each in observe(STREAM)])
         return "\n".join(each.text for each in await cluster.watch())
 
     assert await after_report(cluster.output / "step_1", latest=1) == ""

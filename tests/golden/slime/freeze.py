@@ -15,7 +15,7 @@ sys.path[:0] = [str(ROOT / "tests"), str(ROOT / "scripts/lib"), str(ROOT / ".too
 
 from support.slime_fleet import Trainer  # noqa: E402
 
-from tests.daemon.trainer.slime.test_golden import EXAMPLES, GOLDEN, tensors  # noqa: E402
+from tests.daemon.trainer.slime.golden_examples import EXAMPLES, GOLDEN, tensors  # noqa: E402
 
 
 def main() -> None:

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from support.checkpoints import files_of
 from support.local_service import STREAM
 from support.slime_fleet import Host
+from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.cli.weights.write_deltas import write_deltas
 from patchswarm.daemon.client.errors import LeaseGoneError
@@ -122,16 +123,20 @@ def test_what_is_not_held_any_more_cannot_be_compared_with(head, out, publish):
         assert following.step(0).full
 
 
+def renew_often(patch):
+    patch.setattr("patchswarm.daemon.client.lease.RENEWALS_PER_TTL", following_module.LEASE_TTL_S / (100 * MS))
+
+
 def test_a_lease_that_was_lost_makes_the_next_whole(head, out, publish, monkeypatch):
-    monkeypatch.setattr(following_module, "LEASE_TTL_S", 0.3)
+    renew_often(monkeypatch)
     publish()
     with follower(head, out) as following:
         following.step(0)
-        for lease in head.api.service.leases.values():
-            lease.gone = True
         renewing = following._held._renewer
         assert renewing.is_alive()
-        renewing.join(30)  # the renewal finds out
+        for lease in head.api.service.leases.values():
+            lease.gone = True
+        renewing.join(PATIENCE_S)  # the renewal finds out
         publish()
         assert following.step(0).full
 
@@ -194,17 +199,18 @@ def test_what_was_made_and_not_shown_is_taken_back(head, out, publish):
 
 def test_what_was_written_from_a_lost_lease_never_appears(head, out, publish, monkeypatch):
     publish()
+    earlier = set(threading.enumerate())
 
     def write_and_lose(new, into):
         write_full(new, into)
         for lease in head.api.service.leases.values():
             lease.gone = True
-        for thread in threading.enumerate():
+        for thread in set(threading.enumerate()) - earlier:
             if thread.name == "patchswarm-lease":
-                thread.join(30)  # the renewal finds out
+                thread.join(PATIENCE_S)  # the renewal finds out
 
     with monkeypatch.context() as patch, follower(head, out) as following:
-        patch.setattr(following_module, "LEASE_TTL_S", 0.3)
+        renew_often(patch)
         patch.setattr(following_module, "write_full", write_and_lose)
         with pytest.raises(LeaseGoneError):
             following.step(0)
