@@ -14,7 +14,10 @@ def _seeded():
 
 @pytest.fixture
 def rig(tmp_path, monkeypatch):
-    from daemon.engines.rig import Rig, loader, worker
+    from daemon.engines.rig import Rig
+
+    from patchswarm.daemon.engines import worker
+    from patchswarm.daemon.gateway.update import loader
 
     made = Rig(tmp_path)
     monkeypatch.setattr(worker, "_fetch", made.fetch)
