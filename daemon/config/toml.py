@@ -8,7 +8,8 @@ import os
 import re
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
@@ -18,6 +19,10 @@ from ..errors import ConfigError, reason
 from .units import Rate, Size, is_ambiguous_rate, listen_address, parse_duration_s
 
 MIN_MEMORY_BYTES: Final = 1_000_000
+
+# Both compile a struct's annotations at every call.
+_hints: Final[Callable[..., dict[str, Any]]] = cache(get_type_hints)
+_fields: Final[Callable[..., tuple[msgspec.structs.FieldInfo, ...]]] = cache(msgspec.structs.fields)
 
 
 def read_text(path: Path) -> str:
@@ -111,8 +116,8 @@ def _strings(value: object, key: str = "") -> Iterator[tuple[str, str]]:
 
 def keys_of(kind: type[msgspec.Struct]) -> list[tuple[str, object, str]]:
     """(key, default, description) of every field of a section."""
-    keys, hints = [], get_type_hints(kind, include_extras=True)
-    for field in msgspec.structs.fields(kind):
+    keys, hints = [], _hints(kind, include_extras=True)
+    for field in _fields(kind):
         metas = hints[field.name].__metadata__
         description = next(meta.description for meta in metas if meta.description)
         keys.append((field.name, field.default, description))
@@ -140,9 +145,9 @@ def refuse_unknown(table: object, known: list[str], where: str, path: str) -> No
 def convert(table: object, kind: Any, where: str, path: str) -> Any:
     """Convert the table at `path` in the file `where` to `kind`. Raises ConfigError naming file and key."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-        refuse_unknown(table, [field.name for field in msgspec.structs.fields(kind)], where, f"{path}.")
+        refuse_unknown(table, list(kind.__struct_fields__), where, f"{path}.")
         if isinstance(table, dict):
-            table, hints = dict(table), get_type_hints(kind)
+            table, hints = dict(table), _hints(kind)
             for key, value in table.items():
                 try:
                     table[key] = _normalize(key, value, hints[key])
@@ -161,7 +166,7 @@ def convert(table: object, kind: Any, where: str, path: str) -> Any:
 def _value_advice(message: str, kind: Any, key: str) -> str:
     """Return the form to use after a validation error; "" for errors of our own parsers, which already show it."""
     if message.startswith("Invalid enum value"):
-        hint = get_type_hints(kind)[key]
+        hint = _hints(kind)[key]
         number = " or a number without quotes" if {int, float} & set(get_args(hint)) else ""
         boolean = ", or true or false without quotes" if bool in get_args(hint) else ""
         return f"choose {' or '.join(map(repr, _choices(hint)))}{number}{boolean}"
