@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from daemon.nodes import Head, free_port, make_head, make_member
 from daemon.single import Single
 from support.streams import read_tree, write_tree
-from support.timing import until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import Client
 from patchswarm.daemon.admin import backup
@@ -28,7 +28,6 @@ from patchswarm.daemon.trainer.watch.watcher_state import open_record
 from patchswarm.storage.checkpoint.reader import scan
 
 STREAM = "qwen"
-WAIT_S = 90
 
 
 class Cluster:
@@ -112,14 +111,14 @@ class Cluster:
         """Run a watcher until it has nothing left to do, and return its events."""
         events, settings = [], Options(directory=self.output, stream=STREAM, **options)
         with open_record(self.homes["head"].root / WATCH, STREAM, self.output) as record:
-            async with AsyncClient(self.head.config.local.socket) as client, asyncio.timeout(WAIT_S):
+            async with AsyncClient(self.head.config.local.socket) as client, asyncio.timeout(PATIENCE_S):
                 watcher = Watcher(settings, client, self.client(), record, events.append)
                 while True:
                     was_catching_up = self.head.node.service.lifecycle.cluster_streams().catching_up
                     if not await watcher.step():
                         if not was_catching_up:
                             return events
-                        await asyncio.sleep(0.1)
+                        await asyncio.sleep(100 * MS)
 
     async def publish_sharded(self, files, names=("head", "trainer"), label="", idle=0):
         """Publish with one rank on each of these nodes. All but the first `idle` take the regions in turn."""
@@ -131,7 +130,7 @@ class Cluster:
         placed, encoded = list(enumerate(layout.placed())), layout.encode()
         shares = [[]] * idle + [placed[rank :: len(nodes) - idle] for rank in range(len(nodes) - idle)]
         with contextlib.ExitStack() as stack:
-            ranks = [stack.enter_context(Channel(node.config.local.socket, STREAM, WAIT_S)) for node in nodes]
+            ranks = [stack.enter_context(Channel(node.config.local.socket, STREAM, PATIENCE_S)) for node in nodes]
             granted = ranks[0].call(m.Begin(encoded, label, [node.driver.node for node in nodes]), m.Granted)
             joined = [
                 rank.call(m.Join(granted, encoded, [[(n, 0, each.region.size)] for n, each in share]), m.Joined)
@@ -152,7 +151,7 @@ class Cluster:
 
     async def served(self, name, version):
         """Wait until a node has a version, and return the files of its current one."""
-        return read_tree((await self.nodes[name].committed(STREAM, version, WAIT_S)).path)
+        return read_tree((await self.nodes[name].committed(STREAM, version)).path)
 
     def labels(self):
         """Return the label of every version that the head knows, oldest first."""
@@ -186,12 +185,8 @@ class Cluster:
     async def freed(self, name):
         """Wait until a node has carried out the stream's deletion. It refuses to publish while it does so."""
         node, gossip = self.nodes[name].node, self.head.driver.swarm.gossip
-        await self.until(lambda: node.service.lifecycle._freed.get(STREAM) == gossip.deleted.get(STREAM))
-        await self.until(lambda: not self.of_stream(name))
-
-    @staticmethod
-    async def until(condition):
-        await until(condition, WAIT_S)
+        await until(lambda: node.service.lifecycle._freed.get(STREAM) == gossip.deleted.get(STREAM))
+        await until(lambda: not self.of_stream(name))
 
 
 def invite(head, **options):

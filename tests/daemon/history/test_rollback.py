@@ -46,8 +46,7 @@ class Run:
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch):
-    monkeypatch.setattr("os.setpriority", lambda *_: None)  # on busy cores, a snapshot would wait for minutes
+def run(tmp_path):
     return Run(tmp_path)
 
 

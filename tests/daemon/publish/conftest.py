@@ -18,9 +18,3 @@ def rig(root, monkeypatch):
 def silent_damage(monkeypatch):
     """Hide writes from the slots' file audit, as a flipped bit in memory is hidden."""
     monkeypatch.setattr(Directories, "audit", lambda *_: False)
-
-
-@pytest.fixture(autouse=True)
-def _normal_priority(monkeypatch):
-    """On busy cores, a snapshot would wait for minutes."""
-    monkeypatch.setattr("patchswarm.storage.patch.encoder._be_nice", lambda: None)

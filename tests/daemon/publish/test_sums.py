@@ -120,7 +120,8 @@ async def test_tensors_from_a_trainers_memory_can_be_a_base(head):
         tree = read_tree((await head.committed(STREAM, version)).path)
         assert any(data.endswith(weights.tobytes()) for data in tree.values())
         check(head, version, tree)
-    assert [each.kind for each in patches_to(head, 1)] == [Route.BASE]
+    manifests = head.driver.swarm.gossip.manifests  # a snapshot follows in the background, as the base has no files
+    assert [each.kind for each in patches_to(head, 1) if each.attempt == manifests[each.target].attempt] == [Route.BASE]
 
 
 async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):

@@ -7,6 +7,7 @@ import pytest
 from daemon.nodes import free_port
 from daemon.single import Single, member_of
 from msgspec.structs import replace
+from support import patient_peers
 from support.checkpoints import files_of, stepped, weights, write
 from support.timing import MS, PATIENCE_S, until
 
@@ -91,6 +92,7 @@ async def run(head, root, monkeypatch):
     # A host that has waited this long for a neighbor fetches the same bytes from the other site.
     for module, name in (late_imports, "CONNECT_GRACE_S"), (late_imports, "PATIENCE_S"), (block_copier, "STALL_S"):
         monkeypatch.setattr(module, name, PATIENCE_S / 3)
+    patient_peers.apply(monkeypatch.setattr)
     monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 2)
     monkeypatch.setattr(PartialCopy, "write", counted)
     async with contextlib.AsyncExitStack() as nodes:

@@ -2,6 +2,7 @@
 
 from daemon.single import head_of, member_of
 from prometheus_client.parser import text_string_to_metric_families
+from support import patient_peers
 from support.streams import model, write_tree
 from support.timing import until
 
@@ -18,7 +19,8 @@ def measured(single):
     }
 
 
-async def test_a_version_that_travels_is_counted_on_both_ends_and_its_life_has_one_id(root):
+async def test_a_version_that_travels_is_counted_on_both_ends_and_its_life_has_one_id(root, monkeypatch):
+    patient_peers.apply(monkeypatch.setattr)  # a late chunk would arrive twice
     async with head_of(root) as head, member_of(head, root) as member:
         made = await head.publish(STREAM, write_tree(root / "trainer", model(1)))
         slot = await member.settled(STREAM, made.slot.version)
