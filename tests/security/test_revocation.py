@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from daemon.single import Single
+from support.swarm_world import World
 from support.timing import MS, until
 
 from patchswarm.daemon.api.routes import admin as local
@@ -11,10 +12,11 @@ from patchswarm.daemon.client.errors import InvalidRequestError
 from patchswarm.daemon.pki import revocation
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Revocation
+from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 
 WITHIN_S = 20_000 * MS
-"""How soon a revocation is obeyed, on a busy machine. An unneeded connection would last longer."""
+"""How soon a revocation has had all its effects, on a busy machine."""
 
 
 def linked(one, two):
@@ -42,17 +44,27 @@ async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, fle
     await until(lambda: lanes_to(head, thief))
     (lane, *_) = lanes_to(head, thief)
     assert await revoke(head, thief.driver.node)
+    assert not linked(head, thief), "it waits for no timer"
     async with asyncio.timeout(WITHIN_S):
         await lane.gone.wait()
-    await until(lambda: not linked(head, thief), WITHIN_S)
-    await until(lambda: honest.driver.swarm.gossip.members.is_revoked(thief.driver.node), WITHIN_S)
+        await until(lambda: honest.driver.swarm.gossip.members.is_revoked(thief.driver.node))
+        await until(lambda: any("was revoked" in each for each in thief.driver.renewal.problems()))
     assert thief.driver.node not in honest.driver.swarm.gossip.nodes
     assert thief.driver.node not in head.driver.swarm.gossip.lively(), "no roster counts on it"
-    await until(lambda: any("was revoked" in each for each in thief.driver.renewal.problems()), WITHIN_S)
     await head.publish("qwen", next(checkpoints))
     await honest.committed("qwen", 2)
     assert thief.node.replicas["qwen"].current().version == 1
     assert not linked(head, thief)
+
+
+def test_all_nodes_disconnect_within_seconds_of_a_virtual_clock():
+    world = World()
+    *honest, thief = world.fleet(a=2, b=3)
+    world.run(20)
+    assert all(thief.name in each.peers() for each in honest)
+    honest[0].say([(ObjectKind.REVOCATION, sign(Revocation(thief.node, 1, b""), world.ca))])
+    world.run(2)
+    assert not any(thief.name in each.peers() for each in honest)
 
 
 async def test_revocation_survives_restarts_and_reaches_who_was_away(head, fleet, root, checkpoints):
