@@ -6,6 +6,7 @@ import subprocess
 import pytest
 from compat.mixed_fleet import CURRENT, Service, reaches, until_status
 from daemon.gateway.drivers.recorded import RecordedVllm
+from daemon.route.routers import require_haproxy
 from daemon.route.storing_fleet import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
 from local_fleet import free_port
 from support.released import FIFTH, FOURTH, THIRD, released_command
@@ -14,6 +15,7 @@ from support.timing import MS, PATIENCE_S, until
 from daemon.gateway import host
 from patchswarm.daemon.route import haproxy
 
+require_haproxy()
 pytestmark = pytest.mark.extended
 
 

@@ -7,10 +7,7 @@ import shutil
 import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.routers import (
-    complete,
-    until_up,
-)
+from daemon.route.routers import complete, until_up
 from local_fleet import free_port
 from msgspec.structs import replace
 

@@ -10,10 +10,7 @@ import pytest
 from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.route.routers import (
-    TOKEN,
-    router_of,
-)
+from daemon.route.routers import TOKEN, router_of
 from daemon.single import member_of
 from local_fleet import free_port
 from structlog.testing import capture_logs

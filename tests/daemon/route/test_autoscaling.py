@@ -9,10 +9,7 @@ import subprocess
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.route.routers import (
-    router_of,
-    succeeds,
-)
+from daemon.route.routers import router_of, succeeds
 from daemon.single import member_of
 from prometheus_client.parser import text_string_to_metric_families
 from support.chart import render

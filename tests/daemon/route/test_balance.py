@@ -7,9 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp import test_utils
 from benchmarks.balance import Host, routed
-from daemon.route.routers import (
-    require_haproxy,
-)
+from daemon.route.routers import require_haproxy
 from local_fleet import free_port
 from support.timing import MS, PATIENCE_S, until
 

@@ -6,15 +6,14 @@ import json
 import aiohttp
 import pytest
 from aiohttp import test_utils, web
-from daemon.route.routers import (
-    RELAYED,
-    complete,
-)
+from daemon.route.routers import RELAYED, complete, require_haproxy
 from local_fleet import free_port
 
 from patchswarm.daemon.gateway.errors import EngineFailedError, EngineUnavailableError, GatewayStoppingError
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.workers import Worker
+
+require_haproxy()
 
 ERRORS = {
     "R": EngineFailedError("the engine exited"),

@@ -11,10 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.route.routers import (
-    require_haproxy,
-    succeeds,
-)
+from daemon.route.routers import require_haproxy, succeeds
 from daemon.single import head_of, member_of
 from local_fleet import free_port
 from support.timing import MS, until

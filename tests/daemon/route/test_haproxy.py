@@ -22,14 +22,7 @@ from aiohttp import test_utils, web
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.routers import (
-    RELAYED,
-    TOKEN,
-    complete,
-    require_haproxy,
-    served_by,
-    until_up,
-)
+from daemon.route.routers import RELAYED, TOKEN, complete, require_haproxy, served_by, until_up
 from daemon.single import head_of, member_of
 from local_fleet import COMMAND, free_port
 from structlog.testing import capture_logs

@@ -13,11 +13,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp.test_utils import make_mocked_request
 from daemon.route.join_router import cluster_behind_nat
-from daemon.route.routers import (
-    command,
-    complete,
-    router_of,
-)
+from daemon.route.routers import command, complete, router_of
 from daemon.route.storing_fleet import ADAPTERS, SIZES, answers
 from daemon.single import member_of
 from local_fleet import free_port

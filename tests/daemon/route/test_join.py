@@ -9,11 +9,7 @@ import aiohttp
 import pytest
 from click.testing import CliRunner
 from daemon.route.join_router import Router, cluster_behind_nat
-from daemon.route.routers import (
-    command,
-    complete,
-    succeeds,
-)
+from daemon.route.routers import command, complete, require_haproxy, succeeds
 from local_fleet import free_port
 from support.cleaner import clean
 from support.homes import STREAM, Cluster
@@ -24,6 +20,8 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.route.config import READY_PATH
+
+require_haproxy()
 
 
 async def publish_token(cluster):

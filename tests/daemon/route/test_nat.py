@@ -9,15 +9,14 @@ import pytest
 from daemon.conftest import Fleet
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.routers import (
-    complete,
-)
+from daemon.route.routers import complete, require_haproxy
 from local_fleet import COMMAND, Node, clean_environment
 from support.timing import MS, PATIENCE_S, until
 from wanlab.nat import PRIVATE_HOST, PUBLIC_HOST, missing, nat
 
 from daemon.gateway import host
 
+require_haproxy()
 pytestmark = [
     pytest.mark.skipif(bool(missing()), reason=f"needs {missing()}"),
     pytest.mark.extended,

@@ -9,10 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.routers import (
-    complete,
-    served_by,
-)
+from daemon.route.routers import complete, served_by
 from daemon.route.tunneled import gateway_of, restarted, serving, start_request
 from daemon.single import member_of
 from support.copied_home import copy_of, said

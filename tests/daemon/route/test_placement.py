@@ -6,9 +6,7 @@ import json
 from unittest import mock
 
 import pytest
-from daemon.route.routers import (
-    complete,
-)
+from daemon.route.routers import complete
 from daemon.route.storing_fleet import ADAPTERS, SIZES, answers, respond, until_unready
 from support.timing import MS, PATIENCE_S, until
 

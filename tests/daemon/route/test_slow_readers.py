@@ -9,9 +9,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from daemon.route.routers import (
-    route_command,
-)
+from daemon.route.routers import route_command
 from daemon.route.tunneled import gateway_of, serving
 from daemon.serve.hosts import invite, publish
 from daemon.single import Single, member_of

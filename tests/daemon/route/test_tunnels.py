@@ -10,13 +10,7 @@ import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.nodes import UTC_NOW
-from daemon.route.routers import (
-    TOKEN,
-    complete,
-    route_command,
-    served_by,
-    succeeds,
-)
+from daemon.route.routers import TOKEN, complete, route_command, served_by, succeeds
 from daemon.route.tunneled import NO_RECORD, gateway_of, restarted, serving, start_request
 from daemon.single import member_of
 from local_fleet import free_port

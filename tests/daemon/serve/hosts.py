@@ -45,18 +45,8 @@ def patched(module, assignment):
 def serve_on(socket, root, *options, command=(COMMAND,)):
     """Its engine ends no start while root/hold exists, and fails as root/fail says."""
     line = ["--stream", "qwen", "--engine", "vllm", "--engine-env", stand_in_engine.install(root / "env", forked=True)]
-    line += [
-        "--home",
-        root / "none",
-        "--socket",
-        socket,
-        *options,
-        "--",
-        "--hold",
-        root / "hold",
-        "--fail",
-        root / "fail",
-    ]
+    line += ["--home", root / "none", "--socket", socket, *options]
+    line += ["--", "--hold", root / "hold", "--fail", root / "fail"]
     environment = clean_environment() | {"HOME": str(root)}
     environment.pop("XDG_CACHE_HOME", None)
     return Serve(root, line, environment, command=command)

@@ -6,10 +6,7 @@ import sys
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from daemon.serve.hosts import (
-    invite,
-    publish,
-)
+from daemon.serve.hosts import invite, publish
 from local_fleet import clean_environment
 from support import stand_in_engine
 from support.serving import Serve
@@ -79,14 +76,8 @@ async def test_a_download_is_given_up_only_when_it_stalls_and_the_cache_then_sta
 async def test_a_silent_hub_sends_a_new_host_to_its_peers_and_is_not_asked_by_one_with_a_version(head, root, hub):
     await publish(head, root, 1)
     token = invite(head)
-    arguments = [
-        "--stream",
-        "qwen",
-        "--engine-env",
-        stand_in_engine.install(root / "env", forked=True),
-        "--home",
-        root / "host",
-    ]
+    engines = stand_in_engine.install(root / "env", forked=True)
+    arguments = ["--stream", "qwen", "--engine-env", engines, "--home", root / "host"]
     arguments += ["--engine", "vllm", "--join", token, "--site", "b", "--listen", "", "--base", "lab/model"]
     for is_new in (True, False):
         hub.asked.clear()

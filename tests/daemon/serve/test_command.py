@@ -12,13 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
-from daemon.serve.hosts import (
-    REQUEST,
-    events,
-    generated,
-    invite,
-    publish,
-)
+from daemon.serve.hosts import REQUEST, events, generated, invite, publish
 from local_fleet import Node, clean_environment
 from support import stand_in_engine
 from support.homes import make_head
@@ -35,14 +29,8 @@ from patchswarm.storage.files import Files
 
 @pytest.fixture
 def common(root):
-    return (
-        "--stream",
-        "qwen",
-        "--engine-env",
-        stand_in_engine.install(root / "env", forked=True),
-        "--home",
-        root / "host",
-    )
+    engines = stand_in_engine.install(root / "env", forked=True)
+    return "--stream", "qwen", "--engine-env", engines, "--home", root / "host"
 
 
 @pytest.fixture

@@ -3,12 +3,7 @@
 import json
 
 import pytest
-from daemon.serve.hosts import (
-    REQUEST,
-    cluster_of,
-    events,
-    generated,
-)
+from daemon.serve.hosts import REQUEST, cluster_of, events, generated
 from support import stand_in_engine
 
 from patchswarm import Declaration, EngineSettings

@@ -1,10 +1,7 @@
 """Which streams a host under `serve` fetches, and in which barriers it counts. The daemons are real."""
 
 import pytest
-from daemon.serve.hosts import (
-    generated,
-    invite,
-)
+from daemon.serve.hosts import generated, invite
 from local_fleet import clean_environment, free_port
 from support import stand_in_engine
 from support.serving import Serve

@@ -14,16 +14,7 @@ import aiohttp
 import msgspec
 import pytest
 from click.testing import CliRunner
-from daemon.serve.hosts import (
-    REQUEST,
-    events,
-    generated,
-    invite,
-    patched,
-    printed,
-    publish,
-    until_fleet,
-)
+from daemon.serve.hosts import REQUEST, events, generated, invite, patched, printed, publish, until_fleet
 from local_fleet import clean_environment, free_port
 from support import stand_in_engine
 from support.homes import make_head

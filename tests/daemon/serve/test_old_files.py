@@ -7,12 +7,7 @@ import sys
 
 import pytest
 import xxhash
-from daemon.serve.hosts import (
-    BAD,
-    cluster_of,
-    generated,
-    starts,
-)
+from daemon.serve.hosts import BAD, cluster_of, generated, starts
 from local_fleet import LocalFleet, free_port
 from served_host import Served
 from support import stand_in_engine

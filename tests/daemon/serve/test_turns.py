@@ -5,13 +5,7 @@ import contextlib
 import shutil
 
 import pytest
-from daemon.serve.hosts import (
-    generated,
-    outcome,
-    patched,
-    publish,
-    serve_on,
-)
+from daemon.serve.hosts import generated, outcome, patched, publish, serve_on
 from daemon.single import member_of
 from local_fleet import COMMAND, free_port
 from support.timing import PATIENCE_S, until

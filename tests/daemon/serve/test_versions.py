@@ -8,15 +8,7 @@ import signal
 
 import numpy as np
 import pytest
-from daemon.serve.hosts import (
-    BAD,
-    GOOD,
-    UNKNOWN,
-    cluster_of,
-    generated,
-    printed,
-    starts,
-)
+from daemon.serve.hosts import BAD, GOOD, UNKNOWN, cluster_of, generated, printed, starts
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import StorageFailedError
