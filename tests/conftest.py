@@ -32,7 +32,7 @@ LONG_FIRST = (
 )
 SHORT_LAST = "protocol/"
 
-# CI judges every commit by the same examples. The default run draws new ones each time.
+# Only the default run draws a new seed. Examples also depend on the constants in the modules that a worker has loaded.
 settings.register_profile(
     "patchswarm", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True, print_blob=True
 )
