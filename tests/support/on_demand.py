@@ -3,8 +3,8 @@
 import re
 
 import numpy as np
-from daemon.conftest import WAIT_S
 from support.checkpoints import files_of, model, stepped, write
+from support.timing import PATIENCE_S
 
 
 def configure(node, **storage):
@@ -40,7 +40,7 @@ class Run:
             self.truth[version] = files_of(directory)
             self.fleet.head.client.publish(directory, stream=self.stream)
             for node in nodes:
-                assert node.client.wait(self.stream, version, WAIT_S).version == version
+                assert node.client.wait(self.stream, version, PATIENCE_S).version == version
 
     def files(self, node):
         return node.client.status(self.stream).files

@@ -215,9 +215,7 @@ def test_with_every_slot_leased_steps_gather_and_are_taken_in_one_go(fleet, stre
                 tensors = stepped(tensors, random)
                 directory = write(tmp_path / str(number), tensors)
                 fleet.publish(directory, stream, on=[fleet.nodes["east"]])
-            wait_until(
-                lambda: sum("complete" in each.moments for each in node.client.lives(stream) if each.version > 2) == 4
-            )
+            wait_until(lambda: 6 in {each.version for each in node.client.lives(stream) if "complete" in each.moments})
             assert node.client.version(stream).version == 2
     fleet.check(node, stream, 6, files_of(directory))
 

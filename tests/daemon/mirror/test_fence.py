@@ -9,14 +9,7 @@ from unittest import mock
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from daemon.mirror.mirrored import (
-    STREAM,
-    a_member,
-    mirrored_up_to,
-    published,
-    session,
-    whole,
-)
+from daemon.mirror.mirrored import STREAM, a_member, mirrored_up_to, published, session, whole
 from daemon.nodes import make_head
 from daemon.single import Single
 from local_fleet import free_port

@@ -4,13 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
-from daemon.mirror.mirrored import (
-    STREAM,
-    has_problem,
-    mirrored_up_to,
-    published,
-    session,
-)
+from daemon.mirror.mirrored import STREAM, has_problem, mirrored_up_to, published, session
 from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace

@@ -472,18 +472,15 @@ async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, pla
 @pytest.mark.usefixtures("frequent_listings")
 async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_permission(root, s3, monkeypatch):
     def step():
-        with socket_ranks.Ranks(
-            [node.config.local.socket for node in (head, trainer)], next(socket_ranks.steps())
-        ) as ranks:
+        sockets = [node.config.local.socket for node in (head, trainer)]
+        with socket_ranks.Ranks(sockets, next(socket_ranks.steps())) as ranks:
             ranks.commit()
 
     async def is_complete():
         found = await audit.list_contents(store, record)
         return found.chunks == before and found.index_bytes
 
-    monkeypatch.setattr(
-        audit, "MIN_INTERVAL_S", 500 * MS
-    )  # more listings would leave the S3 server no time for uploads
+    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 500 * MS)  # more listings would leave S3 no time for uploads
     monkeypatch.setattr(parts, "POLL_S", 50 * MS)
     monkeypatch.setattr(parts, "RETRY_S", 100 * MS)
     monkeypatch.setattr(transfer, "PATIENCE_S", 600)  # the head passes nothing on

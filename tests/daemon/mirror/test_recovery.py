@@ -256,6 +256,7 @@ async def test_a_stream_that_was_made_again_is_unread_until_its_new_index_is_rea
                 paused.setattr(writer.Writer, name, lambda *_: asyncio.sleep(0))
             for path, data in intact.items():
                 path.write_bytes(data)
+            await until(lambda: not has_problem(head, "is damaged"))  # a read in progress may see only one mended
             await until(lambda: swarm.gossip.mirrors.get(STREAM) == record and session(head).writer.has_recovered)
             assert "has not been read yet" in swarm.downloader.mirror_fallback.unread()
         await until(lambda: not swarm.downloader.mirror_fallback.unread())
