@@ -12,7 +12,6 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-import pytest
 from daemon.engines.sharded_model import Model, ModelWorker
 from daemon.gateway.plugin_host import weights
 from daemon.gateway.reloads import WAITS, occupy

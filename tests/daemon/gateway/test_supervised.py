@@ -1,15 +1,14 @@
 """An engine that was started on a leased version is served without a reload, if the plugin finds that version in it."""
 
+import asyncio
 import contextlib
 
+import msgspec
 import pytest
 
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-import asyncio
-
-import msgspec
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.single import head_of, member_of
 from support.timing import MS, until
