@@ -37,6 +37,7 @@ from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.runtime.compiler import all_variants
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire import serialization, signatures
+from patchswarm.storage.checkpoint import sigbus
 
 from . import programs, system, tls
 from .bucket import Store
@@ -77,6 +78,7 @@ def load() -> None:
     for variant in all_variants():
         variant.load()
     applying._compiled_scatter()(np.empty(0, np.uint16), np.empty(0, np.int32), np.empty(0, np.uint16), 0)  # noqa: SLF001
+    sigbus._compiled()  # noqa: SLF001
     importlib.import_module("cryptography.hazmat.backends.openssl.backend")
     # Evaluating the configuration's annotations would be most of a daemon's start.
     _replace(typing, "get_type_hints", cache(typing.get_type_hints))
