@@ -3,6 +3,7 @@
 import json
 import os
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -295,7 +296,11 @@ def test_a_file_truncated_under_an_open_read_is_a_short_read_and_no_fault(tmp_pa
 
 
 def open_files(folder):
-    return sum(fd.resolve().is_relative_to(folder) for fd in Path("/proc/self/fd").iterdir())
+    count = 0
+    for fd in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # closed since the listing
+            count += fd.readlink().is_relative_to(folder)
+    return count
 
 
 def test_few_descriptors_are_open_whatever_the_number_of_files(tmp_path, monkeypatch):
