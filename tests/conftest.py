@@ -10,6 +10,7 @@ import subprocess
 import sys
 import zlib
 from collections import Counter
+from multiprocessing import forkserver
 
 import pytest
 from daemon.single import head_of, member_of, short_path
@@ -32,11 +33,8 @@ LONG_FIRST = (
 )
 SHORT_LAST = "protocol/"
 
-# Only the default run draws a new seed. Examples also depend on the constants in the modules that a worker has loaded.
-settings.register_profile(
-    "patchswarm", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True, print_blob=True
-)
-settings.register_profile("quick", settings.get_profile("patchswarm"), max_examples=25, derandomize=False)
+settings.register_profile("patchswarm", deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)
+settings.register_profile("quick", settings.get_profile("patchswarm"), max_examples=25)
 settings.load_profile("patchswarm")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -142,6 +140,15 @@ def _place(item):
     """Have workers end together on short files, and mix folders that mostly wait with folders that compute."""
     file = item.nodeid.partition("::")[0].removeprefix("tests/")
     return [not file.startswith(start) for start in LONG_FIRST], file.startswith(SHORT_LAST), zlib.crc32(file.encode())
+
+
+@pytest.fixture(scope="session")
+def rank_server(pytestconfig):
+    """Start the server from which every RankPool of this process forks. It ignores `sys.path` while it preloads."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(pytestconfig.rootpath / "tests"), os.pathsep)
+        forkserver.set_forkserver_preload(["support.warm_ranks"])
+        forkserver.ensure_running()
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ import re
 import shutil
 from dataclasses import replace
 from functools import partial
-from multiprocessing import forkserver
 from pathlib import Path
 
 import codec_data
@@ -18,7 +17,6 @@ from benchmarks.step import __main__ as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
 from benchmarks.week import events as week
-from rank_pool import PRELOAD
 from support import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
@@ -228,10 +226,7 @@ def test_every_row_of_the_step_benchmark_has_a_run():
 
 @pytest.mark.real_sync
 @pytest.mark.parametrize("rows", STEP_RUNS)
-def test_step(run, monkeypatch, rows):
-    # A process has one fork server for ranks, and later tests need more modules in it than this one.
-    forkserver.set_forkserver_preload(PRELOAD)
-    forkserver.ensure_running()
+def test_step(run, monkeypatch, rank_server, rows):
     # The cold start's test runs the GIL meter. Daemons that preload it cannot come from the fork server.
     monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
     monkeypatch.setattr("benchmarks.step.fleet.WARM_UP_STEPS", 0)

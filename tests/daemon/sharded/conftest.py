@@ -3,11 +3,9 @@
 import itertools
 import json
 import math
-import os
 import shutil
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
-from multiprocessing import forkserver
 
 import numpy as np
 import pytest
@@ -110,15 +108,6 @@ def configure(node, settings):
 
 def tensors(folder):
     return {name: each for path in folder.glob("*.safetensors") for name, each in deserialize(path.read_bytes())}
-
-
-@pytest.fixture(scope="session")
-def rank_server(pytestconfig):
-    """Start the server from which every RankPool of this process forks. It ignores `sys.path` while it preloads."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(pytestconfig.rootpath / "tests"), os.pathsep)
-        forkserver.set_forkserver_preload(["support.warm_ranks"])
-        forkserver.ensure_running()
 
 
 @pytest.fixture
