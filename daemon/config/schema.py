@@ -136,7 +136,10 @@ class Storage(Section, frozen=True):
 
     slot_dir: Annotated[
         Path,
-        _doc("Directory for checkpoints (<slot_dir>/<stream>/v<N>), relative to the home. Use RAM for large models."),
+        _doc(
+            "Directory for checkpoints (<slot_dir>/<stream>/v<N>), relative to the home. "
+            "Use RAM if a large model's files are rebuilt at each step."
+        ),
     ] = Path("slots")
     slots: Annotated[
         int,

@@ -60,7 +60,7 @@ MEANINGS: Final[dict[Exit, str]] = {
     Exit.USAGE: "the command line is wrong",
     Exit.BAD_INPUT: "a file, directory, token or value is invalid",
     Exit.HOME: "the home is missing, not initialised, unreadable or its config.toml is wrong",
-    Exit.NOT_RUNNING: "no daemon answers on this home, or the head cannot be reached",
+    Exit.NOT_RUNNING: "no daemon answers on this home, the head cannot be reached, or the call is unavailable for now",
     Exit.IN_USE: "another daemon runs on this home, or a port or socket is taken",
     Exit.NOT_FOUND: "no such stream, version or file",
     Exit.REFUSED: "not allowed: unusable token, no permission, a replaced head, or leaving would lose a key or version",
