@@ -167,10 +167,8 @@ SHELL = {
     "docs/kubernetes.md": dict.fromkeys(
         ("helm install", "kubectl apply", "helm upgrade", "kubectl scale", "kubectl delete"), _CLUSTER
     ),
-    "docs/upgrading.md": {
-        "sudo scripts/install": Read("needs systemd", _INSTALL),
-        **dict.fromkeys(("helm template", "helm install"), _CLUSTER),
-    },
+    "docs/upgrading.md": {"sudo scripts/install": Read("needs systemd", _INSTALL)},
+    "docs/reference/upgrade-notes.md": dict.fromkeys(("helm template", "helm install"), _CLUSTER),
 }
 
 

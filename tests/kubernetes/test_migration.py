@@ -1,4 +1,4 @@
-"""An install of 0.4.0's manifests moves to the chart as docs/upgrading.md says, or only gets new images."""
+"""An install of 0.4.0's manifests moves to the chart as the upgrade notes say, or only gets new images."""
 
 import json
 import re
@@ -11,7 +11,8 @@ from kubernetes.harness import ROOT, SMALL_IMAGE, SMALL_REQUESTS, STAND_IN_IMAGE
 
 RELEASED = "73d1808"
 HEAD, HOST = "patchswarm-head-0", "patchswarm-serve-0"
-PAGE = (ROOT / "docs/upgrading.md").read_text().partition("### From the Kubernetes manifests")[2].partition("\n## ")[0]
+NOTES = (ROOT / "docs/reference/upgrade-notes.md").read_text()
+PAGE = NOTES.partition("### From the Kubernetes manifests")[2].partition("\n## ")[0]
 VALUES, RETIRE, INSTALL = re.findall(r"```\w+\n(.*?)```", PAGE, re.DOTALL)
 LINUX = {"kubernetes.io/os": "linux"}
 DAEMON_SET = {"enabled": True, "nodeSelector": LINUX} | SMALL_REQUESTS["hosts"]
