@@ -15,8 +15,8 @@ from multiprocessing import forkserver
 import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import HealthCheck, settings
-from support import forking, jitter, no_sync
 from support.logs import logging_restored
+from support.running import forking, jitter, no_sync
 
 LONG_FIRST = (
     "scripts/test_bench_runs.py",
@@ -147,7 +147,7 @@ def rank_server(pytestconfig):
     """Start the server from which every RankPool of this process forks. It ignores `sys.path` while it preloads."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(pytestconfig.rootpath / "tests"), os.pathsep)
-        forkserver.set_forkserver_preload(["support.warm_ranks"])
+        forkserver.set_forkserver_preload(["support.ranks.warm_ranks"])
         forkserver.ensure_running()
 
 

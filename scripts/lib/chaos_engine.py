@@ -1,4 +1,4 @@
-"""Run a real gateway in front of an engine that `chaos_crash` can kill. See tests/support/plugin_engine.py."""
+"""Run a real gateway in front of an engine that `chaos_crash` can kill. See tests/support/engines/plugin_engine.py."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Self
 
 from local_fleet import CommandError, Node, clean_environment, free_port
 
-PROGRAM = Path(__file__).resolve().parents[2] / "tests" / "support" / "plugin_engine.py"
+PROGRAM = Path(__file__).resolve().parents[2] / "tests/support/engines/plugin_engine.py"
 
 
 class Answer(NamedTuple):

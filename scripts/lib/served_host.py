@@ -1,4 +1,4 @@
-"""Run `patchswarm serve` with the engine of tests/support/served_engine.py, and watch both from outside."""
+"""Run `patchswarm serve` with the engine of tests/support/engines/served_engine.py, and watch both from outside."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _TESTS: Final = Path(__file__).resolve().parents[2] / "tests"
 _PROGRAM: Final = f"""#!{sys.executable} -P
 import sys
 sys.path.insert(0, {str(_TESTS)!r})
-from support.served_engine import main
+from support.engines.served_engine import main
 main()
 """
 

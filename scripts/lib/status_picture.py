@@ -64,7 +64,7 @@ def train(fleet: LocalFleet, hosts: list[Node]) -> None:
 
 async def photograph(url: str) -> None:
     """Write the top of the page to PICTURE, once it shows the engines."""
-    async with importlib.import_module("support.browser").tab_of_chromium() as tab:
+    async with importlib.import_module("support.system.browser").tab_of_chromium() as tab:
         await tab.open(url)
         await tab.be(*SIZE)
         await tab.until(f"document.querySelector('#now')?.innerText.includes('{len(SITES) - 1} of {len(SITES)}')", 60)

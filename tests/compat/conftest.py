@@ -9,8 +9,8 @@ import pytest
 from compat.mixed_fleet import Service
 from daemon.conftest import Fleet
 from local_fleet import free_port
-from support import forking
-from support.patient_peers import apply
+from support.running import forking
+from support.running.patient_peers import apply
 
 from daemon.gateway import host
 

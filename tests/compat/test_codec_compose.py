@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.codec import Slot, changed_copy, random_bytes, spans_of
 from support.examples import examples
+from support.protocol.codec import Slot, changed_copy, random_bytes, spans_of
 
 from patchswarm.daemon.compat.codec_decoding import RegionEvents, chunk_events, compose, merge
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from support.codec import Slot, changed_copy, random_bytes, stepped
+from support.protocol.codec import Slot, changed_copy, random_bytes, stepped
 
 from patchswarm.daemon.compat import codec_decoding as decoding
 from patchswarm.daemon.compat import codec_encoding as encoding

@@ -12,8 +12,8 @@ from daemon.sharded.conftest import configure
 from golden.protocol_examples import EXAMPLES, LAYOUT
 from support.checkpoints import files_of
 from support.released import RELEASES, released_command, released_python
+from support.storage.sums import every_kind, named_sums, sums_of_tree
 from support.streams import write_tree
-from support.sums import every_kind, named_sums, sums_of_tree
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.replica.building.patch_reader import read_layout, read_sums

@@ -8,8 +8,8 @@ from daemon.conftest import Fleet
 from local_fleet import Node
 from support.checkpoints import files_of
 from support.logs import said
-from support.mirrors import set_mirror
 from support.released import FIFTH, released_command
+from support.storage.mirrors import set_mirror
 from support.timing import wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]

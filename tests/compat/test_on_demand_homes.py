@@ -4,7 +4,7 @@ import pytest
 from compat.mixed_fleet import CURRENT, add, switch
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
-from support.on_demand import Run, add_host
+from support.daemons.on_demand import Run, add_host
 from support.released import FOURTH, RELEASES, THIRD, released_command
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]

@@ -5,8 +5,8 @@ from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
 from support.checkpoints import files_of
+from support.ranks.socket_ranks import Ranks, lose_step, save_step, steps
 from support.released import RELEASES, released_command
-from support.socket_ranks import Ranks, lose_step, save_step, steps
 
 from patchswarm import Declaration
 from patchswarm.protocol.sharding.records import Mode

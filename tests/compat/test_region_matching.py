@@ -5,7 +5,7 @@ from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import Fleet
 from support.checkpoints import files_of
 from support.released import released_command
-from support.weight_formats import write_gguf, write_one, write_ranks, write_torch
+from support.storage.weight_formats import write_gguf, write_one, write_ranks, write_torch
 
 from patchswarm.daemon.client.errors import LoadInFullError
 

@@ -11,7 +11,7 @@ import warnings
 from unittest import mock
 
 import pytest
-from support.plans import ALL, ORIGIN, RELAYS, ROSTER, peer_of
+from support.protocol.plans import ALL, ORIGIN, RELAYS, ROSTER, peer_of
 
 from patchswarm.daemon.compat import renamed
 from patchswarm.daemon.net.bans import BanList

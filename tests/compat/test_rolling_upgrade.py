@@ -8,8 +8,8 @@ from compat.mixed_fleet import CURRENT, add, checkpoints, switch
 from daemon.conftest import Fleet
 from support.checkpoints import files_of
 from support.logs import said
-from support.mirrors import set_mirror
 from support.released import FIRST, RELEASES, released_command
+from support.storage.mirrors import set_mirror
 from support.timing import until, wait_until
 
 from patchswarm.daemon.config.home import Home

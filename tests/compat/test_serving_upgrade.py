@@ -19,7 +19,7 @@ from compat.mixed_fleet import CURRENT, Service, add, check, checkpoints, switch
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node, free_port
 from support.logs import said
-from support.plain_job import job
+from support.ranks.plain_job import job
 from support.released import FIFTH, FOURTH, THIRD, released_command, released_python
 from support.timing import until
 

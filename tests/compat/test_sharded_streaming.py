@@ -3,8 +3,8 @@
 import pytest
 from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import WAIT_S, Fleet
+from support.ranks.socket_ranks import Ranks, steps
 from support.released import RELEASES, released_command
-from support.socket_ranks import Ranks, steps
 from support.timing import wait_until
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]

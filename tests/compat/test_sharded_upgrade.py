@@ -9,7 +9,7 @@ import pytest
 from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch
 from daemon.conftest import Fleet
 from support.logs import said
-from support.plain_job import job
+from support.ranks.plain_job import job
 from support.released import FIFTH, FOURTH, SECOND, THIRD, released_command, released_python
 from support.timing import MS, wait_until
 

@@ -98,7 +98,7 @@ def tinyproxy(tmp_path):
 @pytest.fixture
 def cuda():
     """A pretend CUDA device."""
-    from support.pretend_cuda import pretend_cuda  # imports torch
+    from support.engines.pretend_cuda import pretend_cuda  # imports torch
 
     with pretend_cuda() as device:
         yield device

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import Single, short_path
-from support.secrets_server import SecretsServer
+from support.system.secrets_server import SecretsServer
 from support.timing import until
 
 from patchswarm.daemon.admin import backup

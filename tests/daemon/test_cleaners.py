@@ -12,8 +12,8 @@ from contextlib import ExitStack, closing
 import pytest
 from daemon.nodes import make_head
 from daemon.single import Single
-from support.cleaner import clean
-from support.ram import use_as_ram
+from support.running.ram import use_as_ram
+from support.system.cleaner import clean
 from support.timing import until
 
 from patchswarm.daemon.cli.weights.train import _is_usable

@@ -6,7 +6,7 @@ import re
 import threading
 
 import pytest
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.streams import model, write_tree
 from support.timing import PATIENCE_S, until
 

@@ -15,7 +15,7 @@ import numpy as np
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.on_cuda import Experts, client  # noqa: F401
 from safetensors.torch import load_file
-from support.deltas import as_numpy, as_torch, delta_between, every_dtype
+from support.storage.deltas import as_numpy, as_torch, delta_between, every_dtype
 
 from daemon.engines import repacking
 from patchswarm import Publisher, apply_delta
@@ -134,7 +134,7 @@ async def test_a_publish_makes_as_many_transfers_for_many_tensors_as_for_few(cli
 
 @pytest.mark.extended
 async def test_so_does_a_model_that_is_converted_and_quantized(client, cuda, root):
-    hf_models = pytest.importorskip("support.hf_models")
+    hf_models = pytest.importorskip("support.trainers.hf_models")
 
     def transfers(layers):
         model = hf_models.load(hf_models.save_base(root / f"base{layers}", "mixtral", num_hidden_layers=layers))

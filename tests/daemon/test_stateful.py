@@ -10,7 +10,7 @@ import shutil
 from dataclasses import dataclass
 
 import pytest
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.streams import model
 from support.timing import until
 

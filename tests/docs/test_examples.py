@@ -60,7 +60,7 @@ async def machine(root):
 
 def write_served_checkpoints(folder):
     from quantized_checkpoints import write_quantized
-    from support.fp8_bases import deepseek
+    from support.trainers.fp8_bases import deepseek
 
     deepseek().save_pretrained(folder / "bf16")
     for name in ("fp8", "nvfp4"):

@@ -6,7 +6,7 @@ import pytest
 from real_engines import models
 from real_engines.launch import serve_with
 from real_engines.mtp_model import write_mtp_model
-from support.serving import Serve
+from support.daemons.serving import Serve
 
 from patchswarm.daemon.errors import Exit
 

@@ -13,8 +13,8 @@ from benchmarks.soak.relay import Link, serve_proxy
 from local_fleet import LocalFleet, Node, free_port
 from real_engines import models
 from real_engines.launch import RealEngine, serve_with
-from support.plain_job import job
-from support.serving import Serve
+from support.daemons.serving import Serve
+from support.ranks.plain_job import job
 
 from .conftest import KEY, LOADS, first_output, output, probe
 

@@ -5,7 +5,7 @@ import os
 import signal
 import time
 
-from support.serving import command_of, descendants
+from support.daemons.serving import command_of, descendants
 from support.timing import until
 
 from .conftest import probe

@@ -10,8 +10,8 @@ import pytest
 from real_engines import models
 from real_engines.install import device
 from real_engines.launch import serve_with
-from support import hosts
-from support.serving import alive, descendants
+from support.daemons.serving import alive, descendants
+from support.system import hosts
 
 from .conftest import ARGUMENTS, VLLM_REPLICAS, output, probe
 

@@ -7,7 +7,7 @@ import pytest
 from real_engines import models
 from real_engines.install import VERSIONS, device
 from real_engines.launch import serve_with
-from support.serving import Serve
+from support.daemons.serving import Serve
 
 from patchswarm.daemon.engines.plugin_protocol import METHOD, Reload
 from patchswarm.daemon.engines.release_range import numbers

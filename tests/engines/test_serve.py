@@ -11,7 +11,7 @@ import pytest
 from daemon.single import member_of
 from real_engines import models
 from real_engines.launch import serve_with
-from support.serving import Serve, alive, descendants
+from support.daemons.serving import Serve, alive, descendants
 
 from patchswarm import AsyncClient
 

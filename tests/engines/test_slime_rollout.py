@@ -12,8 +12,8 @@ import pytest
 from engines.conftest import REAL
 from local_fleet import COMMAND, clean_environment, free_port
 from real_engines.launch import serve_with
-from support import stand_in_engine
-from support.serving import Serve
+from support.daemons.serving import Serve
+from support.engines import stand_in_engine
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.pki import enrollment

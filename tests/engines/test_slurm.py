@@ -3,8 +3,8 @@
 import pytest
 from real_engines import models
 from real_engines.launch import serve_with
-from support.hosts import DEVICE
-from support.slurm_site import site_in
+from support.system.hosts import DEVICE
+from support.system.slurm_site import site_in
 
 from .conftest import ARGUMENTS, output, probe
 

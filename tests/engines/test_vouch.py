@@ -6,7 +6,7 @@ import pytest
 from daemon.single import member_of
 from real_engines import models
 from real_engines.launch import serve_with
-from support.serving import Serve
+from support.daemons.serving import Serve
 
 from .conftest import LOADS, output, probe
 

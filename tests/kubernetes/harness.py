@@ -17,7 +17,7 @@ from kubelab import images
 from kubelab.cluster import KUBECONFIG
 from kubernetes import pod_client
 from kubernetes.pod_client import STREAM, Answer
-from support.chart import CHART
+from support.system.chart import CHART
 
 ROOT = Path(__file__).parents[2]
 SMALL_IMAGE, STAND_IN_IMAGE, VLLM_IMAGE = images.DAEMON, images.LAB, images.VLLM

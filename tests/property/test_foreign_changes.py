@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 from daemon.single import Single, head_of, member_of
-from support import tampering
+from support.storage import tampering
+from support.storage.tampering import OPERATIONS, exact_tree
 from support.streams import model, resharded, write_tree
-from support.tampering import OPERATIONS, exact_tree
 from support.timing import MS, until
 
 from patchswarm.daemon.client.client import Client

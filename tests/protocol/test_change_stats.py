@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support import stillness_reference as reference
-from support.codec import changed_copy, random_bytes
+from support.protocol import stillness_reference as reference
+from support.protocol.codec import changed_copy, random_bytes
 
 from patchswarm.protocol.change_stats import STEP_LIMIT, Counts, Tally, bound_bytes, exponent_of
 from patchswarm.protocol.codec.format.ulp import pack_nibbles

@@ -8,7 +8,7 @@ import codec_data
 import pytest
 from benchmarks.models.catalog import MODELS, Model
 from real_engines.launch import quick_start
-from support import tiny_runs
+from support.running import tiny_runs
 
 pytestmark = [
     pytest.mark.skipif(not os.environ.get("PATCHSWARM_TEST_BENCHMARKS"), reason="run by scripts/test_benchmarks"),

@@ -5,7 +5,7 @@ import re
 import msgspec
 import pytest
 from benchmarks.learning.results import MISMATCH, RUNS, STEPS, Comparison, Move, Results, Run, Step, targets_of
-from support import tiny_runs
+from support.running import tiny_runs
 
 
 def good_run(name):

@@ -17,7 +17,7 @@ from benchmarks.step import __main__ as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
 from benchmarks.week import events as week
-from support import tiny_runs
+from support.running import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
 from wanlab.namespaces import missing

@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from support import tiny_runs
+from support.running import tiny_runs
 
 
 @pytest.mark.skipif(not os.environ.get("PATCHSWARM_TEST_MEGATRON"), reason="run by scripts/test_megatron")

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 from benchmarks import first_start
-from support import tiny_runs
+from support.running import tiny_runs
 
 from patchswarm.daemon.runtime.compiler import all_variants
 

@@ -5,7 +5,7 @@ import time
 
 import pytest
 from daemon.nodes import Head, make_member
-from support.little_room import keep_little
+from support.running.little_room import keep_little
 from support.timing import until
 from targets import MISSED, exit_code
 from wanlab.attacker import ATTACKS, Attacker

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from support.chart import CHART, HelmError, helm, process_of, render
+from support.system.chart import CHART, HelmError, helm, process_of, render
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.schema import DEFAULT_PORT, Gateway

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from local_fleet import COMMAND, Node, clean_environment
-from support import forking
+from support.running import forking
 
 
 def is_forked(pid):

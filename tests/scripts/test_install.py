@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 from local_fleet import free_port
-from support import stand_in_engine
 from support.checkpoints import files_of, model, write
-from support.programs import later_program
-from support.systemd import manager_of, missing
+from support.engines import stand_in_engine
+from support.running.programs import later_program
+from support.system.systemd import manager_of, missing
 from support.timing import wait_until
 
 from patchswarm.daemon.client.client import Client

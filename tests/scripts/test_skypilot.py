@@ -14,7 +14,7 @@ import yaml
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
 from safetensors.numpy import save_file
 from served_host import until
-from support import stand_in_engine
+from support.engines import stand_in_engine
 
 from patchswarm.daemon.cli.app import main
 

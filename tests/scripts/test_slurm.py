@@ -6,8 +6,8 @@ import signal
 
 import pytest
 from local_fleet import COMMAND
-from support.serving import command_of, descendants
-from support.slurm_site import REQUEST, site_in
+from support.daemons.serving import command_of, descendants
+from support.system.slurm_site import REQUEST, site_in
 
 pytestmark = [pytest.mark.extended, pytest.mark.real_start]
 

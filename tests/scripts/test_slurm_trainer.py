@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from daemon.sharded.conftest import tensors
 from local_fleet import COMMAND, Node
-from support import slurm as cluster
-from support.hosts import head_on, hosts_of
+from support.system import slurm as cluster
+from support.system.hosts import head_on, hosts_of
 
 pytestmark = [pytest.mark.extended, pytest.mark.real_start, pytest.mark.timeout(900)]
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from daemon.nodes import free_port
 from daemon.single import Single
-from support.copied_home import copy_of, said
+from support.daemons.copied_home import copy_of, said
 from support.timing import until
 
 from patchswarm.daemon.errors import RefusedError

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 from daemon.single import Single
+from support.protocol.versions import Publisher, key_of, raw
 from support.timing import until
-from support.versions import Publisher, key_of, raw
 
 from patchswarm.daemon.publish.heartbeat import Heartbeat
 from patchswarm.daemon.telemetry import alerts

@@ -7,10 +7,10 @@ import time
 import msgpack
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
-from support.little_room import keep_little, take_little
-from support.raw_member import RawMember
+from support.daemons.raw_member import RawMember
+from support.protocol.versions import Publisher, key_of, node_record
+from support.running.little_room import keep_little, take_little
 from support.timing import MS, PATIENCE_S, until
-from support.versions import Publisher, key_of, node_record
 
 from patchswarm.daemon.net import bans, control_connection
 from patchswarm.daemon.net.bans import FORGIVEN_S, BanList

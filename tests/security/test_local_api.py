@@ -13,7 +13,7 @@ import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import Single
 from support.checkpoints import model, write
-from support.local_service import MemoryService
+from support.daemons.local_service import MemoryService
 from support.timing import PATIENCE_S
 
 from patchswarm.daemon.api import auth

@@ -9,7 +9,7 @@ import ssl
 import msgspec
 import pytest
 from daemon.nodes import UTC_NOW, Head, make_head, make_member
-from support.raw_member import RawMember
+from support.daemons.raw_member import RawMember
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from daemon.single import Single
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 from support.timing import MS, until
 
 from patchswarm.daemon.api.routes import admin as local

@@ -93,7 +93,7 @@ def _signed(tensors: Mapping[str, torch.Tensor]) -> TensorSums:
 def measure(layout: Layout, experts: int = 16, rows: int = 2048) -> dict[str, float]:
     """Return a rank's figures by name. Exits unless each pass accepts the right weights and finds one wrong bit."""
     tensors = {str(number): (255 * torch.rand(rows, RANKS * COLUMNS)).to(layout.source) for number in range(experts)}
-    with importlib.import_module("support.pretend_cuda").pretend_cuda() as cuda:
+    with importlib.import_module("support.engines.pretend_cuda").pretend_cuda() as cuda:
         models = [Model(layout, rank, tensors) for rank in range(RANKS)]
         models[1].learned = models[0].learned
         maps = [WeightMap(model, tensors, model) for model in models]

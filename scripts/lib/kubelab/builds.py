@@ -83,7 +83,7 @@ def build_vllm() -> None:
 def build_lab() -> None:
     """Build LAB on VLLM."""
     contracts = [f"tests/daemon/gateway/drivers/contract_{name}.py" for name in ("engine", "sglang", "vllm")]
-    programs = ["tests/support/stand_in_engine.py", "scripts/lib/kubelab/containers/stand_in.py"]
+    programs = ["tests/support/engines/stand_in_engine.py", "scripts/lib/kubelab/containers/stand_in.py"]
     with _context(*contracts, *programs) as context:
         _build(LAB, _RECIPES / "lab", context, f"--build-arg=IMAGE={full_name(VLLM)}")
 

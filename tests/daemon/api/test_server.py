@@ -7,7 +7,7 @@ import stat
 
 import pytest
 from daemon.single import head_of
-from support.local_service import MemoryService
+from support.daemons.local_service import MemoryService
 from support.timing import MS, until
 
 from patchswarm import Client

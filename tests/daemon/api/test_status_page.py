@@ -4,8 +4,8 @@ import random
 
 import pytest
 from daemon.single import head_of, member_of
-from support.browser import CHROMIUM, tab_of_chromium
 from support.streams import model, write_tree
+from support.system.browser import CHROMIUM, tab_of_chromium
 
 from patchswarm import __version__
 from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from local_fleet import COMMAND, clean_environment
-from support.serving import alive, descendants
+from support.daemons.serving import alive, descendants
 from support.timing import wait_until
 
 torch = pytest.importorskip("torch")

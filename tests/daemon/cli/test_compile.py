@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from support.serving import alive, descendants
+from support.daemons.serving import alive, descendants
 from support.timing import PATIENCE_S
 
 from patchswarm.daemon.errors import Exit

@@ -9,7 +9,7 @@ import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import Single
 from structlog.testing import capture_logs
-from support.homes import Cluster, invite
+from support.daemons.homes import Cluster, invite
 from support.streams import model
 from support.timing import MS, until
 

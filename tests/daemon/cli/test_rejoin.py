@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from daemon.nodes import UTC_NOW, free_port, make_head
-from support.homes import Cluster, invite
+from support.daemons.homes import Cluster, invite
 from support.streams import model
 
 from patchswarm.daemon.cli.cluster import joining

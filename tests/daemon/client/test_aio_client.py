@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from daemon.single import head_of
-from support.local_service import STREAM
+from support.daemons.local_service import STREAM
 from support.streams import model, read_tree, write_tree
 
 from patchswarm.daemon.client.aio_client import AsyncClient

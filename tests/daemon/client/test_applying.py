@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from support.deltas import as_numpy, as_torch, delta_between, every_dtype, specials
+from support.storage.deltas import as_numpy, as_torch, delta_between, every_dtype, specials
 
 from patchswarm.daemon.client import applying
 from patchswarm.daemon.client.applying import apply_delta

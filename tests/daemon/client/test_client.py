@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors import deserialize
-from support.local_service import STREAM
+from support.daemons.local_service import STREAM
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.connection import error_of

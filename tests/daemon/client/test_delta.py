@@ -6,8 +6,8 @@ import os
 
 import numpy as np
 import pytest
-from support.deltas import delta_between, delta_bytes
-from support.local_service import STREAM
+from support.daemons.local_service import STREAM
+from support.storage.deltas import delta_between, delta_bytes
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client

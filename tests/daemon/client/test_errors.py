@@ -6,7 +6,7 @@ import pickle
 import numpy as np
 import pytest
 from daemon.single import head_of
-from support.local_api import TOKEN
+from support.daemons.local_api import TOKEN
 
 import patchswarm
 from patchswarm import BadInputError, Client, InvalidRequestError, LocalError

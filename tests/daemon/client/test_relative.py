@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.deltas import as_numpy, as_torch, every_dtype, specials
 from support.examples import examples
-from support.relative import as_tensor, kinds_of, relative_bytes, relative_delta, sums_of
+from support.storage.deltas import as_numpy, as_torch, every_dtype, specials
+from support.storage.relative import as_tensor, kinds_of, relative_bytes, relative_delta, sums_of
 
 from patchswarm import TensorSums, apply_delta, check_sums
 from patchswarm.daemon.client.delta import Delta
@@ -68,7 +68,7 @@ def test_tied_and_transposed_tensors_take_each_step_once():
 
 
 def test_tensors_on_a_device_take_three_transfers_and_a_check():
-    from support.pretend_cuda import pretend_cuda
+    from support.engines.pretend_cuda import pretend_cuda
 
     with pretend_cuda() as cuda:
         state = {name: tensor.cuda() for name, tensor in as_torch(OLD).items()}

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 from daemon.conftest import WAIT_S, fleet_of
 from support.checkpoints import files_of, weights
-from support.on_demand import Run, add_host, configure
+from support.daemons.on_demand import Run, add_host, configure
 from support.timing import wait_until
 
 pytestmark = pytest.mark.real_sync  # only flushed pages can leave memory

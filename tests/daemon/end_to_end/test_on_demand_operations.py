@@ -6,9 +6,9 @@ import pytest
 from daemon.conftest import WAIT_S
 from local_fleet import CommandError
 from support.checkpoints import files_of, model, write
+from support.daemons.on_demand import Run, add_host, configure
 from support.logs import said
-from support.mirrors import set_mirror
-from support.on_demand import Run, add_host, configure
+from support.storage.mirrors import set_mirror
 from support.timing import wait_until
 
 

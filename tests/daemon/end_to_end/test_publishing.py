@@ -68,7 +68,7 @@ def test_optimizer_state_is_published_with_a_warning_unless_it_is_excluded(fleet
 
 @pytest.mark.parametrize("kind", ["llama", "qwen3_moe"])
 def test_a_live_model_follows_its_base_folder_as_a_small_step(fleet, stream, tmp_path, kind):
-    from support.hf_models import load, save_base, step, tokenizer
+    from support.trainers.hf_models import load, save_base, step, tokenizer
 
     base = save_base(tmp_path / "base", kind, hidden_size=256, vocab_size=2048)
     publisher = Publisher(stream, client=fleet.head.client)

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from local_fleet import COMMAND, clean_environment
 from support.checkpoints import files_of, model, stepped, tensor, weights, write
-from support.slime_fleet import Host, Trainer
 from support.timing import PATIENCE_S, wait_until
+from support.trainers.slime_fleet import Host, Trainer
 
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.trainer.errors import LayoutChangedError, RankMissingError

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from daemon.nodes import make_head
 from support.checkpoints import files_of, model, stepped, write
-from support.programs import later_program
+from support.running.programs import later_program
 
 from patchswarm.daemon.client.connection import DaemonAddress, read_json, stream_path
 from patchswarm.daemon.client.schemas import LeaseInfo, LeaseRequest, RenewRequest

@@ -3,7 +3,7 @@
 import numpy as np
 import torch
 from daemon.on_cuda import Experts
-from support.deltas import delta_between
+from support.storage.deltas import delta_between
 
 from patchswarm.daemon.engines.placement import devices
 from patchswarm.daemon.engines.placement.device_memory import Memory

@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import torch
 from daemon.engines.sharded_model import Model, ModelWorker, save
-from support.relative import as_tensor, kinds_of, relative_delta, sums_of
+from support.storage.relative import as_tensor, kinds_of, relative_delta, sums_of
 
 from patchswarm.daemon.client.delta import FORMAT
 from patchswarm.daemon.client.schemas import TensorSums

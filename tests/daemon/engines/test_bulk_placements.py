@@ -8,8 +8,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from daemon.engines.references import delta  # noqa: E402
-from support.pretend_cuda import pretend_cuda  # noqa: E402
-from support.relative import relative_delta  # noqa: E402
+from support.engines.pretend_cuda import pretend_cuda  # noqa: E402
+from support.storage.relative import relative_delta  # noqa: E402
 
 from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines.placement import table, verification  # noqa: E402

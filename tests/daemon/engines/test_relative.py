@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 from daemon.engines.rig import Repacking, applied, drifting, flip, pending, two_ranks
 from daemon.engines.sharded_model import DraftRank, Model, ModelWorker, checkpoint, layer
 from daemon.on_cuda import Experts
-from support.pretend_cuda import pretend_cuda
+from support.engines.pretend_cuda import pretend_cuda
 from support.timing import MS
 
 from daemon.engines import repacking

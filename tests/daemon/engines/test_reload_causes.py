@@ -6,7 +6,7 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.repacking import FP8, Engine, calibrated, checkpoint, on_weight, pack_exponents, rename
-from support.pretend_cuda import pretend_cuda
+from support.engines.pretend_cuda import pretend_cuda
 
 from daemon.engines import sharded_model
 from patchswarm.daemon.engines.checks import delta_check

@@ -4,9 +4,9 @@ import importlib
 
 import numpy as np
 import pytest
-from support.local_api import api, local_config
-from support.local_service import STREAM
-from support.trainer_head import TrainerHead, loop_factory
+from support.daemons.local_api import api, local_config
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import TrainerHead, loop_factory
 
 __all__ = ["api", "local_config", "loop_factory"]
 

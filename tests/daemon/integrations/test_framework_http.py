@@ -14,7 +14,7 @@ from daemon.route.join_router import Router
 from daemon.single import member_of
 from local_fleet import free_port
 from ray_isolation import ray_environment
-from support.homes import Cluster
+from support.daemons.homes import Cluster
 from support.timing import until
 
 from daemon.gateway import host
@@ -66,7 +66,7 @@ async def test_rollouts_updates_and_aborts_go_on_while_either_or_both_routers_ar
         port = front = a.client.url.rpartition(":")[2]
         if (Path(CHECKOUT) / "miles/ray/rollout/external_engine_provider.py").exists():
             front = await own_router(cluster, a.client.url)
-        line = f"support.framework_calls {TRAINER.name} {port} {front}"
+        line = f"support.trainers.framework_calls {TRAINER.name} {port} {front}"
         trainer = await start(cluster, line, PATCHSWARM_ROUTERS=b.client.url, PATCHSWARM_RETRY_S="60")
 
         async def call(names):

@@ -13,8 +13,8 @@ import pytest
 from daemon.nodes import Head, free_port, make_member
 from daemon.single import Single, head_of, short_path
 from safetensors.numpy import save_file
+from support.daemons.trainer_head import tensors_of
 from support.timing import MS, until
-from support.trainer_head import tensors_of
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.admin import backup

@@ -11,7 +11,7 @@ import pytest
 if not (os.environ.get("PATCHSWARM_TEST_TRAINER") and (CHECKOUT := os.environ.get("PATCHSWARM_MILES"))):
     pytest.skip("needs a checkout of miles: run scripts/test_slime miles", allow_module_level=True)
 
-from support import slime_jobs as jobs
+from support.trainers import slime_jobs as jobs
 
 pytestmark = pytest.mark.timeout(3 * jobs.TIMEOUT_S)
 

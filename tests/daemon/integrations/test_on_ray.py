@@ -28,8 +28,8 @@ import ray
 from demo_rl import verl_run, verl_tool  # noqa: F401 -- it registers a tool and a parser
 from ray_isolation import ray_environment
 from real_engines.models import write_model
-from support.hf_models import load, save_base, step, torch
-from support.routed_fleet import TokenVllm, fingerprint, routed_fleet
+from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet
+from support.trainers.hf_models import load, save_base, step, torch
 from transformers import AutoTokenizer
 from verl.checkpoint_engine.base import CheckpointEngineManager, CheckpointEngineRegistry, CheckpointEngineWorker
 from verl.experimental.agent_loop.agent_loop import DictConfigWrap, ToolListWrap

@@ -18,7 +18,7 @@ if os.environ.get("PATCHSWARM_TEST_VERL") != "openrlhf":
 from daemon.single import short_path
 from ray_isolation import ray_environment
 from real_engines.models import write_model
-from support.routed_fleet import TokenVllm, fingerprint, routed_fleet, safetensors
+from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet, safetensors
 
 from patchswarm.daemon.client.engine_settings import Declaration
 

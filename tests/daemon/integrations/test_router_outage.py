@@ -17,8 +17,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.nodes import free_port
-from support import hosts
-from support.certificates import write_certificate
+from support.system import hosts
+from support.system.certificates import write_certificate
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.client import keepalive

@@ -87,7 +87,7 @@ class Job:
         rows = [{"prompt": [{"role": "user", "content": f"say {n}"}], "env_class": "letters"} for n in range(32)]
         (self.folder / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
         recipe = recipe.replace("10.0.0.5:8100", self.cluster.endpoint)
-        recipe = recipe.replace("    use_fleet(", "    import support.skyrl_task\n    use_fleet(")
+        recipe = recipe.replace("    use_fleet(", "    import support.trainers.skyrl_task\n    use_fleet(")
         command = [
             *shlex.split(re.search(r"python3 (train\.py .*) \.\.\.", PAGE)[1]),
             *f"{TINY} {CPU} {settings} trainer.policy.model.path={self.model}".split(),

@@ -28,8 +28,8 @@ from skyrl.train.config import SkyRLTrainConfig
 from skyrl.train.generators.skyrl_gym_generator import SkyRLGymGenerator
 from skyrl.train.generators.utils import prepare_generator_input
 from skyrl_gym.envs.base_text_env import BaseTextEnv
-from support import recording_engine
-from support.recording_engine import VERSION, RecordingEngine, assert_same_calls, plain, sampling_params
+from support.engines import recording_engine
+from support.engines.recording_engine import VERSION, RecordingEngine, assert_same_calls, plain, sampling_params
 from transformers import AutoTokenizer
 
 from patchswarm.daemon.client.engine_settings import read_options

@@ -9,7 +9,7 @@ from argparse import Namespace
 
 import pytest
 from support.checkpoints import files_of, model, stepped, write
-from support.slime_fleet import Host, Trainer
+from support.trainers.slime_fleet import Host, Trainer
 
 from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.client.errors import VersionNotReadyError

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from support import miles_protocol
+from support.trainers import miles_protocol
 
 from patchswarm import BadInputError
 

@@ -12,7 +12,7 @@ if not (os.environ.get("PATCHSWARM_TEST_TRAINER") and (SLIME := os.environ.get("
 
 from daemon.single import short_path
 from demo_rl.cluster import STREAM
-from support import slime_jobs as jobs
+from support.trainers import slime_jobs as jobs
 
 pytestmark = pytest.mark.timeout(2 * jobs.TIMEOUT_S)
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from support.hf_models import load, save_base, save_bf16
-from support.trainer_head import tensors_of
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import load, save_base, save_bf16
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.integrations.trl import PatchswarmCallback

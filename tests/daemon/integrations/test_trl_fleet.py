@@ -17,10 +17,10 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from aiohttp import web
-from support.local_service import STREAM
-from support.routed_fleet import TokenVllm, fingerprint, routed_fleet
+from support.daemons.local_service import STREAM
+from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet
+from support.daemons.trainer_head import tensors_of
 from support.timing import PATIENCE_S, wait_until
-from support.trainer_head import tensors_of
 
 from patchswarm import BadInputError, Publisher
 from patchswarm.daemon.gateway.access import Access

@@ -8,7 +8,7 @@ from types import ModuleType
 import numpy as np
 import pytest
 from support.checkpoints import model, write
-from support.trainer_head import tensors_of
+from support.daemons.trainer_head import tensors_of
 
 from patchswarm.daemon.client.errors import LocalError, VersionNotReadyError
 from patchswarm.daemon.integrations import verl as hook

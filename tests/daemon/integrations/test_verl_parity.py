@@ -28,7 +28,7 @@ from demo_rl import verl_tool
 from demo_rl.verl_run import chatml_tokenizer
 from omegaconf import OmegaConf
 from real_engines.models import write_model
-from support.recording_engine import VERSION, RecordingEngine, assert_same_calls, plain, sampling_params
+from support.engines.recording_engine import VERSION, RecordingEngine, assert_same_calls, plain, sampling_params
 from verl.checkpoint_engine.base import CheckpointEngineManager
 from verl.experimental.agent_loop.agent_loop import DictConfigWrap, ToolListWrap
 from verl.experimental.agent_loop.single_turn_agent_loop import SingleTurnAgentLoop

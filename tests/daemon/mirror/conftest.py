@@ -6,7 +6,7 @@ import socket
 
 import pytest
 from daemon.mirror.mirrored import Heads, Place
-from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, S3Front, s3_server, serving
+from support.storage.mirrors import S3_BUCKET, S3_ENVIRONMENT, S3Front, s3_server, serving
 from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.mirror import audit, reader, service, writer

@@ -6,7 +6,7 @@ import socket
 import threading
 
 import pytest
-from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, web_server
+from support.storage.mirrors import S3_BUCKET, S3_ENVIRONMENT, web_server
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.mirror_url import check_url

@@ -2,7 +2,7 @@
 
 from support.checkpoints import files_of
 from support.logs import said
-from support.mirrors import set_mirror
+from support.storage.mirrors import set_mirror
 from support.streams import model, write_tree
 from support.timing import until
 

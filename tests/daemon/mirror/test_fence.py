@@ -14,7 +14,7 @@ from daemon.nodes import make_head
 from daemon.single import Single
 from local_fleet import free_port
 from msgspec.structs import replace
-from support.mirrors import S3_BUCKET, S3Front, seaweedfs, serving
+from support.storage.mirrors import S3_BUCKET, S3Front, seaweedfs, serving
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.admin import backup

@@ -25,8 +25,8 @@ from daemon.mirror.mirrored import (
     whole,
 )
 from daemon.single import Single
-from support import socket_ranks
-from support.mirrors import S3_BUCKET, nginx, web_server
+from support.ranks import socket_ranks
+from support.storage.mirrors import S3_BUCKET, nginx, web_server
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home

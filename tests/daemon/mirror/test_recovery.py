@@ -19,7 +19,7 @@ from daemon.mirror.mirrored import (
 from daemon.single import Single
 from local_fleet import free_port
 from msgspec.structs import replace
-from support.socket_ranks import LAYOUT, Ranks, steps
+from support.ranks.socket_ranks import LAYOUT, Ranks, steps
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.admin import backup

@@ -12,9 +12,9 @@ from daemon.conftest import WAIT_S
 from daemon.sharded.conftest import configure, tensors
 from local_fleet import Node, clean_environment
 from support.logs import said
-from support.mirrors import set_mirror
+from support.ranks.socket_ranks import SIZE, lose_step, save_step, steps
 from support.released import FIFTH, released_command
-from support.socket_ranks import SIZE, lose_step, save_step, steps
+from support.storage.mirrors import set_mirror
 from support.timing import wait_until
 
 TRAINER = "import sys, patchswarm; [patchswarm.Publisher('s').publish(each) for each in sys.argv[1:]]"

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 from daemon.single import member_of
-from support import patient_peers
-from support.chunk_files import chunk_file, contents
+from support.running import patient_peers
+from support.storage.chunk_files import chunk_file, contents
 from support.streams import model, read_tree, write_tree
 from support.timing import MS, until
 

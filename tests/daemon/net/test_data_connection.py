@@ -7,7 +7,7 @@ import time
 from contextlib import closing
 
 import pytest
-from support.chunk_files import chunk_file
+from support.storage.chunk_files import chunk_file
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Limits

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 from local_fleet import free_port
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.streams import model
 from support.timing import MS, until
 

@@ -6,7 +6,7 @@ import socket
 import time
 
 import pytest
-from support.chunk_files import chunk_file, contents
+from support.storage.chunk_files import chunk_file, contents
 from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.net import peer as module

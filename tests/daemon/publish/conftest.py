@@ -2,7 +2,7 @@
 
 import pytest
 from daemon.publish.heads import Rig
-from support.ram import use_as_ram
+from support.running.ram import use_as_ram
 
 from patchswarm.storage.slots.disk.directories import Directories
 

@@ -5,7 +5,7 @@ import os
 import shutil
 
 import pytest
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.streams import model, write_tree
 from support.timing import MS, until
 

@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 from daemon.single import member_of
+from support.storage.weight_formats import write_ranks
 from support.streams import read_tree
 from support.timing import until
-from support.weight_formats import write_ranks
 
 from patchswarm.daemon.config.schema import Limits, Stream
 from patchswarm.daemon.config.units import Rate

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from daemon.single import member_of
 from safetensors.numpy import save_file
+from support.storage.weight_formats import weights, write_gguf, write_one, write_ranks, write_torch
 from support.streams import read_tree
-from support.weight_formats import weights, write_gguf, write_one, write_ranks, write_torch
 
 from patchswarm.daemon.publish.chunk_sizing import MAX_JOB_BYTES, plan_sizes
 from patchswarm.daemon.service.views import publish_result

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 from daemon.single import Single, head_of
 from safetensors.numpy import load_file
-from support.ram import use_as_ram
+from support.running.ram import use_as_ram
 from support.timing import until
 
 from patchswarm import Client, Publisher

@@ -4,7 +4,7 @@ import asyncio
 import time
 
 import pytest
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.streams import model
 from support.timing import MS, PATIENCE_S, until
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from daemon.single import member_of
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.streams import model, read_tree, safetensors_bytes, write_tree
 from support.timing import MS, until
 

@@ -16,7 +16,7 @@ from daemon.single import Single, member_of
 from daemon_simulator.disk import Disks
 from msgspec.structs import replace
 from support.checkpoints import files_of, stepped, tensor, write
-from support.ram import use_as_ram
+from support.running.ram import use_as_ram
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.node import node

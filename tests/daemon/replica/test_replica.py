@@ -10,9 +10,9 @@ from unittest.mock import Mock
 
 import pytest
 from daemon.single import Single, head_of, member_of
+from support.protocol.versions import Publisher
 from support.streams import model, read_tree, write_tree
 from support.timing import MS, PATIENCE_S, until
-from support.versions import Publisher
 
 from patchswarm.daemon.net.node_record import OwnRecord
 from patchswarm.daemon.publish import version_encoder

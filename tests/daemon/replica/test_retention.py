@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from support.versions import Publisher
+from support.protocol.versions import Publisher
 
 from patchswarm.daemon.config.schema import Storage
 from patchswarm.daemon.replica.upkeep.retention import delete_chunks, entry_routes, fitting, surplus, weak_shortcuts

@@ -7,8 +7,8 @@ import pytest
 from daemon.nodes import free_port
 from daemon.single import Single, member_of
 from msgspec.structs import replace
-from support import patient_peers
 from support.checkpoints import files_of, stepped, weights, write
+from support.running import patient_peers
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Stream

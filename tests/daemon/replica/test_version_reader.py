@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from daemon.single import member_of
-from support.socket_ranks import LAYOUT, SIZE, Ranks, steps
+from support.ranks.socket_ranks import LAYOUT, SIZE, Ranks, steps
 from support.timing import until
 
 from patchswarm.daemon.client.errors import PublishBusyError

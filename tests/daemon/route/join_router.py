@@ -12,7 +12,7 @@ from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.routers import complete
 from daemon.single import member_of
 from local_fleet import COMMAND, clean_environment, free_port
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.timing import MS, until
 
 from daemon.gateway import host

@@ -14,7 +14,7 @@ from daemon.route.routers import TOKEN, router_of
 from daemon.single import member_of
 from local_fleet import free_port
 from structlog.testing import capture_logs
-from support.certificates import write_certificate
+from support.system.certificates import write_certificate
 from support.timing import MS, PATIENCE_S
 
 from daemon.gateway import host

@@ -12,7 +12,7 @@ from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.route.routers import router_of, succeeds
 from daemon.single import member_of
 from prometheus_client.parser import text_string_to_metric_families
-from support.chart import render
+from support.system.chart import render
 from support.timing import until
 
 from daemon.gateway import host

@@ -26,7 +26,7 @@ from daemon.route.routers import RELAYED, TOKEN, complete, require_haproxy, serv
 from daemon.single import head_of, member_of
 from local_fleet import COMMAND, free_port
 from structlog.testing import capture_logs
-from support.certificates import write_certificate
+from support.system.certificates import write_certificate
 from support.timing import MS, until
 
 from daemon.gateway import host

@@ -19,7 +19,7 @@ from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace
 from prometheus_client import generate_latest
-from support.homes import STREAM
+from support.daemons.homes import STREAM
 from support.timing import PATIENCE_S, until
 
 import patchswarm

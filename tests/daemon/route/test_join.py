@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from daemon.route.join_router import Router, cluster_behind_nat
 from daemon.route.routers import command, complete, require_haproxy, succeeds
 from local_fleet import free_port
-from support.cleaner import clean
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
+from support.system.cleaner import clean
 from support.timing import PATIENCE_S, until
 
 import patchswarm

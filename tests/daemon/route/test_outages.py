@@ -12,7 +12,7 @@ from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.routers import complete, served_by
 from daemon.route.tunneled import gateway_of, restarted, serving, start_request
 from daemon.single import member_of
-from support.copied_home import copy_of, said
+from support.daemons.copied_home import copy_of, said
 from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host

@@ -14,9 +14,9 @@ from daemon.route.tunneled import gateway_of, serving
 from daemon.serve.hosts import invite, publish
 from daemon.single import Single, member_of
 from local_fleet import clean_environment, free_port
-from support import stand_in_engine
-from support.certificates import write_certificate
-from support.serving import Serve
+from support.daemons.serving import Serve
+from support.engines import stand_in_engine
+from support.system.certificates import write_certificate
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.client.aio_client import AsyncClient

@@ -14,7 +14,7 @@ from daemon.route.routers import TOKEN, complete, route_command, served_by, succ
 from daemon.route.tunneled import NO_RECORD, gateway_of, restarted, serving, start_request
 from daemon.single import member_of
 from local_fleet import free_port
-from support.certificates import write_certificate
+from support.system.certificates import write_certificate
 from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 from aiohttp import web
-from support.certificates import write_certificate
+from support.system.certificates import write_certificate
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.gateway.access import server_tls

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from daemon.single import head_of, member_of
 from local_fleet import COMMAND, clean_environment
 from safetensors.numpy import save_file
-from support import stand_in_engine
-from support.serving import Serve
+from support.daemons.serving import Serve
+from support.engines import stand_in_engine
 from support.timing import until
 
 from patchswarm.daemon.cli.app import main

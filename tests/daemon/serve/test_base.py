@@ -8,8 +8,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.serve.hosts import invite, publish
 from local_fleet import clean_environment
-from support import stand_in_engine
-from support.serving import Serve
+from support.daemons.serving import Serve
+from support.engines import stand_in_engine
 from support.timing import MS
 
 from patchswarm.daemon.serve.base import Repository

@@ -14,9 +14,9 @@ from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 from daemon.serve.hosts import REQUEST, events, generated, invite, publish
 from local_fleet import Node, clean_environment
-from support import stand_in_engine
-from support.homes import make_head
-from support.serving import Serve, alive, descendants
+from support.daemons.homes import make_head
+from support.daemons.serving import Serve, alive, descendants
+from support.engines import stand_in_engine
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from daemon.serve.hosts import REQUEST, cluster_of, events, generated
-from support import stand_in_engine
+from support.engines import stand_in_engine
 
 from patchswarm import Declaration, EngineSettings
 from patchswarm.daemon.client.actual_settings import ActualSettings

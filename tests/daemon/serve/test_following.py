@@ -3,8 +3,8 @@
 import pytest
 from daemon.serve.hosts import generated, invite
 from local_fleet import clean_environment, free_port
-from support import stand_in_engine
-from support.serving import Serve
+from support.daemons.serving import Serve
+from support.engines import stand_in_engine
 
 from patchswarm import AsyncClient
 

@@ -16,10 +16,10 @@ import pytest
 from click.testing import CliRunner
 from daemon.serve.hosts import REQUEST, events, generated, invite, patched, printed, publish, until_fleet
 from local_fleet import clean_environment, free_port
-from support import stand_in_engine
-from support.homes import make_head
+from support.daemons.homes import make_head
+from support.daemons.serving import Serve, alive, descendants
+from support.engines import stand_in_engine
 from support.released import FOURTH, released_command
-from support.serving import Serve, alive, descendants
 from support.timing import MS
 
 from patchswarm.daemon.cli.app import main

@@ -5,7 +5,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 from structlog.testing import capture_logs
-from support import stand_in_engine
+from support.engines import stand_in_engine
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.errors import BadInputError, Exit

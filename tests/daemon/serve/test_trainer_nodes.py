@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 from daemon.single import Single
-from support import stand_in_engine
+from support.engines import stand_in_engine
 from support.streams import model, write_tree
 from support.timing import until
 

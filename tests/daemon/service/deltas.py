@@ -8,7 +8,7 @@ import numpy as np
 from msgspec.structs import replace
 from safetensors import deserialize
 from support.checkpoints import BITS, Tensor, model, stepped, write
-from support.deltas import as_numpy
+from support.storage.deltas import as_numpy
 from support.timing import PATIENCE_S
 
 from patchswarm import apply_delta

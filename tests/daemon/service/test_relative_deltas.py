@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from daemon.service.deltas import STREAM, fleet_of
 from support.checkpoints import Tensor, stepped, weights
-from support.relative import relative_delta
+from support.storage.relative import relative_delta
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import check_sums

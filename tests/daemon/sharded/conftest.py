@@ -13,8 +13,8 @@ from daemon.single import short_path
 from local_fleet import LocalFleet, Node
 from rank_pool import RankPool
 from safetensors import deserialize
-from support import forking, patient_peers
-from support.sums import plain_sum
+from support.running import forking, patient_peers
+from support.storage.sums import plain_sum
 from support.timing import PATIENCE_S, wait_until
 
 MAX_STREAMS = 8
@@ -63,7 +63,7 @@ class Cluster(LocalFleet):
 
     def step(self, ranks, **options):
         """Train and publish one step, and require the host to get what `save_pretrained` writes."""
-        from support import sharded_jobs as jobs
+        from support.ranks import sharded_jobs as jobs
 
         ranks.run(jobs.train)
         results = ranks.run(jobs.publish, **options)

@@ -10,8 +10,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from support.pretend_cuda import pretend_cuda
-from support.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
+from support.engines.pretend_cuda import pretend_cuda
+from support.ranks.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
 
 from patchswarm import BadTensorError, Shard
 from patchswarm.daemon.trainer.export import fp8

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 from daemon.single import member_of
-from support.socket_ranks import Ranks, steps
+from support.ranks.socket_ranks import Ranks, steps
 from support.timing import MS, until
 
 from patchswarm.daemon.replica import bootstrap

@@ -12,9 +12,9 @@ from daemon.conftest import WAIT_S
 from daemon.sharded.members import add_host, get, joined
 from local_fleet import CommandError, clean_environment
 from support.checkpoints import files_of
+from support.protocol.swarm_world import World
+from support.ranks.socket_ranks import SIZE, save_step, steps
 from support.released import FIFTH, released_command
-from support.socket_ranks import SIZE, save_step, steps
-from support.swarm_world import World
 from support.timing import wait_until
 
 from patchswarm.daemon.client.schemas import Durability

@@ -20,7 +20,7 @@ from local_fleet import Node, clean_environment, free_port
 from msgspec.structs import replace
 from safetensors.numpy import save_file
 from support.checkpoints import files_of
-from support.socket_ranks import LAYOUT, SIZE, Ranks, lose_step, save_step, steps
+from support.ranks.socket_ranks import LAYOUT, SIZE, Ranks, lose_step, save_step, steps
 from support.timing import wait_until
 
 from patchswarm import Publisher

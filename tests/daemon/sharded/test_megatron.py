@@ -16,7 +16,7 @@ import torch
 import transformers
 from rank_pool import RankPool
 from safetensors.torch import load_file, save_file
-from support import megatron_jobs as jobs
+from support.ranks import megatron_jobs as jobs
 
 from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 
@@ -41,7 +41,7 @@ def bases(tmp_path_factory):
 @pytest.fixture
 def ranks(cluster):
     """Rank 0 is not on the head."""
-    with RankPool([cluster.trainers[node].home for node in (1, 1, 0, 0)], ["support.megatron_jobs"]) as pool:
+    with RankPool([cluster.trainers[node].home for node in (1, 1, 0, 0)], ["support.ranks.megatron_jobs"]) as pool:
         yield pool
 
 

@@ -14,7 +14,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from support.rank_threads import Job, bytes_of, export_of, shard, small_slabs
+from support.ranks.rank_threads import Job, bytes_of, export_of, shard, small_slabs
 
 from patchswarm import Shard
 from patchswarm.daemon.trainer.errors import ShardedPublishError

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 from patchswarm.daemon.sharded.trainer_node import TrainerNode
 

@@ -22,9 +22,9 @@ from daemon_simulator.disk import Disks
 from msgspec.structs import replace
 from rank_pool import RankPool
 from sharded_trainer import ShardedTrainer, flip_bit
-from support.ram import use_as_ram
+from support.daemons.trainer_head import tensors_of
+from support.running.ram import use_as_ram
 from support.timing import PATIENCE_S, until, wait_until
-from support.trainer_head import tensors_of
 
 from patchswarm import apply_delta
 from patchswarm.daemon.admin import backup
@@ -49,7 +49,7 @@ from patchswarm.storage.space import Space
 
 pytest.importorskip("torch")
 
-from support import row_shards
+from support.ranks import row_shards
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server", "no_late_peers")]
 

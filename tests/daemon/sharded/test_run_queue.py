@@ -5,7 +5,7 @@ import contextlib
 import socket
 
 import pytest
-from support.socket_ranks import BATCH, LAYOUT, steps
+from support.ranks.socket_ranks import BATCH, LAYOUT, steps
 from support.timing import MS
 
 from patchswarm.daemon.client.errors import InvalidRequestError, UnavailableError

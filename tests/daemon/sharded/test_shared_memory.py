@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from daemon.single import member_of
-from support.socket_ranks import Ranks, steps
+from support.ranks.socket_ranks import Ranks, steps
 from support.timing import until
 
 from patchswarm.daemon.service.tensors import server, shared_memory

@@ -7,8 +7,8 @@ import pytest
 from daemon.conftest import WAIT_S
 from daemon.sharded.members import add_host, joined, sockets, total
 from support.checkpoints import files_of
-from support.deltas import as_numpy
-from support.socket_ranks import SIZE, Ranks, lose_step, save_step, steps
+from support.ranks.socket_ranks import SIZE, Ranks, lose_step, save_step, steps
+from support.storage.deltas import as_numpy
 from support.timing import wait_until
 
 from patchswarm import apply_delta

@@ -10,8 +10,8 @@ import pytest
 from daemon.nodes import free_port
 from daemon.single import member_of
 from msgspec.structs import astuple, replace
-from support.socket_ranks import Ranks, steps
-from support.sums import sums_of_files
+from support.ranks.socket_ranks import Ranks, steps
+from support.storage.sums import sums_of_files
 from support.timing import until
 
 from patchswarm.daemon.client.errors import InvalidRequestError

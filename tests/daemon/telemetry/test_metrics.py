@@ -2,7 +2,7 @@
 
 from daemon.single import head_of, member_of
 from prometheus_client.parser import text_string_to_metric_families
-from support import patient_peers
+from support.running import patient_peers
 from support.streams import model, write_tree
 from support.timing import until
 

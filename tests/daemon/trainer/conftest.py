@@ -6,9 +6,9 @@ import sys
 
 import numpy as np
 import pytest
-from support.local_api import api, local_config
-from support.local_service import STREAM
-from support.trainer_head import head, loop_factory, staging
+from support.daemons.local_api import api, local_config
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import head, loop_factory, staging
 
 from patchswarm.daemon.trainer.publisher import Publisher
 

@@ -7,7 +7,7 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
-from support.hf_models import edit_weights, load, save_base, step, torch
+from support.trainers.hf_models import edit_weights, load, save_base, step, torch
 
 from patchswarm.daemon.trainer.export import base_changes
 from patchswarm.daemon.trainer.export.model_export import ModelExporter

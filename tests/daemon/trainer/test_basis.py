@@ -11,8 +11,8 @@ pytest.importorskip("compressed_tensors")
 # ruff: noqa: E402
 from quantized_checkpoints import read_dequantized, read_tensors, write_like, write_quantized
 from safetensors.torch import save_file
-from support.pretend_cuda import pretend_cuda
-from support.rank_threads import Job, dtensor, export_of, shard
+from support.engines.pretend_cuda import pretend_cuda
+from support.ranks.rank_threads import Job, dtensor, export_of, shard
 
 from patchswarm import BadTensorError
 from patchswarm.daemon.errors import BadInputError

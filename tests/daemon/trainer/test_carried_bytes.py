@@ -11,8 +11,8 @@ torch = pytest.importorskip("torch")
 from daemon.single import head_of
 from quantized_checkpoints import read_tensors, write_quantized
 from safetensors.torch import save_file
-from support.rank_threads import Job, export_of, shard
-from support.trainer_head import tensors_of
+from support.daemons.trainer_head import tensors_of
+from support.ranks.rank_threads import Job, export_of, shard
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.trainer.export.reference import Reference

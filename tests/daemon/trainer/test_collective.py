@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
-from support.hf_models import save_base, torch
-from support.trainer_head import tensors_of
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import save_base, torch
 
-from support.fp8_bases import save_file, save_fp8_base  # isort: skip
+from support.trainers.fp8_bases import save_file, save_fp8_base  # isort: skip
 from safetensors.torch import load_file as load_torch  # isort: skip
 
 pytestmark = pytest.mark.preload("torch.distributed.fsdp")

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from support.hf_models import load, save_base, torch
-from support.local_service import STREAM
-from support.trainer_head import tensors_of
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import load, save_base, torch
 
 from patchswarm import Publisher
 

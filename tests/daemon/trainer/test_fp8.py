@@ -5,8 +5,8 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from support.hf_models import KINDS, SIZES, edit_weights, load, save_base, save_bf16, step, torch, transformers
-from support.trainer_head import tensors_of
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import KINDS, SIZES, edit_weights, load, save_base, save_bf16, step, torch, transformers
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.quantization.block_fp8 import dequantize, quantize

@@ -3,16 +3,16 @@
 import json
 
 import pytest
-from support.hf_models import torch
-from support.local_service import STREAM
-from support.trainer_head import tensors_of
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import torch
 
 from patchswarm import Publisher
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.errors import BadTensorError
 from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 
-from support.fp8_bases import BLOCK, DRAFT, PARTIAL, SCHEME, block_by_block, deepseek, save_fp8_base  # isort: skip
+from support.trainers.fp8_bases import BLOCK, DRAFT, PARTIAL, SCHEME, block_by_block, deepseek, save_fp8_base  # isort: skip
 
 
 @pytest.fixture

@@ -4,9 +4,19 @@ import json
 import shutil
 
 import pytest
-from support.hf_models import KINDS, edit_weights, load, save_base, save_bf16, step, tokenizer, torch, transformers
-from support.local_service import STREAM
-from support.trainer_head import tensors_of
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import (
+    KINDS,
+    edit_weights,
+    load,
+    save_base,
+    save_bf16,
+    step,
+    tokenizer,
+    torch,
+    transformers,
+)
 
 from patchswarm import Publisher, share
 from patchswarm.daemon.trainer.export.model_export import ModelExporter

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from safetensors import safe_open
 from support.checkpoints import BITS, tensor
-from support.local_service import STREAM
-from support.trainer_head import header, tensors_of
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import header, tensors_of
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import BadSourceError, NotRunningError

@@ -4,8 +4,8 @@ import json
 import pickle
 
 import pytest
-from support.hf_models import torch
-from support.trainer_head import tensors_of
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import torch
 
 pytest.importorskip("compressed_tensors")
 
@@ -13,7 +13,7 @@ import deepseek_v4_checkpoint as deepseek
 import transformers
 from quantized_checkpoints import FORMATS, encode, read_tensors, write_like
 from safetensors.torch import save_file
-from support.rank_threads import Job, bytes_of, export_of, shard
+from support.ranks.rank_threads import Job, bytes_of, export_of, shard
 
 from patchswarm import BadTensorError
 from patchswarm.daemon.engines import tensor_names

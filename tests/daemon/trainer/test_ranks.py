@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from support.local_service import STREAM
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import tensors_of
 from support.timing import PATIENCE_S
-from support.trainer_head import tensors_of
 
 from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError, RankMissingError, StagingError

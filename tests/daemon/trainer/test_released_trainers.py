@@ -4,9 +4,9 @@ import subprocess
 import sys
 
 import pytest
-from support.hf_models import load, save_base, torch
+from support.daemons.trainer_head import tensors_of
 from support.released import FIFTH, THIRD, released_python
-from support.trainer_head import tensors_of
+from support.trainers.hf_models import load, save_base, torch
 
 from patchswarm import Publisher
 from patchswarm.daemon.trainer import pickling
@@ -17,7 +17,7 @@ from patchswarm.daemon.trainer.tensors.arrays import Spec
 from patchswarm.daemon.trainer.tensors.boxes import Box
 from patchswarm.daemon.trainer.transport.messages import Welcome
 
-from support.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
+from support.trainers.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.preload("torch.distributed.fsdp")]
 

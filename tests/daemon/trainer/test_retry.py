@@ -5,9 +5,9 @@ import threading
 
 import numpy as np
 import pytest
-from support.local_service import STREAM
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import tensors_of
 from support.timing import MS, PATIENCE_S
-from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
 from patchswarm.daemon.client.errors import (

@@ -11,8 +11,8 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from daemon.single import head_of
 from safetensors.torch import load_file
-from support.pretend_cuda import DEVICES, pretend_cuda
-from support.rank_threads import Job, bytes_of, export_of, shard
+from support.engines.pretend_cuda import DEVICES, pretend_cuda
+from support.ranks.rank_threads import Job, bytes_of, export_of, shard
 
 from patchswarm import BadTensorError, Client, Publisher
 from patchswarm.daemon.compat.sharded import holdings_of

@@ -4,8 +4,8 @@ import json
 
 import numpy as np
 import pytest
-from support.hf_models import load, save_base, save_bf16, step, torch
-from support.trainer_head import tensors_of
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import load, save_base, save_bf16, step, torch
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.file_cast import convert

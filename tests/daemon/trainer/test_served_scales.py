@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from support.hf_models import torch
-from support.local_service import STREAM
-from support.trainer_head import tensors_of
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import torch
 
 pytest.importorskip("compressed_tensors")
 

@@ -7,8 +7,8 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from support.hf_models import load, save_base, step, tokenizer, torch
-from support.rank_threads import bytes_of, shard
+from support.ranks.rank_threads import bytes_of, shard
+from support.trainers.hf_models import load, save_base, step, tokenizer, torch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard

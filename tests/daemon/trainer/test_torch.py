@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from support.local_service import STREAM
-from support.trainer_head import header, tensors_of
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import header, tensors_of
 
 from patchswarm.daemon.trainer.errors import BadTensorError
 from patchswarm.daemon.trainer.publisher import Publisher

@@ -9,9 +9,9 @@ import zipfile
 
 import pytest
 from support.checkpoints import files_of, model, stepped, write
-from support.local_service import STREAM
-from support.slime_fleet import Trainer
+from support.daemons.local_service import STREAM
 from support.timing import MS, PATIENCE_S
+from support.trainers.slime_fleet import Trainer
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import BadSourceError, NotPublisherError, PublishBusyError, UnavailableError

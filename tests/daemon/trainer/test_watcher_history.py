@@ -10,10 +10,10 @@ import tarfile
 import numpy as np
 import pytest
 from support import checkpoints
-from support.homes import STREAM, Cluster
+from support.daemons.homes import STREAM, Cluster
 from support.released import FIRST, SECOND, released_command
-from support.slime_fleet import Trainer
 from support.streams import model, read_tree
+from support.trainers.slime_fleet import Trainer
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from support import checkpoints
-from support.homes import STREAM, Cluster
-from support.slime_fleet import Trainer
+from support.daemons.homes import STREAM, Cluster
 from support.streams import model, read_tree
 from support.timing import MS, PATIENCE_S, until
+from support.trainers.slime_fleet import Trainer
 
 from daemon.gateway import host
 from patchswarm.daemon.client.fleet import Registration

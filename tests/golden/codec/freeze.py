@@ -14,7 +14,7 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
-from support.codec import changed_copy, random_bytes
+from support.protocol.codec import changed_copy, random_bytes
 
 from patchswarm.daemon.compat.codec_encoding import write_header
 from patchswarm.daemon.compat.codec_kernels import step_planes, value_planes

@@ -13,7 +13,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT / "scripts/lib"), str(ROOT / ".tooling"), str(ROOT)]
 
-from support.slime_fleet import Trainer  # noqa: E402
+from support.trainers.slime_fleet import Trainer  # noqa: E402
 
 from tests.daemon.trainer.slime.golden_examples import EXAMPLES, GOLDEN, tensors  # noqa: E402
 

@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec import structs
-from support.swarm_world import World
-from support.versions import body, header
+from support.protocol.swarm_world import World
+from support.protocol.versions import body, header
 
 from patchswarm.protocol.swarm.effects import RouteReady
 from patchswarm.protocol.wire.manifest import Route

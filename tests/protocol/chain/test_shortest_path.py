@@ -4,7 +4,7 @@ import itertools
 
 from hypothesis import given
 from hypothesis import strategies as st
-from support.versions import Publisher
+from support.protocol.versions import Publisher
 
 from patchswarm.protocol.chain.shortest_path import plan_route
 from patchswarm.protocol.ids import digest

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from support.examples import examples
-from support.versions import Publisher
+from support.protocol.versions import Publisher
 
 from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.chain.shortest_path import plan_route

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-from support.codec import random_bytes, spans_of, stepped
-from support.mutated_chunks import GuardedSlot, attack, valid_chunks
+from support.protocol.codec import random_bytes, spans_of, stepped
+from support.protocol.mutated_chunks import GuardedSlot, attack, valid_chunks
 
 from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk, covered_ranges, encode_spans
 from patchswarm.protocol.codec.decode import batches as _batches

@@ -4,8 +4,8 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from support import codec_reference
-from support.codec import Slot, apply_both, changed_copy, random_bytes
+from support.protocol import codec_reference
+from support.protocol.codec import Slot, apply_both, changed_copy, random_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.encode.dense import is_dense_smaller

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.codec import Slot, changed_copy, random_bytes, write_batches
 from support.examples import examples
-from support.mutated_chunks import GuardedSlot, attack, valid_chunks
+from support.protocol.codec import Slot, changed_copy, random_bytes, write_batches
+from support.protocol.mutated_chunks import GuardedSlot, attack, valid_chunks
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, covered_ranges, encode_spans
 from patchswarm.protocol.codec.format.record import MAX_RECORD_BYTES, RAW, SPARSE, VALUES, varint

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.codec import apply_both
-from support.codec_reference import apply as reference_apply
-from support.codec_reference import huffman as reference_huffman
 from support.examples import examples
+from support.protocol.codec import apply_both
+from support.protocol.codec_reference import apply as reference_apply
+from support.protocol.codec_reference import huffman as reference_huffman
 
 from patchswarm.daemon.compat.codec_kernels import value_planes
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans

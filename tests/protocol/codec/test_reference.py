@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support import codec_reference
-from support.codec import Slot, apply_both, changed_copy, random_bytes, spans_of
+from support.protocol import codec_reference
+from support.protocol.codec import Slot, apply_both, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.decode.steps import decode_steps

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.codec import Slot, apply_both, changed_copy, random_bytes, spans_of, stepped, write_batches
 from support.examples import examples
+from support.protocol.codec import Slot, apply_both, changed_copy, random_bytes, spans_of, stepped, write_batches
 
 from patchswarm.protocol.codec.chunk import (
     CodecOptions,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from support.relative import relative_delta, steps_between
+from support.storage.relative import relative_delta, steps_between
 
 from patchswarm.protocol.codec.decode.stepping import stepped
 from patchswarm.protocol.codec.hashing.element_sum import element_sum

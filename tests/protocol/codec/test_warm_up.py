@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from support.codec import Slot, apply_both, changed_copy, random_bytes
+from support.protocol.codec import Slot, apply_both, changed_copy, random_bytes
 
 from patchswarm.protocol.codec import precompile
 from patchswarm.protocol.codec.chunk import (

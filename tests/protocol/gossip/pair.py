@@ -2,7 +2,7 @@
 
 import random
 
-from support.versions import key_of, node_record, raw
+from support.protocol.versions import key_of, node_record, raw
 
 from patchswarm.protocol.gossip.anti_entropy import AntiEntropy
 from patchswarm.protocol.gossip.state import Gossip

@@ -1,8 +1,8 @@
 """A new node takes the signed history from its own site, or from the others if that fails."""
 
 import pytest
-from support.swarm_world import Liar, World
-from support.versions import Publisher
+from support.protocol.swarm_world import Liar, World
+from support.protocol.versions import Publisher
 
 from patchswarm.protocol.gossip.first_sync import QUIET_TICKS, RETIRED_TICKS, FirstSync
 from patchswarm.protocol.wire.messages import Headers, Object, ObjectKind

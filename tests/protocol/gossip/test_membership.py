@@ -1,7 +1,7 @@
 """Members: whose word lets a node in, until when, and how somebody is put out for ever."""
 
 import pytest
-from support.versions import key_of, node_record, raw
+from support.protocol.versions import key_of, node_record, raw
 
 from patchswarm.protocol.errors import MessageError, SignatureError
 from patchswarm.protocol.gossip.membership import FUTURE_S, GONE_S, LIVELY_S, verify_membership

@@ -1,6 +1,6 @@
 """Which record of a head counts, and which rights outlast its restart."""
 
-from support.versions import key_of, node_record, raw
+from support.protocol.versions import key_of, node_record, raw
 
 from patchswarm.protocol.gossip.node_table import RELIST_S, NodeTable
 from patchswarm.protocol.ids import digest

@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from support.swarm_world import World
-from support.versions import key_of, node_record, raw
+from support.protocol.swarm_world import World
+from support.protocol.versions import key_of, node_record, raw
 
 from patchswarm.protocol.gossip.presence import Presence
 from patchswarm.protocol.gossip.state import Gossip

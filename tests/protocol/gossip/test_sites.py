@@ -1,7 +1,7 @@
 """Sites of nodes that were given none."""
 
 import pytest
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 from patchswarm.protocol.gossip.topology import NEAR_S, PREFIX, label_of
 from patchswarm.protocol.ids import digest

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from protocol.gossip.pair import CA, NODE, Node, announce, exchange, learn
 from support.examples import examples
-from support.versions import Publisher, body, header, key_of, membership, node_record, raw
+from support.protocol.versions import Publisher, body, header, key_of, membership, node_record, raw
 
 from patchswarm.protocol.errors import MessageError, SignatureError
 from patchswarm.protocol.gossip.anti_entropy import COMPARED_EACH_TURN, COMPARED_EVERY

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from support.examples import examples
-from support.versions import key_of, node_record, raw
+from support.protocol.versions import key_of, node_record, raw
 
 from patchswarm.protocol.gossip.carriers import streams_to_carry
 from patchswarm.protocol.gossip.state import Gossip

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 from protocol.gossip.pair import CA, NODE, Node, announce, exchange, learn
-from support.swarm_world import World
-from support.versions import Publisher, raw
+from support.protocol.swarm_world import World
+from support.protocol.versions import Publisher, raw
 
 from patchswarm.protocol.gossip import state
 from patchswarm.protocol.gossip.state import Gossip

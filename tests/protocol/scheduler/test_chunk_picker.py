@@ -3,7 +3,7 @@
 import math
 
 import pytest
-from support.relay import ATTEMPT, COUNT, ME, NEIGHBOR, NODES, ORIGIN, SIZE, Harness, record
+from support.protocol.relay import ATTEMPT, COUNT, ME, NEIGHBOR, NODES, ORIGIN, SIZE, Harness, record
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest

@@ -5,7 +5,7 @@ import math
 import random
 
 import pytest
-from support.plans import ALL, COUNT, ORIGIN, OTHER, RELAYS, peer_of, plan_of
+from support.protocol.plans import ALL, COUNT, ORIGIN, OTHER, RELAYS, peer_of, plan_of
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest

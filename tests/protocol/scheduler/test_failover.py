@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from support.relay import ALL, ATTEMPT, Harness
+from support.protocol.relay import ALL, ATTEMPT, Harness
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.errors import MessageError

@@ -1,7 +1,7 @@
 """Which chunks may be requested across sites, and when one relay takes over from another."""
 
 import pytest
-from support.plans import ALL, COUNT, NODES, ORIGIN, OTHER, RELAYS, node_of, peer_of, plan_of, record
+from support.protocol.plans import ALL, COUNT, NODES, ORIGIN, OTHER, RELAYS, node_of, peer_of, plan_of, record
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from support.plans import NODES, node_of
+from support.protocol.plans import NODES, node_of
 
 from patchswarm.protocol.scheduler.prefetch import Prefetcher
 from patchswarm.protocol.swarm.effects import Send

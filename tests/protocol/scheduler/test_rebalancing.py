@@ -1,7 +1,7 @@
 """Queued requests move to a faster peer, or are cancelled when a neighbor claims their chunks."""
 
 import pytest
-from support.relay import ATTEMPT, COUNT, NEIGHBOR, ORIGIN, Harness
+from support.protocol.relay import ATTEMPT, COUNT, NEIGHBOR, ORIGIN, Harness
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.scheduler.endgame import AGAIN_S

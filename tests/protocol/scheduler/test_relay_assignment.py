@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
-from support.versions import Publisher, key_of
+from support.protocol.versions import Publisher, key_of
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.relay_assignment import (

@@ -1,7 +1,7 @@
 """Which delays count against a peer, and which do not."""
 
 import pytest
-from support.relay import ATTEMPT, record
+from support.protocol.relay import ATTEMPT, record
 
 from patchswarm.protocol.scheduler.timeouts import RequestTimeouts
 from patchswarm.protocol.swarm.peer import PeerState

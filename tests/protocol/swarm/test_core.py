@@ -3,7 +3,7 @@
 from collections import Counter
 
 import pytest
-from support.swarm_world import Host, Liar, World
+from support.protocol.swarm_world import Host, Liar, World
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.downloader import RETRY_S

@@ -1,7 +1,7 @@
 """Hosts that cannot connect to each other wait for nobody. Time is virtual."""
 
 import pytest
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 from patchswarm.protocol.swarm.inventory import LATER_S
 

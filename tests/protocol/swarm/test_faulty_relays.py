@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 from msgspec import structs
-from support.swarm_world import Liar, World
+from support.protocol.swarm_world import Liar, World
 
 from patchswarm.protocol.swarm.effects import Send
 from patchswarm.protocol.wire.messages import Have, Ping, Pong, Reason, Reject

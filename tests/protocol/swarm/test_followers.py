@@ -1,7 +1,7 @@
 """A stream spreads among its followers, whatever the other nodes follow."""
 
 import pytest
-from support.swarm_world import Liar, World
+from support.protocol.swarm_world import Liar, World
 
 from patchswarm.protocol.gossip.anti_entropy import PULL_RETRY_S
 from patchswarm.protocol.wire.messages import Have, Headers, ObjectKind, Page

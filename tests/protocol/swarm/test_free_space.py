@@ -1,7 +1,7 @@
 """Space for the whole download is reserved before the first request. Without space, nothing is requested."""
 
 import pytest
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 
 class Disk:

@@ -1,6 +1,6 @@
 """What a node concludes from the records of others."""
 
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 from patchswarm.protocol.chain.durability import Holding
 from patchswarm.protocol.swarm.holdings import Holdings

@@ -4,7 +4,7 @@ import math
 from types import SimpleNamespace
 
 import pytest
-from support.versions import Publisher, raw
+from support.protocol.versions import Publisher, raw
 
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.ids import digest

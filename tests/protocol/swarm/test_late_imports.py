@@ -1,7 +1,7 @@
 """A site downloads old patches once, although their chunk assignment is gone."""
 
 import pytest
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 
 def late_site(hosts, versions, chunks):

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from msgspec import structs
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 from patchswarm.protocol.swarm import mirror_fallback
 

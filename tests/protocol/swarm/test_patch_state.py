@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.versions import Publisher
+from support.protocol.versions import Publisher
 
 from patchswarm.protocol.bitmap import to_ranges
 from patchswarm.protocol.errors import MessageError

@@ -2,7 +2,7 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from support.swarm_world import World
+from support.protocol.swarm_world import World
 
 from patchswarm.protocol.bitmap import bits_of, iterate, lowest, mask, nth, to_ranges
 from patchswarm.protocol.scheduler.plans import HORIZON, DownloadPlan

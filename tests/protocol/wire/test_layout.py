@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
-from support.structs import instances
+from support.protocol.structs import instances
 
 from patchswarm.protocol.dtypes import Kind, width_bytes
 from patchswarm.protocol.errors import LayoutError

@@ -7,7 +7,7 @@ import msgpack
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
-from support.structs import instances
+from support.protocol.structs import instances
 
 from patchswarm.protocol.errors import MessageError, ProtocolError
 from patchswarm.protocol.ids import MAX_CHUNK_BYTES

@@ -5,8 +5,8 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.versions import Publisher, header, key_of, raw
-from support.versions import body as body_of
+from support.protocol.versions import Publisher, header, key_of, raw
+from support.protocol.versions import body as body_of
 
 from patchswarm.protocol.errors import MessageError, ProtocolError, SealError, SignatureError
 from patchswarm.protocol.gossip.state import Gossip

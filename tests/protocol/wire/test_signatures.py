@@ -4,7 +4,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hypothesis import given
 from hypothesis import strategies as st
-from support.structs import instances, smallest
+from support.protocol.structs import instances, smallest
 
 from patchswarm.protocol.errors import MessageError, ProtocolError, SignatureError
 from patchswarm.protocol.ids import digest

@@ -7,7 +7,7 @@ import tracemalloc
 import numpy as np
 import pytest
 from fuzzing.weight_files import torch_file, torch_pickle
-from support.weight_formats import write_gguf, write_ranks, write_torch
+from support.storage.weight_formats import write_gguf, write_ranks, write_torch
 
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.wire import layout as layouts

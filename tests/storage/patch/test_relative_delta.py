@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.codec import changed_copy, random_bytes, spans_of
 from support.examples import examples
-from support.mutated_chunks import SIZES, attack, valid_chunks
-from support.relative import steps_between
+from support.protocol.codec import changed_copy, random_bytes, spans_of
+from support.protocol.mutated_chunks import SIZES, attack, valid_chunks
+from support.storage.relative import steps_between
 
 from patchswarm.daemon.client import delta as reader
 from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta

@@ -5,8 +5,8 @@ import threading
 
 import numpy as np
 import pytest
-from support.ram import use_as_ram
-from support.sums import plain_sum
+from support.running.ram import use_as_ram
+from support.storage.sums import plain_sum
 from support.timing import PATIENCE_S
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_chunk

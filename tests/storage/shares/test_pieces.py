@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from support.socket_ranks import LAYOUT
+from support.ranks.socket_ranks import LAYOUT
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.sharding.block_hashes import BlockHasher

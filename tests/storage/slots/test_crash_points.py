@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 import pytest
 from daemon_simulator.disk import Disks
-from support.crashing import FaultyFiles, Stopped
+from support.storage.crashing import FaultyFiles, Stopped
 from support.streams import Stream, manifest_of, model, read_tree, resharded, write_tree
 from trainer import Trainer
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from support import tampering
-from support.crashing import FaultyFiles
+from support.storage import tampering
+from support.storage.crashing import FaultyFiles
 from support.streams import Stream, manifest_of, model
 
 from patchswarm.storage.errors import SlotDamagedError, SlotGoneError, SlotsBusyError

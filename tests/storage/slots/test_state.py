@@ -7,7 +7,7 @@ import pytest
 from golden.storage_examples import EXAMPLES, FOLDER
 from hypothesis import given
 from hypothesis import strategies as st
-from support.structs import instances
+from support.protocol.structs import instances
 
 from patchswarm.storage.errors import HomeError, SlotStateError
 from patchswarm.storage.slots.disk.state import SlotState, decode_state, encode_state

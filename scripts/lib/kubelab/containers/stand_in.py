@@ -1,4 +1,4 @@
-"""The `vllm` program of the lab image: tests/support/stand_in_engine.py, which needs no torch and has no plugin.
+"""The `vllm` program of the lab image: tests/support/engines/stand_in_engine.py, without torch or a plugin.
 
 It loads any checkpoint. Each token is the XXH3 of all tensors, in the order of their names, and takes `--token-s`.
 No start or request finishes while the file of `--hold` exists.
@@ -25,7 +25,7 @@ def digest(folder: str) -> str:
 
 def main() -> None:
     """Serve until SIGTERM. Unknown options are ignored."""
-    program: Any = importlib.import_module("support.stand_in_engine")
+    program: Any = importlib.import_module("support.engines.stand_in_engine")
     engine = importlib.import_module("daemon.gateway.drivers.contract_vllm").ContractVllm
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("command")

@@ -1,7 +1,7 @@
 """GET …/delta over HTTP: ranges, conditions, and every way to ask for what is not there."""
 
 import pytest
-from support.local_service import STREAM
+from support.daemons.local_service import STREAM
 
 CONTENT = bytes(range(256)) * 40
 PATH = f"/v1/streams/{STREAM}/delta"

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from support.checkpoints import model, stepped, write
-from support.trainer_head import head, loop_factory, staging
+from support.daemons.trainer_head import head, loop_factory, staging
 
 __all__ = ["head", "loop_factory", "staging"]
 

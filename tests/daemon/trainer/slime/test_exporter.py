@@ -7,9 +7,9 @@ import threading
 import pytest
 from click.testing import CliRunner
 from support.checkpoints import files_of
-from support.local_service import STREAM
-from support.slime_fleet import Host
+from support.daemons.local_service import STREAM
 from support.timing import MS, PATIENCE_S
+from support.trainers.slime_fleet import Host
 
 from patchswarm.daemon.cli.weights.write_deltas import write_deltas
 from patchswarm.daemon.client.errors import LeaseGoneError

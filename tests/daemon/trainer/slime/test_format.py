@@ -8,7 +8,7 @@ import pytest
 import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
-from support.slime_fleet import CHECKSUMS
+from support.trainers.slime_fleet import CHECKSUMS
 
 from patchswarm.daemon.trainer.slime import format as slime
 from patchswarm.daemon.trainer.slime.format import DeltaError, Packer, Unpacker, new_hasher

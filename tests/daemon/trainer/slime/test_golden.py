@@ -6,7 +6,7 @@ import pytest
 import zstandard
 from daemon.trainer.slime.golden_examples import EXAMPLES, GOLDEN, tensors
 from support.checkpoints import write
-from support.slime_fleet import read_file
+from support.trainers.slime_fleet import read_file
 
 from patchswarm.daemon.trainer.slime.reader import apply_delta
 from patchswarm.daemon.trainer.slime.writer import write_delta

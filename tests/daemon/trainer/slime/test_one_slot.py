@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from daemon.single import head_of, member_of, short_path
 from support.checkpoints import files_of
-from support.slime_fleet import Trainer
+from support.trainers.slime_fleet import Trainer
 
 from patchswarm import Client
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options

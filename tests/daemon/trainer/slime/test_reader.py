@@ -6,8 +6,8 @@ import shutil
 
 import pytest
 from support.checkpoints import files_of
-from support.local_service import STREAM
-from support.slime_fleet import Trainer
+from support.daemons.local_service import STREAM
+from support.trainers.slime_fleet import Trainer
 
 from patchswarm.daemon.trainer.slime.format import DeltaError
 from patchswarm.daemon.trainer.slime.reader import applied, apply_delta

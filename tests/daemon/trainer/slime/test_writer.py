@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 from support.checkpoints import files_of
-from support.slime_fleet import Host, read_file
+from support.trainers.slime_fleet import Host, read_file
 
 from patchswarm.daemon.trainer.slime import writer
 from patchswarm.daemon.trainer.slime.reader import apply_delta

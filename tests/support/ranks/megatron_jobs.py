@@ -19,7 +19,7 @@ from megatron.core import parallel_state as mpu
 from megatron.core.tensor_parallel import set_defaults_if_not_set_tensor_model_parallel_attributes
 from megatron.core.utils import unwrap_model
 from safetensors.torch import save_file
-from support import miles_protocol
+from support.trainers import miles_protocol
 
 from patchswarm import MegatronModel, Publisher
 

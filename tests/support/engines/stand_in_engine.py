@@ -22,7 +22,7 @@ import sys
 import time
 from pathlib import Path
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 TOO_LONG = "max_model_len is too large"
 
 

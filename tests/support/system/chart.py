@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-CHART = Path(__file__).parents[2] / "scripts/deploy/helm/patchswarm"
+CHART = Path(__file__).parents[3] / "scripts/deploy/helm/patchswarm"
 REQUIRED = {"stream": "policy", "image": "registry.example.com/engine:1", "modelSize": "16GB"}
 
 

@@ -2,7 +2,7 @@
 
 The argument `patchswarm.daemon` stands for all the modules and kernels of a daemon.
 
-`support.forking` starts it and passes a socket as its standard input. It ends when that socket closes.
+`support.running.forking` starts it and passes a socket as its standard input. It ends when that socket closes.
 """
 
 import atexit
@@ -120,7 +120,7 @@ def split_off_keepers():
         return None
     ours.close()
     os.setsid()
-    Path("/proc/self/comm").write_text("fork-server")  # support.serving tells the processes apart by these names
+    Path("/proc/self/comm").write_text("fork-server")  # serving.py tells the processes apart by these names
     with Path(os.devnull).open("r+b") as nothing:
         for number in range(3):
             os.dup2(nothing.fileno(), number)

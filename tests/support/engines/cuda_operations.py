@@ -72,6 +72,6 @@ def operation(name):
 
 def check(name, dtypes):
     if name not in _DTYPES:
-        raise NotImplementedError(f"{name} is not listed in support/cuda_operations.py")
+        raise NotImplementedError(f"{name} is not listed in support/engines/cuda_operations.py")
     if lacking := set(dtypes) - _DTYPES[name]:
         raise NotImplementedError(f"\"{name}_cuda\" not implemented for '{lacking.pop()}'")

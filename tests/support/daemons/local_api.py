@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import pytest
 import structlog
 import uvloop
-from support.local_service import MemoryService
+from support.daemons.local_service import MemoryService
 
 from patchswarm.daemon.api.server import LocalApi, LocalConfig, serve_local
 

@@ -6,7 +6,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import msgspec
-from support.certificates import write_certificate
+from support.system.certificates import write_certificate
 
 from patchswarm.daemon.kubernetes.api import Metadata, Secret, Secrets
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 from local_fleet import COMMAND
-from support import slurm as cluster
-from support import stand_in_engine
-from support.hosts import head_on, hosts_of
+from support.engines import stand_in_engine
+from support.system import slurm as cluster
+from support.system.hosts import head_on, hosts_of
 
-SCRIPT = Path(__file__).parents[2] / "scripts/deploy/slurm/serve.sbatch"
+SCRIPT = Path(__file__).parents[3] / "scripts/deploy/slurm/serve.sbatch"
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 
 

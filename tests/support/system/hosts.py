@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import aiohttp
 from local_fleet import Node, clean_environment
-from support.serving import Serve
+from support.daemons.serving import Serve
 
 DEVICE = "eth0"
 _CLONE_NEWNS, _CLONE_NEWUTS, _CLONE_NEWNET = 0x20000, 0x4000000, 0x40000000

@@ -11,7 +11,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from support import hosts
+from support.system import hosts
 
 FREEZER = Path("/sys/fs/cgroup/freezer")
 GRACE_S = 120

@@ -20,7 +20,7 @@ from unittest import mock
 
 import numpy as np
 import torch
-from support import cuda_operations
+from support.engines import cuda_operations
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode

@@ -9,14 +9,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from support.streams import Tensor, safetensors_bytes
 
 from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta
 from patchswarm.protocol.codec.hashing.element_sum import element_sum
 from patchswarm.protocol.dtypes import BITS, FLOAT_FIELDS, NUMPY, TORCH, WIDTHS, Kind
 from patchswarm.protocol.wire.layout import Role
 from patchswarm.storage.checkpoint.reader import scan
-
-from .streams import Tensor, safetensors_bytes
 
 
 def as_tensor(array: Any) -> Tensor:

@@ -16,7 +16,7 @@ import xxhash
 from aiohttp import web
 from daemon.engines.sharded_model import ModelWorker, layer
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from support.plugin_engine import RANKS, FlatModel
+from support.engines.plugin_engine import RANKS, FlatModel
 
 from patchswarm.daemon.engines import worker
 from patchswarm.daemon.engines.checkpoint import MappedCheckpoint

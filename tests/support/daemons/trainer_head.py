@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import uvloop
-from support.local_service import STREAM
+from support.daemons.local_service import STREAM
 
 from patchswarm.daemon.api.backend import OpenVersion
 from patchswarm.daemon.client.client import Client

@@ -6,6 +6,8 @@ import tempfile
 from pathlib import Path
 
 import numpy as np
+from support.checkpoints import BITS
+from support.streams import Tensor, safetensors_bytes
 
 from patchswarm.daemon.client.delta import Delta
 from patchswarm.daemon.client.tensors import NUMPY, TORCH, storage_shape
@@ -13,9 +15,6 @@ from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.files import Files
 from patchswarm.storage.patch.tensor_delta import common_tensors, compare, write_delta
-
-from .checkpoints import BITS
-from .streams import Tensor, safetensors_bytes
 
 
 def delta_bytes(before: dict[str, Tensor], after: dict[str, Tensor], **words: str) -> bytes:

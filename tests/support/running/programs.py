@@ -6,7 +6,7 @@ import shutil
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 LATER_KEY = """
     colour: Annotated[bool, _doc("Colours, also where no terminal is.")] = False

@@ -5,7 +5,7 @@ import gc
 gc.disable()
 try:
     import torch
-    from support.sharded_jobs import new_model
+    from support.ranks.sharded_jobs import new_model
 
     from patchswarm.daemon.trainer.export.conversion import conversion_rules
 

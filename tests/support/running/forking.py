@@ -32,7 +32,7 @@ from pathlib import Path
 
 COMMAND = str(Path(sys.executable).with_name("patchswarm"))
 SERVER = Path(__file__).with_name("fork_server.py")
-LAB_MEMBER = str(Path(__file__).parents[2] / "scripts/lib/wanlab/member.py")
+LAB_MEMBER = str(Path(__file__).parents[3] / "scripts/lib/wanlab/member.py")
 PROGRAM = [sys.executable, "-P", "-m", "patchswarm.daemon"]
 READ_AT_START = re.compile(
     r"PYTHON(?!PATH$|UNBUFFERED$)|NUMBA_|LANG|LC_|LD_|MALLOC_|OMP_|OPENBLAS_|SSL_|XDG_CACHE_HOME"

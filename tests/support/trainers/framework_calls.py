@@ -1,6 +1,6 @@
 """Make calls with the HTTP code of slime or miles, on Ray and under our hooks. It runs in the framework's environment.
 
-    python -m support.framework_calls FRAMEWORK ENGINE_PORT ROUTER_PORT
+    python -m support.trainers.framework_calls FRAMEWORK ENGINE_PORT ROUTER_PORT
 
 Each input line names calls to make at once, and each output line has their results.
 """
@@ -44,7 +44,7 @@ async def main(framework, engine_port, router_port):
         num_cpus=2,
         include_dashboard=False,
         object_store_memory=100_000_000,
-        runtime_env={"worker_process_setup_hook": "support.framework_calls.prepare"},
+        runtime_env={"worker_process_setup_hook": "support.trainers.framework_calls.prepare"},
         _node_ip_address="127.0.0.1",
         _temp_dir=os.environ["HOME"],
     )

@@ -20,7 +20,7 @@ import numba
 import torch
 import torch._dynamo  # the first trace of a model needs it
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from daemon.engines.sharded_model import ModelWorker, layer
 from daemon.gateway.drivers.contract_vllm import ContractVllm

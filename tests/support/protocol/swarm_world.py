@@ -14,6 +14,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from support.protocol.versions import Publisher, Version, key_of, node_record, raw
+
 from patchswarm.protocol.errors import ProtocolError
 from patchswarm.protocol.ids import digest, matches_stream
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
@@ -44,8 +46,6 @@ from patchswarm.protocol.wire.messages import (
     decode_message,
     encode_message,
 )
-
-from .versions import Publisher, Version, key_of, node_record, raw
 
 
 @dataclass(eq=False)

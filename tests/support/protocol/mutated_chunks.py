@@ -1,7 +1,7 @@
 """Valid chunks, random mutations of them, and a slot that notices writes outside its regions."""
 
 import numpy as np
-from support.codec import Slot, changed_copy, random_bytes, spans_of
+from support.protocol.codec import Slot, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
 from patchswarm.protocol.dtypes import Kind
