@@ -76,14 +76,10 @@ class CheckoutBuilder:
     ) -> Checkout:
         bases, _ = await Bases(self._context, replica, self._config.stream.get(wanted.stream, Stream())).check()
         starts = bases | {name: slot.path for name, slot in slots.items()}
-        chain = self._driver.swarm.downloader.planner.obtainable_chain(
-            wanted.stream, frozenset(starts), wanted.manifest
-        )
+        chain = self._driver.view.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
         if chain is None and pins:
             starts = {**pins, **starts}
-            chain = self._driver.swarm.downloader.planner.obtainable_chain(
-                wanted.stream, frozenset(starts), wanted.manifest
-            )
+            chain = self._driver.view.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
         manifest = self._driver.view.manifest(wanted.manifest)
         if chain is None or not self._is_stored(chain):
             with contextlib.suppress(NotRetainedError):
@@ -112,7 +108,7 @@ class CheckoutBuilder:
             return await finish(asyncio.to_thread(build))
 
     def _is_stored(self, chain: Sequence[Transition]) -> bool:
-        return all(self._driver.swarm.downloader.planner.fetch_cost(patch) == 0 for patch in chain)
+        return all(self._driver.view.fetch_cost(patch) == 0 for patch in chain)
 
     async def _read(
         self, replica: Replica, wanted: VersionId, folder: Path, starts: Mapping[bytes, Path], *, within_site: bool

@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from ...protocol.gossip.state import Gossip
+from ...protocol.gossip.records import Records
 from ...storage.errors import NotRetainedError
 from ...storage.files import Files, remove_tree
 from ...storage.pins import Checkout, PinStore, VersionId
@@ -46,7 +46,7 @@ class History:
         self,
         service: LocalService,
         replicas: Mapping[str, Replica],
-        gossip: Gossip,
+        gossip: Records,
         builder: CheckoutBuilder,
         pins: PinStore,
         catch_up: Callable[[], Awaitable[object]] | None = None,

@@ -35,7 +35,7 @@ from ...protocol.swarm.effects import (
     Withdraw,
 )
 from ...protocol.wire.encryption import open_blob
-from ...protocol.wire.manifest import CheckResult, EngineState, Head, Locator, Revocation, StreamRecord
+from ...protocol.wire.manifest import CheckResult, EngineState, Head, Locator, Revocation, StreamRecord, Transition
 from ...protocol.wire.messages import ObjectKind, Renew, Renewed
 from ...protocol.wire.reports import Order
 from ...protocol.wire.serialization import pack
@@ -292,6 +292,14 @@ class SwarmDriver:
         self.swarm.downloader.planner.follow_partial(stream, manifest)
         self.swarm.downloader.request(self._now())
         self._run_effects()
+
+    def prefer_copy(self, stream: str, prefers: Callable[[tuple[Transition, ...]], bool]) -> None:
+        """Hold back the download of a snapshot whenever `prefers` accepts the chain that begins with it."""
+        self.swarm.downloader.planner.prefers_copy[stream] = prefers
+
+    def replan(self, stream: str) -> None:
+        """Choose the chain to the latest version again."""
+        self.swarm.downloader.planner.plan(stream)
 
     def forget_chunks(self, attempt: bytes) -> None:
         """Record that the chunks of a patch were deleted."""

@@ -32,7 +32,6 @@ from ..replica.building.patch_reader import chunk_names
 from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import Maintenance, going_on
-from ..replica.upkeep.retention import stored_recipe, synced_elsewhere, uncounted
 from ..runtime.threads import finish, in_thread
 from .bases import Bases
 from .context import PublishContext
@@ -70,10 +69,10 @@ class BaselinePlacement:
     async def chain(self, current: Slot | PendingVersion) -> Recipe | None:
         """Return how this disk gives a version without its slot."""
         driver, stream, deadline_s = self._context.driver, current.stream, time.monotonic() + _COUNT_S
-        while uncounted(driver, stream) and time.monotonic() < deadline_s:  # noqa: ASYNC110 -- no event tells of it
+        while driver.view.uncounted(stream) and time.monotonic() < deadline_s:  # noqa: ASYNC110 -- no event tells of it
             await asyncio.sleep(0.01)
-        recipe = stored_recipe(driver, stream, current.manifest)
-        return recipe or stored_recipe(driver, stream, current.manifest, (await self._bases.check())[0])
+        recipe = driver.view.stored_recipe(stream, current.manifest)
+        return recipe or driver.view.stored_recipe(stream, current.manifest, (await self._bases.check())[0])
 
     async def protect(self, *, is_base: bool = False) -> Recipe | None:
         """Rely on the chain and return it, or else sync the slots. Hold the build lock. Raises as `settle` does."""
@@ -255,7 +254,7 @@ class BaselinePlacement:
             await self._secure()
         except NoSpaceError:
             fits = await self._room_without_patches() >= (1 + JOURNAL_SHARE) * current.layout.size
-            if not fits or synced_elsewhere(self._context.driver, current.stream) != current.order:
+            if not fits or self._context.driver.view.synced_elsewhere(current.stream) != current.order:
                 raise await self.too_small(current.layout.size, "the baseline, which is in RAM") from None
         if has_chain:
             await self._verify(current)

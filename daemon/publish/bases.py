@@ -165,7 +165,7 @@ class Bases:
         latest = swarm.gossip.head_digest(replica.stream)
         if not usable or latest is None or replica.stream not in planner.following:
             return None
-        route = planner.obtainable_chain(replica.stream, frozenset(usable), latest)
+        route = self._context.driver.view.obtainable_chain(replica.stream, frozenset(usable), latest)
         if route is None or (start := route[0].source if route else latest) not in usable:
             return None
         return start, usable[start], await asyncio.to_thread(_stamp, usable[start], self._layouts[start])

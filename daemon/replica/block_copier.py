@@ -18,7 +18,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from ...protocol.chain.bootstrap_chain import hosted_versions
 from ...protocol.chain.two_way_paths import PathsTo
 from ...protocol.gossip.presence import downloads
 from ...protocol.wire.layout import BLOCK_BYTES
@@ -65,7 +64,7 @@ class BlockCopier:
     def __init__(self, replica: Replica, driver: SwarmDriver) -> None:
         self._replica = replica
         self._driver = driver
-        self._swarm = driver.swarm
+        self._view = driver.view
         self._stream = replica.stream
         self._reader = replica.reader
         self._copy = replica.reader.partial
@@ -82,28 +81,28 @@ class BlockCopier:
 
     def offered(self, *, within_site: bool = False) -> set[bytes]:
         """Return the versions of which other nodes supply blocks."""
-        known = self._swarm.gossip.manifests
+        known = self._view.records.manifests
         return {
             copy.manifest
-            for copy in copies_elsewhere(self._swarm, self._stream, b"")
+            for copy in copies_elsewhere(self._view, self._stream, b"")
             if copy.manifest in known and known[copy.manifest].stream == self._stream
             if copy.distance is Distance.SITE or not within_site
         } - self._orphans()
 
     def _orphans(self) -> set[bytes]:
         """Return the latest version if only a part of its shares is left. A host with files awaits the next step."""
-        latest, presence = self._swarm.gossip.head_digest(self._stream), self._swarm.presence
-        patches = (each for each in self._swarm.gossip.routes(self._stream) if each.target == latest)
-        torn = {each.target for each in patches if not all(presence.is_online(part.node) for part in each.parts[1:])}
-        return torn - hosted_versions(presence, self._stream) if torn and self._replica.slots.slots() else set()
+        view = self._view
+        patches = view.records.patches_to(self._stream, view.records.head_digest(self._stream) or b"")
+        torn = {each.target for each in patches if not all(view.is_online(part.node) for part in each.parts[1:])}
+        return torn - view.hosted_versions(self._stream) if torn and self._replica.slots.slots() else set()
 
     def is_skipped(self) -> bool:
         """Whether the head has skipped the version of this host's files, from which steps lead back and then on."""
-        latest = self._swarm.gossip.head_digest(self._stream)
+        latest = self._view.records.head_digest(self._stream)
         slots = [slot for slot in self._replica.slots.slots() if not slot.withdrawn]
         if not (latest and slots):
             return False
-        steps = (each for each in self._swarm.gossip.routes(self._stream) if each.kind is Route.STEP)
+        steps = (each for each in self._view.records.routes(self._stream) if each.kind is Route.STEP)
         path = PathsTo(latest, steps, lambda _: 1).path(max(slots, key=lambda slot: slot.order).manifest)
         return bool(path) and path[0].backward and path[-1].patch.order > path[0].patch.order
 
@@ -111,14 +110,14 @@ class BlockCopier:
         """Return the newest version that can be made, or b"". The latest one may have died with its origin."""
         if (leader := self._leader()) and (theirs := self._partial_of(leader)):
             return theirs[0]
-        reached, planner = self.offered(within_site=self._is_near()), self._swarm.downloader.planner
+        reached = self.offered(within_site=self._is_near())
         if self.is_skipped():  # the files also give the versions before theirs
             reached.update(*(self._reader.paths_to(slot.manifest).costs for slot in self._replica.slots.slots()))
-        for patch in sorted(self._swarm.gossip.routes(self._stream), key=lambda each: each.order):
-            if patch.source in reached and planner.fetch_cost(patch) is not None:
+        for patch in sorted(self._view.records.routes(self._stream), key=lambda each: each.order):
+            if patch.source in reached and self._view.fetch_cost(patch) is not None:
                 reached.add(patch.target)
         # A patch record can arrive before its version's manifest.
-        return max(reached & self._swarm.gossip.manifests.keys(), key=self.order, default=b"")
+        return max(reached & self._view.records.manifests.keys(), key=self.order, default=b"")
 
     def manifest(self, name: bytes) -> Manifest:
         """Return the manifest with this digest."""
@@ -139,22 +138,22 @@ class BlockCopier:
         return target in near or (bool(near) and not near.isdisjoint(self._reader.paths_to(target).costs))
 
     def _joiners(self) -> list[NodeRecord]:
-        site = self._swarm.downloader.site
+        site = self._view.site
         return [
             peer.record
-            for peer in self._swarm.connected()
+            for peer in self._view.connected()
             if peer.record and peer.site == site and peer.speaks(3) and downloads(peer.record, self._stream)
             if all(head.stream != self._stream for head in peer.record.all_heads)
         ]
 
     def _partial_of(self, record: NodeRecord) -> list[bytes]:
-        known = self._swarm.gossip.manifests
+        known = self._view.records.manifests
         names = (head.manifest for head in record.slot_heads)
         return [name for name in names if name in known and known[name].stream == self._stream]
 
     def _leader(self) -> NodeRecord | None:
         """Return the joining neighbor that this host leaves the other sites to."""
-        own = self._swarm.gossip.nodes.get(self._swarm.node)
+        own = self._view.own_record
         others = [each for each in self._joiners() if each.node_key not in self._passed_over]
         if own is None or not others or self._is_near():
             return None
@@ -169,14 +168,14 @@ class BlockCopier:
         if not self._is_near():
             yield from (Copy(name, Distance.SITE) for name in self._of_joiners)
         elif guessing:
-            versions = {patch.target: patch.order for patch in self._swarm.gossip.routes(self._stream)}
+            versions = {patch.target: patch.order for patch in self._view.records.routes(self._stream)}
             yield from (Copy(name, Distance.SITE) for name in heapq.nlargest(_GUESSES, versions, versions.__getitem__))
 
     # -- copying --------------------------------------------------------------------------------------------
 
     async def aim_at(self, name: bytes) -> None:
         """Make `name` the version of the partial copy, and fetch the patches that follow its oldest blocks."""
-        manifest, copy, known = self.manifest(name), self._copy, self._swarm.gossip.manifests
+        manifest, copy, known = self.manifest(name), self._copy, self._view.records.manifests
         self._driver.follow_partial(self._stream, min({name} | copy.versions() & known.keys(), key=self.order))
         layout, digests = await self._reader.metadata(name)
         if layout != copy.layout:  # the blocks get other numbers

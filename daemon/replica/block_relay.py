@@ -14,7 +14,6 @@ from ...storage.verify import DIGEST_BYTES
 from ..net.block_transfer import ReadBlock
 from ..net.driver import SwarmDriver
 from ..net.range_transfer import BlockPart
-from .copies import share_holders
 from .replica import Replica
 
 _KEEP_S: Final = 60.0
@@ -38,7 +37,7 @@ class BlockRelay:
     async def __call__(self, manifest: bytes, block: int, /, *, pin: bool = True) -> bytes | None:
         """Return a verified block, or None if neither this node nor such a peer has it."""
         data = await self._nearby(manifest, block, pin=pin)
-        if data is None and self._driver.swarm.blocks.holders(manifest):
+        if data is None and self._driver.view.block_holders(manifest):
             version = await self._to_relay(manifest, block)
             if version is not None:
                 return await self._fetch(manifest, block, version[1], pin=pin)
@@ -71,15 +70,15 @@ class BlockRelay:
         size = int(block_table(version[0])[block, 2])
         part = BlockPart(manifest, block, [(0, size)])
         await self._driver.peers.ranges.gather(
-            part, [peer.number for peer in share_holders(self._driver.swarm, manifest)]
+            part, [peer.number for peer in self._driver.view.share_holders(manifest)]
         )
         data = bytes(part.read(0, size) or b"")
         return data if version[1].startswith(await asyncio.to_thread(digest, data), DIGEST_BYTES * block) else None
 
     async def _to_relay(self, manifest: bytes, block: int) -> tuple[Layout, bytes] | None:
         """Return a version's layout and digests if this node relays it. Only the head does, so no request circles."""
-        swarm, version = self._driver.swarm, self._driver.view.manifest(manifest)
-        if version is None or version.stream not in swarm.downloader.planner.seeding & self._replicas.keys():
+        view, version = self._driver.view, self._driver.view.manifest(manifest)
+        if version is None or version.stream not in self._replicas or not view.is_seeding(version.stream):
             return None
         name, layout, digests = self._last
         if name != manifest:
@@ -87,7 +86,7 @@ class BlockRelay:
                 self._driver.view.transition_to(version.stream, manifest),
                 self._replicas[version.stream].metadata,
             )
-            if patch is None or patch.parts[0].node != swarm.node:
+            if patch is None or patch.parts[0].node != view.node:
                 return None
             layout, digests = await metadata.layout_of(manifest), await metadata.digests_of(manifest)
         if layout is None or digests is None or block >= len(digests) // DIGEST_BYTES:

@@ -66,8 +66,7 @@ class Bootstrap:
         self._stream = replica.stream
         self._copy = replica.reader.partial
         self._copier = BlockCopier(replica, driver)
-        self._planner = driver.swarm.downloader.planner
-        self._planner.prefers_copy[self._stream] = self._prefers_copy
+        driver.prefer_copy(self._stream, self._prefers_copy)
         self._has_failed = False  # the last attempt gained nothing, so a snapshot is not held back
 
     async def run(self) -> None:
@@ -87,37 +86,37 @@ class Bootstrap:
 
     def _prefers_copy(self, chain: tuple[Transition, ...]) -> bool:
         """Whether this site has a copy that is better than the snapshot with which `chain` begins."""
-        swarm, snapshot = self._driver.swarm, chain[0]
-        state, own = swarm.downloader.inventory.patches.get(snapshot.attempt), swarm.gossip.nodes.get(swarm.node)
+        view, snapshot = self._driver.view, chain[0]
+        state, own = view.patches.get(snapshot.attempt), view.own_record
         if self._has_failed or own is None or state is None or 2 * state.stored_bytes() >= size_of(snapshot):
             return False
         if self._copier.is_skipped():
             return True
         # A snapshot spreads to many hosts faster than blocks do, but the steps after it cost another pass.
-        is_near = self._planner.near_share(state) > 0.99
+        is_near = view.near_share(state) > 0.99
         if is_near and (len(chain) == 1 or state.have.data or self._replica.slots.slots()):
             return False
         copies = {
             head.manifest
-            for node, record in swarm.presence.online().items()
-            if record.site == own.site and node != swarm.node and (record.addresses or own.addresses)
+            for node, record in view.online().items()
+            if record.site == own.site and node != view.node and (record.addresses or own.addresses)
             if not (is_near and node == snapshot.parts[0].node)
             for head in record.block_heads
             if head.stream == self._stream and (head.epoch, head.version) > self._served()
         }
-        patches = (each for each in swarm.gossip.routes(self._stream) if each.source)
+        patches = (each for each in view.records.routes(self._stream) if each.source)
         return bool(copies) and (
             plan_route(copies, chain[-1].target, patches, size_of) is not None or self._lacks_records()
         )
 
     def _lacks_records(self) -> bool:
         """Whether records have yet to arrive. They may be the steps that follow a neighbor's copy."""
-        swarm = self._driver.swarm
-        return swarm.is_receiving_history(self._stream) or swarm.gossip.lacks_records(self._stream)
+        view = self._driver.view
+        return view.is_receiving_history(self._stream) or view.records.lacks_records(self._stream)
 
     def _is_withheld(self) -> bool:
-        following = self._planner.following.get(self._stream)
-        return following is not None and following.is_withheld
+        plan = self._driver.view.plan(self._stream)
+        return plan is not None and plan.is_withheld
 
     async def _until_needed(self) -> PartialBase | None:
         """Return when a copy should be made, with the local base to start it from."""
@@ -126,13 +125,13 @@ class Bootstrap:
         while True:
             await asyncio.sleep(LOOK_S)
             awaits_base = self._replica.versions.awaits_base or self._replica.base.being_hashed
-            if awaits_base or self._driver.swarm.is_receiving_history(self._stream):
+            if awaits_base or self._driver.view.is_receiving_history(self._stream):
                 since_s = time.monotonic()
                 continue
             if (base := self._replica.base.take_partial()) is not None and await self._finds_source():
                 return base
             if self._is_withheld():
-                self._planner.plan(self._stream)  # neighbors may have offered the snapshot since
+                self._driver.replan(self._stream)  # neighbors may have offered the snapshot since
             has_chain = is_begun and self._driver.view.chain_bytes_left(self._stream) is not None
             if is_begun and self._can_join() and not (has_chain and self._has_failed):
                 return None
@@ -154,7 +153,7 @@ class Bootstrap:
         has_slots = bool(self._replica.slots.slots())
         if self._is_withheld() or self._copier.is_skipped():
             return 2 * PATIENCE_POLLS if has_slots else 1
-        heads = (head for peer in self._driver.swarm.connected() if peer.record for head in peer.record.all_heads)
+        heads = (head for peer in self._driver.view.connected() if peer.record for head in peer.record.all_heads)
         return STRANDED_POLLS if has_slots or all(head.stream != self._stream for head in heads) else PATIENCE_POLLS
 
     async def _finds_source(self) -> bool:
@@ -177,7 +176,7 @@ class Bootstrap:
 
     def _can_join(self) -> bool:
         """Return whether some copy gives a newer version than this host has, and nothing is being built."""
-        if self._stream in self._planner.seeding or self._replica.slots.is_updating_in_place:
+        if self._driver.view.is_seeding(self._stream) or self._replica.slots.is_updating_in_place:
             return False
         names = {self._copier.target()} - {b""} if self._copier.is_skipped() else self._copier.offered()
         newest = max(map(self._copier.order, names), default=(0, 0))
@@ -192,18 +191,19 @@ class Bootstrap:
         return bool(target) and mark.is_above(self._copier.order(target))
 
     def _is_stuck(self) -> bool:
-        latest, cost = self._driver.swarm.gossip.head(self._stream), self._driver.view.chain_bytes_left(self._stream)
+        latest, cost = self._driver.view.records.head(self._stream), self._driver.view.chain_bytes_left(self._stream)
         if latest is None:
             return False
         if self._is_withheld():
-            patches = self._driver.swarm.downloader.inventory.patches.values()
+            patches = self._driver.view.patches.values()
             if any(
                 not (p.source or p.missing_meta() or p.is_evicted) and p.named < (p.expected() or 0) for p in patches
             ):
                 return False  # an index is still loading, and may show that most of the snapshot is here
             return bool(self._copier.offered(within_site=True) or self._copier.is_skipped()) and self._can_join()
         if self._replica.slots.slots():
-            is_too_long = cost and cost > latest.size and not self._planner.following[self._stream].has_room
+            plan = self._driver.view.plan(self._stream)
+            is_too_long = cost and cost > latest.size and plan and not plan.has_room
             return bool(cost is None or is_too_long) and self._can_join()
         return (cost is None or cost > latest.size) and not self._replica.versions.compares_base and self._can_join()
 

@@ -8,18 +8,13 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
-from typing import Final
 
-from ...protocol.swarm.core import Swarm
-from ...protocol.swarm.peer import PeerState
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ...protocol.wire.manifest import NodeRecord
 from ...storage.patch.replay import Extent, Read
 from ...storage.slots.partial_copy import first_blocks
 from ..net.block_transfer import Body
-
-RANGES_REVISION: Final = 3
-"""Nodes of this revision or a later one supply parts of blocks."""
+from ..net.view import View
 
 
 class Distance(IntEnum):
@@ -79,38 +74,29 @@ def blocks_of(extents: Iterable[Extent], layout: Layout) -> list[int]:
     )
 
 
-def share_holders(swarm: Swarm, manifest: bytes) -> list[PeerState]:
-    """Return the connected nodes that published a version. The head comes last, because it asks the others again."""
-    version = swarm.gossip.manifests.get(manifest)
-    patches = (each for each in swarm.gossip.routes(version.stream) if each.target == manifest) if version else ()
-    peers = {peer.node: peer for peer in swarm.connected() if peer.speaks(RANGES_REVISION)}
-    parts = max((patch.parts for patch in patches), key=len, default=())
-    return [peers[part.node] for part in reversed(parts) if part.node in peers]
-
-
-def copies_elsewhere(swarm: Swarm, stream: str, target: bytes) -> Iterator[Copy]:
+def copies_elsewhere(view: View, stream: str, target: bytes) -> Iterator[Copy]:
     """Yield the copies in peers' slots and in shares, for a reader of `target`. A peer counts for one copy."""
-    site = swarm.downloader.site
-    peers = {peer.node: record for peer in swarm.connected() if (record := swarm.gossip.nodes.get(peer.node))}
+    site = view.site
+    peers = {peer.node: record for peer in view.connected() if (record := view.records.nodes.get(peer.node))}
     for record in peers.values():
         distance = Distance.SITE if record.site == site else Distance.FAR
         yield from _copy_of(record, stream, distance)
     yield Copy(target, Distance.FAR)  # a peer may have it in a slot that it does not advertise
-    if (own := swarm.gossip.nodes.get(swarm.node)) and swarm.node in swarm.gossip.publishers():
+    if (own := view.own_record) and view.node in view.records.publishers():
         pending = (head for head in own.all_heads if head.stream == stream and head not in own.block_heads)
         yield from (Copy(head.manifest, Distance.SHARES) for head in pending)  # it is the only trainer node
-    sharded = (each for each in swarm.gossip.routes(stream) if len(each.parts) > 1)
+    sharded = (each for each in view.records.routes(stream) if len(each.parts) > 1)
     if (newest := max(sharded, key=lambda each: each.order, default=None)) is None:
         return
-    nodes, trainer = {part.node for part in newest.parts}, swarm.gossip.nodes.get(newest.parts[-1].node)
+    nodes, trainer = {part.node for part in newest.parts}, view.records.nodes.get(newest.parts[-1].node)
     near = {node for node in nodes & peers.keys() if peers[node].site == site}
     if trainer is not None and trainer.site != site:  # the head would fetch the shares from there
         near.discard(newest.parts[0].node)
-    if near or swarm.node in nodes:
+    if near or view.node in nodes:
         yield Copy(newest.target, Distance.SHARES)
     if newest.parts[0].node in peers:  # the head passes on the blocks of the shares and of its own peers
         yield Copy(newest.target, Distance.FAR)
-        for record in swarm.presence.online().values():
+        for record in view.online().values():
             yield from _copy_of(record, stream, Distance.FAR)
 
 

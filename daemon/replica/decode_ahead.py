@@ -48,7 +48,7 @@ class DecodeAhead:
 
     def step_after(self, manifest: bytes) -> PatchState | None:
         """Return the latest attempt at a step from a version, once its layout is here."""
-        patches = reversed(self._driver.swarm.downloader.inventory.patches.values())
+        patches = reversed([*self._driver.view.patches.values()])
         coming = [each for each in patches if each.source == manifest and not each.lacks_layout()]
         steps = (each for each in coming if each.transition is None or each.transition.kind is Route.STEP)
         return max(steps, key=lambda each: each.version, default=None)

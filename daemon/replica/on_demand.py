@@ -312,7 +312,7 @@ class OnDemand:
             return steps, "the disk had no room for more pending patches"
         if steps[-1].epoch > base.epoch:  # gossip forgets the versions of old epochs
             return steps, "a new epoch began"
-        by_number = self._driver.swarm.has_old_followers(base.stream)
+        by_number = self._driver.view.has_old_followers(base.stream)
         behind = steps[-1].version - base.version if by_number else len(steps)
         if behind >= MAX_PENDING_STEPS * self._scale(base):
             return steps, f"the files were {behind} versions behind"

@@ -52,14 +52,14 @@ class PatchSupply:
 
     async def fetch(self, patches: Sequence[Transition]) -> None:
         """Return once the patches are stored. Raises NotRetainedError."""
-        following, added = self._driver.swarm.downloader.planner.following.get(self._stream), set[bytes]()
+        plan, added = self._driver.view.plan(self._stream), set[bytes]()
 
         def left() -> int:
             states = self._states(patches)
             lacking = {state.attempt for state in states if not state.complete()}
-            if following is None or len(states) < len(patches):
+            if plan is None or len(states) < len(patches):
                 raise NotRetainedError(f"a patch of {self._stream} is no longer announced")
-            if unwanted := lacking - following.restore:  # another user of the set may have ended its own request
+            if unwanted := lacking - plan.restore:  # another user of the set may have ended its own request
                 added.update(unwanted)
                 self._driver.want_patches(self._stream, unwanted, ())
             return len(lacking) + sum(state.missing_bytes() for state in states if state.attempt in lacking)
@@ -75,24 +75,24 @@ class PatchSupply:
         driver, stream = self._driver, self._stream
         if (patch := driver.view.transition_to(stream, manifest)) is not None:
             return patch
-        following, added = driver.swarm.downloader.planner.following.get(stream), set[bytes]()
+        plan, added = driver.view.plan(stream), set[bytes]()
 
         def left() -> int:
-            states = self._states(each for each in driver.swarm.gossip.routes(stream) if each.target == manifest)
-            if following is None or not states:
+            states = self._states(driver.view.records.patches_to(stream, manifest))
+            if plan is None or not states:
                 raise NotRetainedError(f"that version of {stream} is unknown, or is no longer announced")
-            if manifest not in following.metadata_of:
+            if manifest not in plan.metadata_of:
                 added.add(manifest)
-                driver.want_metadata(stream, following.metadata_of | added)
+                driver.want_metadata(stream, plan.metadata_of | added)
             return min(state.missing_meta().bit_count() for state in states)
 
         try:
             while (patch := driver.view.transition_to(stream, manifest)) is None:
-                await self._until_none(left, "metadata", list(driver.swarm.gossip.patches_to(stream, manifest)))
+                await self._until_none(left, "metadata", driver.view.records.patches_to(stream, manifest))
                 await asyncio.sleep(0)
         finally:
-            if added and following is not None:
-                driver.want_metadata(stream, following.metadata_of - added)
+            if added and plan is not None:
+                driver.want_metadata(stream, plan.metadata_of - added)
         return patch
 
     async def find_lost(self, patches: Iterable[Transition]) -> None:
@@ -102,7 +102,7 @@ class PatchSupply:
         self._driver.rescan(self._stream)
 
     def _states(self, patches: Iterable[Transition]) -> list[PatchState]:
-        known = self._driver.swarm.downloader.inventory.patches
+        known = self._driver.view.patches
         return [known[patch.attempt] for patch in patches if patch.attempt in known]
 
     async def _until_none(self, left: Callable[[], int], what: str, patches: Sequence[Transition]) -> None:
@@ -111,9 +111,9 @@ class PatchSupply:
             now_s = time.monotonic()
             if count != last:
                 last, progress_s, asking_s = count, now_s, now_s
-            mirrored = self._driver.swarm.downloader.planner.mirrored.get(self._stream, ())
+            mirrored = self._driver.view.mirrored(self._stream)
             if any(each.attempt in mirrored for each in patches) or any(
-                peer.requests for peer in self._driver.swarm.connected()
+                peer.requests for peer in self._driver.view.connected()
             ):
                 asking_s = now_s
             if now_s > min(progress_s + STALL_S, asking_s + _UNOFFERED_S):

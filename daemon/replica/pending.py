@@ -97,7 +97,7 @@ class PendingChain:
 
     def _version(self, step: Transition) -> PendingVersion | None:
         manifest = self._driver.view.manifest(step.target)
-        if manifest is None or step.epoch <= self._driver.swarm.gossip.deleted.get(step.stream, 0):
+        if manifest is None or step.epoch <= self._driver.view.records.deleted.get(step.stream, 0):
             return None
         return PendingVersion(step.stream, step.epoch, step.version, step.target, manifest.label, manifest.size)
 
@@ -146,7 +146,7 @@ class PendingChain:
         base, mark = self.base(), self._slots.mark
         if base is None or not mark.is_above(base.order):
             return ()
-        return steps_to_mark(self._driver.swarm.gossip.routes(base.stream), [base.manifest], mark.saved)
+        return steps_to_mark(self._driver.view.records.routes(base.stream), [base.manifest], mark.saved)
 
     def trim(self) -> None:
         """Forget the steps that the newest slot has taken, or all if they no longer lead on from it."""

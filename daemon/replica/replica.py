@@ -187,7 +187,7 @@ class Replica:
     @property
     def is_cut_off(self) -> bool:
         """Whether neither a peer nor a local base could replace a slot now."""
-        return not (self.base.is_open or self.base.source or any(self._driver.swarm.connected()))
+        return not (self.base.is_open or self.base.source or any(self._driver.view.connected()))
 
     # -- events from the swarm ------------------------------------------------------------------------------
 
@@ -202,7 +202,7 @@ class Replica:
         elif self.pending.left_over():
             self.schedule.wake()  # the task fetches what they have lost
         if self.versions.held():
-            self.deltas.resume(list(self._driver.swarm.gossip.routes(self.stream)))
+            self.deltas.resume(list(self._driver.view.records.routes(self.stream)))
         self.versions.advertise_with_head()
 
     def route_ready(self, route: tuple[Transition, ...]) -> None:
@@ -365,13 +365,13 @@ class Replica:
     def sync_if_sharded(self) -> None:
         """Have a host sync its slots from now on if the stream is sharded, because the head then has no copy."""
         if not (self.on_demand or self.is_on_head or self.slots.is_only_copy):
-            self.slots.is_only_copy = is_sharded(self._driver.swarm.gossip, self.stream)
+            self.slots.is_only_copy = is_sharded(self._driver.view.records, self.stream)
 
     async def sync_metadata(self, manifest: bytes) -> None:
         """Sync what verifies a version after a power cut, if its slot will be synced."""
         self.sync_if_sharded()  # after a rollback, only earlier records tell, and those may have arrived later
         if self.on_demand or self.slots.is_only_copy:
-            patches = self._driver.swarm.gossip.patches_to(self.stream, manifest)
+            patches = self._driver.view.records.patches_to(self.stream, manifest)
             names = {name for patch in patches for part in patch.parts for ref in part.blobs for name, _ in ref.chunks}
             await finish(asyncio.to_thread(self.store.sync, sorted(filter(self.store.has, names))))
             await self._driver.persist()
@@ -460,7 +460,7 @@ class Replica:
 
     async def _serve_base(self) -> None:
         """Commit a copy of the local base if it is the latest version, which needs no patch chain."""
-        base, head = self.base.source, self._driver.swarm.gossip.head(self.stream)
+        base, head = self.base.source, self._driver.view.records.head(self.stream)
         if base is None or head is None or self.slots.slots() or self._driver.view.manifest(base.manifest) != head:
             return
         slot = await finish(asyncio.to_thread(self.builder.copy, base, head))

@@ -41,9 +41,10 @@ from ...storage.verify import DIGEST_BYTES, block_digest
 from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
 from ..net.range_transfer import BlockPart
+from ..net.view import RANGES_REVISION
 from ..runtime.threads import finish
 from .building.patch_reader import chunk_readers, read_digests, read_layout
-from .copies import RANGES_REVISION, Copy, Distance, blocks_of, copies_elsewhere, share_holders
+from .copies import Copy, Distance, blocks_of, copies_elsewhere
 from .patch_supply import PatchSupply
 
 _log: Final = structlog.get_logger(__name__)
@@ -136,15 +137,14 @@ class VersionReader:
 
     def paths_to(self, target: bytes, *, stored_forwards: bool = False) -> PathsTo:
         """Plan with the patches that are stored or on offer. A snapshot counts only if it is stored."""
-        planner = self._driver.swarm.downloader.planner
 
         def cost(move: Move) -> int | None:
-            missing = planner.fetch_cost(move.patch)
+            missing = self._driver.view.fetch_cost(move.patch)
             if missing is None or (missing and not move.start) or (stored_forwards and (missing or move.backward)):
                 return None
             return missing + size_of(move.patch) // _APPLY_SHARE + 1
 
-        return PathsTo(target, self._driver.swarm.gossip.routes(self._stream), cost)
+        return PathsTo(target, self._driver.view.records.routes(self._stream), cost)
 
     async def prepare(self, source: bytes, path: Sequence[Move]) -> Replay:
         """Fetch what a path needs. Without a `source`, the replay starts from no bytes. Raises NotRetainedError."""
@@ -168,7 +168,7 @@ class VersionReader:
         """Yield the copies that this node knows of."""
         yield from (Copy.of_files(slot.manifest, slot.path, slot.layout) for slot in self._slots.slots())
         yield Copy(NOTHING)
-        yield from copies_elsewhere(self._driver.swarm, self._stream, target)
+        yield from copies_elsewhere(self._driver.view, self._stream, target)
 
     async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> Made:
         """Return those verified blocks of a copy in peers' slots that they supply."""
@@ -182,16 +182,16 @@ class VersionReader:
 
     async def download_parts(self, copy: Copy, extents: Sequence[Extent], layout: Layout) -> Read:
         """Fetch extents of a copy on other nodes, each within one block. Return a reader of those that came."""
-        swarm, firsts = self._driver.swarm, layout.derived(first_blocks)
+        view, firsts = self._driver.view, layout.derived(first_blocks)
         wanted: dict[int, list[tuple[int, int]]] = {}
         for file, offset, size in extents:
             index, start = divmod(offset, BLOCK_BYTES)
             wanted.setdefault(firsts[file] + index, []).append((start, start + size))
         parts = {number: BlockPart(copy.manifest, number, spans) for number, spans in wanted.items()}
         if copy.distance is Distance.SHARES:
-            peers = share_holders(swarm, copy.manifest)
+            peers = view.share_holders(copy.manifest)
         else:
-            peers = swarm.blocks.holders(copy.manifest, within_site=copy.distance is Distance.SITE)
+            peers = view.block_holders(copy.manifest, within_site=copy.distance is Distance.SITE)
         links = [peer.number for peer in peers if peer.speaks(RANGES_REVISION)]
         async with asyncio.TaskGroup() as tasks:
             for number, part in parts.items():

@@ -546,7 +546,7 @@ class DeltaCache:
 
     def _manifests(self, replica: Replica, version: int | None) -> list[tuple[bytes, Manifest]]:
         """Return the known manifests of a version number, the newest epoch first."""
-        known = self._driver.swarm.gossip.manifests.items()
+        known = self._driver.view.records.manifests.items()
         found = [(name, each) for name, each in known if each.version == version and each.stream == replica.stream]
         return sorted(found, key=_epoch, reverse=True)
 

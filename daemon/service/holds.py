@@ -43,7 +43,6 @@ from ..replica.catch_up import MAX_PENDING_STEPS, HeldVersion
 from ..replica.on_demand import MIN_PENDING_BYTES
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import going_on
-from ..replica.upkeep.retention import uncounted
 from ..runtime.threads import finish, within
 
 _log: Final = structlog.get_logger(__name__)
@@ -216,7 +215,9 @@ class StreamHolds:
             await within(_LOOK_S, changed.wait())
             changed = self._replica.versions.changes()
             async with self._lock:
-                if not uncounted(self._driver, self._stream):  # after a start, stored steps would seem to be missing
+                if not self._driver.view.uncounted(
+                    self._stream
+                ):  # after a start, stored steps would seem to be missing
                     await self._tend()
             await self._sync_slots()
 

@@ -9,7 +9,6 @@ from ...storage.space import JOURNAL_SHARE, SLACK_SHARE
 from ..net.driver import SwarmDriver
 from ..replica.building.builder import DECODED_PER_PATCH_BYTE
 from ..replica.upkeep.maintenance import Maintenance
-from ..replica.upkeep.retention import synced_elsewhere
 
 
 class ShareRoom:
@@ -34,14 +33,14 @@ class ShareRoom:
         """Delete what is not needed. Return whether this is the last chance for a snapshot, or only one gives room."""
         wanted_bytes = self._snapshot_bytes + self._step_bytes
         free_bytes = await self._upkeep.free(wanted_bytes)
-        if free_bytes < 2 * self._step_bytes and self._is_gain and synced_elsewhere(self._driver, self._stream):
+        if free_bytes < 2 * self._step_bytes and self._is_gain and self._driver.view.synced_elsewhere(self._stream):
             return True
         return self._is_gain and self._snapshot_bytes <= free_bytes < wanted_bytes
 
     async def clear_for_snapshot(self) -> None:
         """Delete the old chain, as far as the mirror or hosts have synced it, if a snapshot does not fit beside it."""
         is_short = await self._upkeep.free(self._snapshot_bytes) < self._snapshot_bytes
-        if is_short and (safe := synced_elsewhere(self._driver, self._stream)):
+        if is_short and (safe := self._driver.view.synced_elsewhere(self._stream)):
             await self._driver.give_up_parts(self._stream, safe, for_good=True)
-            if (synced_elsewhere(self._driver, self._stream) or (0, 0)) >= safe:  # a host may have left meanwhile
+            if (self._driver.view.synced_elsewhere(self._stream) or (0, 0)) >= safe:  # a host may have left meanwhile
                 await self._upkeep.free(self._snapshot_bytes, {self._stream: safe})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..gossip.presence import Presence
-from ..gossip.state import Gossip
+from ..gossip.records import Records
 from ..wire.manifest import Route, Transition
 from .shortest_path import plan_route
 from .snapshot_policy import size_of
@@ -27,14 +27,14 @@ def hosted_versions(presence: Presence, stream: str) -> frozenset[bytes]:
     return frozenset(head.manifest for head in heads if head.stream == stream)
 
 
-def needed_chain(gossip: Gossip, presence: Presence, stream: str) -> tuple[Transition, ...]:
+def needed_chain(gossip: Records, presence: Presence, stream: str) -> tuple[Transition, ...]:
     """Return the end of the bootstrap chain that no online host has reached. A new host gets the rest from hosts."""
     chain = bootstrap_chain(gossip.routes(stream), gossip.head_digest(stream) or b"")
     hosted = hosted_versions(presence, stream)
     return chain[max((number for number, patch in enumerate(chain, 1) if patch.target in hosted), default=0) :]
 
 
-def is_sharded(gossip: Gossip, stream: str) -> bool:
+def is_sharded(gossip: Records, stream: str) -> bool:
     """Return whether the latest version was made from shares, or by rollbacks without a copy after such a version.
 
     Such a rollback has one part. Unlike an ordinary step, it has no `checksums`.

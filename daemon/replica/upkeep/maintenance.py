@@ -142,20 +142,20 @@ class Maintenance:
                     await self._retention.run(replica)
             with going_on("orphaned chunks not deleted"):
                 await self._retention.sweep(pending=self._pending)
-            if self._driver.node in self._driver.swarm.gossip.publishers():  # a snapshot would crowd out the trainer
+            if self._driver.node in self._driver.view.records.publishers():  # a snapshot would crowd out the trainer
                 await asyncio.to_thread(self._store.drop_idle_pages)
 
     def _pending(self) -> list[Transition]:
         steps = [step for replica in self._replicas.values() for step in replica.pending.steps]
         others = [step for replica in self._replicas.values() for step in replica.pending.left_over()]
-        for stream in self._driver.swarm.gossip.streams.keys() - self._replicas.keys():
+        for stream in self._driver.view.records.streams.keys() - self._replicas.keys():
             others += self._pending_of_unfollowed(stream)
         return steps + [indexed_parts(self._store, patch) for patch in others]
 
     def _pending_of_unfollowed(self, stream: str) -> list[Transition]:
         """Return an unfollowed stream's pending steps, and the patches whose metadata verifies its slot."""
         held = stored_manifests(Files(), self._storage.slot_dir / stream)
-        routes = self._driver.swarm.gossip.routes(stream)
+        routes = self._driver.view.records.routes(stream)
         steps = steps_to_mark(routes, held, self._catalog.mark(stream)) if held and self._catalog else ()
         to_slot = [each for each in routes if steps and each.target == steps[0].source]
         return [*to_slot, *steps]
@@ -163,7 +163,7 @@ class Maintenance:
     async def tending(self, replica: Replica) -> None:
         """After each commit: delete what is over the limits."""
         while True:
-            for _ in range(1 + len(self._driver.swarm.gossip.routes(replica.stream)) // _RECORDS_PER_COMMIT):
+            for _ in range(1 + len(self._driver.view.records.routes(replica.stream)) // _RECORDS_PER_COMMIT):
                 await replica.versions.changes().wait()
             with going_on("old chunks not deleted"):
                 await self._retention.run(replica)

@@ -19,7 +19,7 @@ import structlog
 from msgspec.structs import replace
 
 from ....protocol.chain.bootstrap_chain import bootstrap_chain
-from ....protocol.chain.durability import MIRROR, Holding, Recipe, find_recipe
+from ....protocol.chain.durability import Holding, Recipe, find_recipe
 from ....protocol.chain.snapshot_policy import registered_bases, size_of
 from ....protocol.errors import SealError
 from ....protocol.gossip.window import Order
@@ -58,30 +58,12 @@ _MEMORY_PER_CHUNK: Final = 1024
 """One chunk is retained for this many bytes of `storage.memory_limit`, which bounds the chunk tables."""
 
 
-def stored_recipe(driver: SwarmDriver, stream: str, target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
-    """Return how the patches that this node has in full give a version, from nothing or from one of the `copies`."""
-    return driver.view.stored_recipe(stream, target, copies)
-
-
 def _recipe(stored: Sequence[Transition], target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
     return find_recipe([target], stored, {b"": Holding(copies, {each.attempt for each in stored})})
 
 
 def _attempts(*recipes: Recipe | None) -> set[bytes]:
     return {patch.attempt for recipe in recipes if recipe for patch in recipe.chain}
-
-
-def synced_elsewhere(driver: SwarmDriver, stream: str) -> Order | None:
-    """Return the newest version that the mirror and the hosts that sync their commits give without this node."""
-    hosts = (node for node, record in driver.swarm.gossip.nodes.items() if record.on_demand and node != driver.node)
-    return Holdings.of(driver.swarm, stream).only(MIRROR, *hosts).newest_order()
-
-
-def uncounted(driver: SwarmDriver, stream: str) -> list[Order]:
-    """Return the versions of the patches that may be stored in full, but whose index is still being read."""
-    states = driver.swarm.downloader.inventory.patches.values()
-    unread = (each for each in states if each.transition and not each.is_evicted and each.named != each.expected())
-    return [each.version for each in unread if each.stream == stream and not each.missing_meta()]
 
 
 def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
@@ -258,7 +240,7 @@ class Retention:
         """Delete what is over the limits in one stream."""
         async with self._deleting:
             free_bytes = await asyncio.to_thread(Files().free_bytes, self._store.root)
-            if head := self._driver.swarm.gossip.head_digest(replica.stream):
+            if head := self._driver.view.records.head_digest(replica.stream):
                 await self._trim(replica, head, free_bytes)
 
     async def shrink(self, replica: Replica, size_bytes: float = math.inf, safe: Order | None = None) -> None:
@@ -266,7 +248,7 @@ class Retention:
 
         `safe` is a version that survives a power cut without any patch on this node.
         """
-        gossip, view, stream = self._driver.swarm.gossip, self._driver.view, replica.stream
+        gossip, view, stream = self._driver.view.records, self._driver.view, replica.stream
         async with self._deleting:
             if head := gossip.head_digest(stream):
                 known, pinned = gossip.routes(stream), self._in_use(replica)
@@ -278,23 +260,21 @@ class Retention:
                 spared_bytes = SLACK_SHARE * gossip.manifests[head].size if size_bytes < math.inf else -1
                 spared_bytes -= sum(size_of(each) for each in here if each.attempt in pinned and each.source)
                 unused = (each for each in here if each.attempt not in pinned)
-                states = self._driver.swarm.downloader.inventory.patches
+                states = self._driver.view.patches
                 gone = _least_useful(unused, lambda each: states[each.attempt].stored_bytes(), size_bytes, spared_bytes)
                 await self._delete(replica, here, gone, pinned, {each.order for each in known if each.target == head})
             await asyncio.to_thread(self._store.free_spares)
 
     def needs_before(self, stream: str, start: Order) -> bool:
         """Whether to keep the records before the newest chain, whose snapshot may be lost with its trainer."""
-        swarm = self._driver.swarm
-        known = swarm.gossip.routes(stream)
-        is_spread = stream in swarm.gossip.mirrors or any(each.parts[1:] for each in known)  # the head may lack patches
+        view = self._driver.view
+        known = view.records.routes(stream)
+        is_spread = stream in view.records.mirrors or any(each.parts[1:] for each in known)  # the head may lack patches
         if not self._publisher:  # a host cannot tell, until it has got that far
-            own = swarm.expiry.committed(stream)
-            is_behind = stream not in swarm.downloader.planner.seeding and (own is None or own[1] < start)
-            return is_spread and is_behind and len(swarm.gossip.expired(stream)) <= _MAX_EXPIRED
-        if any(order < start for order in uncounted(self._driver, stream)):
+            return is_spread and view.is_behind(stream, start) and len(view.records.expired(stream)) <= _MAX_EXPIRED
+        if any(order < start for order in self._driver.view.uncounted(stream)):
             return True
-        later, reachable = [each for each in known if each.order >= start], Holdings.of(swarm, stream)
+        later, reachable = [each for each in known if each.order >= start], view.holdings(stream)
         for holdings in reachable, *self._without_trainers(stream, known):
             if newest := holdings.newest():
                 if find_recipe([newest.target], later, holdings.places) is None:
@@ -308,9 +288,9 @@ class Retention:
 
         A host that is cut off may have the steps' only base.
         """
-        swarm, trainers = self._driver.swarm, {part.node for each in known if each.parts[1:] for part in each.parts}
-        choices = (None, swarm.gossip.nodes) if trainers else ()
-        return [Holdings.of(swarm, stream, nodes).without(trainers - {swarm.node}) for nodes in choices]
+        view, trainers = self._driver.view, {part.node for each in known if each.parts[1:] for part in each.parts}
+        choices = (None, view.records.nodes) if trainers else ()
+        return [view.holdings(stream, nodes).without(trainers - {view.node}) for nodes in choices]
 
     def _is_origin(self, known: Sequence[Transition]) -> bool:
         """Whether this is the head, or a trainer node, which is the origin of its own parts."""
@@ -324,7 +304,7 @@ class Retention:
         stored = [each for each in known if each.attempt in complete]
         from_slot = _recipe(stored, head, replica.versions.held())
         chain = _attempts(_recipe(stored, head)) or entry_routes([*stored, *registered_bases(known).values()], head)
-        if first := min(uncounted(driver, stream), default=None):  # such a patch may complete any chain
+        if first := min(driver.view.uncounted(stream), default=None):  # such a patch may complete any chain
             vital = {each.attempt for each in known if each.order >= first or not chain}
         is_sound = not any(slot.suspect or slot.withdrawn for slot in replica.slots.slots() if not slot.twin)
         if not (chain or (from_slot and is_sound and replica.slots.is_only_copy)):  # peers may have what is missing
@@ -339,11 +319,11 @@ class Retention:
         used = {*self._driver.view.planned(replica.stream), *replica.schedule.needed()}
         used |= replica.reader.patches.kept.keys()
         for held in replica.rebuilds.catch_up.held:
-            used |= {each.attempt for each in self._driver.swarm.gossip.routes(replica.stream) if held.needs(each)}
+            used |= {each.attempt for each in self._driver.view.records.routes(replica.stream) if held.needs(each)}
         return used | {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
 
     async def _trim(self, replica: Replica, head: bytes, free_bytes: int) -> None:
-        gossip, view, now = self._driver.swarm.gossip, self._driver.view, time.time()
+        gossip, view, now = self._driver.view.records, self._driver.view, time.time()
         stream, limits, by_bytes = replica.stream, self._limits, self._storage.retains_by_bytes
         known = gossip.routes(stream)
         here = [each for each in known if view.has_chunks(each)]
@@ -383,7 +363,7 @@ class Retention:
         described: set[Order],
     ) -> None:
         if gone:
-            stream, known = replica.stream, self._driver.swarm.gossip.routes(replica.stream)
+            stream, known = replica.stream, self._driver.view.records.routes(replica.stream)
             # Verification, deltas and steps taken backwards need the metadata of the version that they start from.
             doomed = {each.attempt for each in gone}
             held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
@@ -395,21 +375,21 @@ class Retention:
 
     def _unfetched(self, stream: str, known: Sequence[Transition], gone: Sequence[Transition]) -> set[bytes]:
         """Return the publish IDs of the patches that have only metadata here, and are no newer than a deleted step."""
-        if self._is_origin(known) or uncounted(self._driver, stream):  # peers count on an origin's metadata
+        if self._is_origin(known) or self._driver.view.uncounted(stream):  # peers count on an origin's metadata
             return set()
         view, last = self._driver.view, max((each.order for each in gone if each.kind is Route.STEP), default=(0, 0))
         old = (each for each in view.with_metadata(stream) if each.order <= last and size_of(each))
-        wanted = {each.attempt for each in self._driver.swarm.downloader.planner.wanted_metadata()}
+        wanted = {each.attempt for each in view.wanted_metadata()}
         return {each.attempt for each in old if not view.has_chunks(each)} - wanted
 
     async def _remove(self, stream: str, gone: list[Transition], held: set[bytes]) -> None:
         """Delete patches, except the metadata that only they have of the versions in `held`."""
-        doomed, known = {each.attempt for each in gone}, self._driver.swarm.gossip.routes(stream)
+        doomed, known = {each.attempt for each in gone}, self._driver.view.records.routes(stream)
         steps = (each for each in self._driver.view.with_metadata(stream) if each.kind is Route.STEP)
         held = held - {each.target for each in steps if each.attempt not in doomed}
         described = self._described[stream] = {each.attempt for each in gone if each.target in held}
         kept = [each for each in known if each.attempt not in doomed or each.attempt in described]
-        patches = self._driver.swarm.downloader.inventory.patches
+        patches = self._driver.view.patches
         named = [name for each in gone for name, _ in patches[each.attempt].chunks.values()]
         try:
             count = await finish(asyncio.to_thread(delete_chunks, self._store, gone, kept, named))
@@ -426,12 +406,13 @@ class Retention:
         It always waits for missing records. The stored indexes say what stays, since the swarm may not have loaded
         them. Of a stream that is not followed, the patches made here and the steps from `pending` stay.
         """
-        if not self._unclaimed or not (at_once or self._is_settled() or time.monotonic() > self._began_s + SWEEP_S):
+        view = self._driver.view
+        if not self._unclaimed or not (at_once or view.is_settled() or time.monotonic() > self._began_s + SWEEP_S):
             return
-        if not self._driver.view.knows_own_chunks(await asyncio.to_thread(self._driver.catalog.marks), self._store.has):
+        if not view.knows_own_chunks(await asyncio.to_thread(self._driver.catalog.marks), self._store.has):
             return
         self._unclaimed.difference_update(self.unsigned())
-        unloaded = (indexed_parts(self._store, each) for each in self._driver.view.unloaded())
+        unloaded = (indexed_parts(self._store, each) for each in view.unloaded())
         for step in [*pending(), *(each for each in unloaded if each.parts)]:
             try:
                 self._unclaimed.difference_update(await asyncio.to_thread(chunk_names, self._store, step))
@@ -439,22 +420,11 @@ class Retention:
                 return  # until its index has been fetched again, any chunk may be one of its own
             except SealError as error:
                 _log.debug("chunks not listed", version=step.version, reason=str(error))
-        inventory, count = self._driver.swarm.downloader.inventory, 0
+        count = 0
         while self._unclaimed:
             some = [self._unclaimed.pop() for _ in range(min(SWEEP_CHUNKS, len(self._unclaimed)))]
             # Checked per batch, so that a chunk that has been named meanwhile stays.
-            lost = [name for name in some if not inventory.is_named(name)]
+            lost = [name for name in some if not view.is_named(name)]
             count += await asyncio.to_thread(delete_chunks, self._store, (), (), lost)
         if count:
             _log.info("orphaned chunks deleted", chunks=count)
-
-    def _is_settled(self) -> bool:
-        """Whether every stream is at its latest version, and every stored index has been loaded."""
-        fetch = self._driver.swarm.downloader
-        following = fetch.planner.following.values()
-        patches = [each for each in fetch.inventory.patches.values() if each.transition and not each.missing_meta()]
-        return (
-            bool(following)
-            and all(each.route == () for each in following)
-            and all(each.is_evicted or each.named == each.expected() for each in patches)
-        )

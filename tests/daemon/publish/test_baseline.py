@@ -117,7 +117,7 @@ async def test_a_failed_rebuild_from_the_base_is_reported_and_hashes_the_base_on
         await until(lambda: failing.call_count >= 3)
         assert "the disk is full" in str(head.node.service.status(STREAM).last_error)
         with monkeypatch.context() as outage:
-            outage.setattr(head.driver.swarm.downloader.planner, "obtainable_chain", lambda *_: None)
+            outage.setattr(head.driver.view, "obtainable_chain", lambda *_: None)
             await until(lambda: head.node.replicas[STREAM].base.source is None)
         monkeypatch.setattr(VersionBuilder, "rebuild", rebuild)
         await until(rig.slots.current)

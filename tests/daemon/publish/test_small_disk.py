@@ -24,7 +24,6 @@ from patchswarm.daemon.publish import snapshots
 from patchswarm.daemon.replica import bootstrap, read_gate, schedule
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
 from patchswarm.daemon.replica.upkeep import maintenance, scrubber
-from patchswarm.daemon.replica.upkeep.retention import synced_elsewhere
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
@@ -318,7 +317,7 @@ async def test_a_baseline_in_ram_keeps_its_chain_if_the_disk_could_never_take_it
     async with rig.running() as head, member_of(head, rig.root, rebuild="on_demand") as host:
         await rig.steps()
         await rig.check(host)
-        await until(lambda: synced_elsewhere(head.driver, STREAM))
+        await until(lambda: head.driver.view.synced_elsewhere(STREAM))
         rig.disk.capacity_bytes = SIZE * 9 // 10
         await rig.steps(3)
     rig.disk.capacity_bytes = int(DISK_SHARE * SIZE)

@@ -112,7 +112,7 @@ async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
 
 
 async def test_a_gap_in_the_version_numbers_causes_a_rebuild_before_older_releases_forget_the_slot(pair, root):
-    pair.host.driver.swarm.has_old_followers = lambda _: True
+    pair.host.driver.view.has_old_followers = lambda _: True
     await pair.step()
     await pair.head.publish(
         STREAM, write(root / "far", stepped(pair.tensors, pair.random, 0.001), shards=2), version=600
@@ -179,7 +179,7 @@ async def test_a_full_disk_keeps_the_pending_chunks(pair):
     downloader = pair.host.driver.swarm.downloader
     downloader.planner.following[STREAM].route = None  # as before the first plan of a new process
     await retention.shrink(pair.replica)
-    retention._unclaimed, downloader.inventory.is_named = set(names), lambda _: False
+    retention._unclaimed, pair.host.driver.view.is_named = set(names), lambda _: False
     await retention.sweep(at_once=True, pending=lambda: pair.replica.pending.steps)
     assert all(map(store.has, names))
 

@@ -210,6 +210,6 @@ async def test_a_held_version_outlasts_slots_in_ram_without_any_peer(root, head,
         await head.stop()
         shutil.rmtree(config.storage.slot_dir)
         async with Single(home, config).running() as host:
-            await until(lambda: STREAM in host.node.replicas and not holds.uncounted(host.driver, STREAM))
+            await until(lambda: STREAM in host.node.replicas and not host.driver.view.uncounted(STREAM))
             await assert_gives(root, host, 3)
             assert host.node.service.status(STREAM).holds[0].target.version == 3
