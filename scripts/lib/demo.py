@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import minilm
 from local_fleet import CommandError, LocalFleet, Node, termination_as_exit
-from trainer import Trainer
+from workloads import minilm
+from workloads.trainer import Trainer
 
 from patchswarm import LocalError
 

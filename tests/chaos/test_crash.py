@@ -5,9 +5,9 @@ import json
 import os
 from typing import get_args, get_type_hints
 
-import chaos_crash
 import pytest
-from chaos_engine import Answer
+from crash_lab import chaos_crash
+from crash_lab.chaos_engine import Answer
 
 from patchswarm.daemon.config.schema import Storage
 

@@ -1,4 +1,4 @@
-"""One hostile member does at once all that scripts/chaos_hostile times: no one is left out, no wrong byte passes."""
+"""One hostile member does at once all that scripts/chaos/hostile times: no one is left out, no wrong byte passes."""
 
 import shutil
 import tempfile

@@ -12,8 +12,8 @@ import torch
 import xxhash
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
+from local_fleet.served_host import Served
 from safetensors.torch import save_file
-from served_host import Served
 from support.released import FOURTH, released_command
 
 

@@ -9,11 +9,11 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from compat.mixed_fleet import CURRENT, add, switch
 from daemon.conftest import WAIT_S, Fleet
-from quantized_checkpoints import read_dequantized, write_like, write_quantized
 from safetensors.torch import save_file
 from support.daemons.trainer_head import tensors_of
 from support.ranks.plain_job import job
 from support.released import FIFTH, released_command, released_python
+from workloads.quantized_checkpoints import read_dequantized, write_like, write_quantized
 
 from patchswarm import Publisher
 from patchswarm.daemon.trainer.scale_rule import Rule

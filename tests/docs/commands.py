@@ -125,11 +125,15 @@ def check_script(words):
     if not script.exists():
         raise WrongError(f"{words[0]}: no such script")
     options = [word.split("=")[0] for word in words[1:] if re.match(r"-\w|--\w", word)]
-    if not options:
-        return
-    text = script.read_text()
-    for run in re.findall(r"scripts/lib/(\w+)\.py|-m ([\w.]+)", text):
-        path = ROOT / "scripts" / "lib" / (run[0] or run[1]).replace(".", "/")
+    text = script.read_text() if words[1:] else ""
+    modules = re.findall(r"(?:scripts/lib/(?=\w+\.py)|-m |exec_module )([\w.]+)", text)
+    if script.name == "bench" and words[1:] and words[1] != "NAME":
+        modules = re.findall(rf"^{re.escape(words[1])} +([\w.]+)", text, re.MULTILINE)
+        if not modules:
+            raise WrongError(f"{words[1]}: no such benchmark")
+        modules.append("measuring")
+    for module in modules:
+        path = ROOT / "scripts" / "lib" / module.removesuffix(".py").replace(".", "/")
         sources = path.rglob("*.py") if path.is_dir() else [path.with_suffix(".py")]
         text += "".join(source.read_text() for source in sources if source.exists())
     for option in options:

@@ -68,7 +68,7 @@ SHELL = {
     "docs/tutorial.md": {
         "python3 -m venv ~/patchswarm-tutorial/env": Read("the tests run in such an environment", _PACKAGING),
         "python3 -m venv ~/patchswarm-tutorial/vllm-env": Read("needs a GPU"),
-        "XDG_CACHE_HOME": Read("installs the engine", ("scripts/test_engines",)),
+        "XDG_CACHE_HOME": Read("installs the engine", ("scripts/suites/engines",)),
         "cd ": Read("downloads a model"),
         **dict.fromkeys(("flags=", "patchswarm check", "patchswarm init", "patchswarm serve"), Run()),
         **dict.fromkeys(("python train.py", "patchswarm wait", "curl -s http", "curl -s -X POST", "kill"), Run()),
@@ -158,8 +158,8 @@ SHELL = {
         "export PATCHSWARM_JOIN_TOKEN": Read("needs the engine and two hosts", ("tests/engines/test_nodes.py",)),
     },
     "docs/internals/simulator.md": {
-        "scripts/simulate": Read("minutes", ("tests/simulation",)),
-        "scripts/wan_lab": Read("needs root", ("tests/scripts/test_wan_lab.py",)),
+        "scripts/simulate/swarm": Read("minutes", ("tests/simulation",)),
+        "scripts/bench wan": Read("needs root", ("tests/scripts/test_wan_lab.py",)),
     },
     "docs/reference/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/patch-size.md": {"patchswarm inspect": Run()},

@@ -147,7 +147,7 @@ def test_a_file_that_a_sentence_names_exists(span):
         "kubectl apply -f scripts/deploy/helm/examples/tail.yaml",
         "helm install run scripts/deploy/helm/swarm",
         "sudo scripts/instal",
-        "scripts/simulate --nods 3",
+        "scripts/simulate/swarm --nods 3",
         "curl -s --unix-socket s http://localhost/v1/stream",
         "pip install 'patchswarm[mirrors]'",
         "cat token | patchswarm join - --sites a",

@@ -59,8 +59,8 @@ async def machine(root):
 
 
 def write_served_checkpoints(folder):
-    from quantized_checkpoints import write_quantized
     from support.trainers.fp8_bases import deepseek
+    from workloads.quantized_checkpoints import write_quantized
 
     deepseek().save_pretrained(folder / "bf16")
     for name in ("fp8", "nvfp4"):

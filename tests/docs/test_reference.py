@@ -3,7 +3,7 @@
 import re
 
 import pytest
-import reference_pages
+from generators import reference_pages
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, render
@@ -16,7 +16,7 @@ PAGES = reference_pages.pages()
 @pytest.mark.parametrize("name", PAGES)
 def test_the_page_is_up_to_date(name):
     written = (reference_pages.FOLDER / name).read_text(encoding="utf-8")
-    assert written == PAGES[name], f"docs/reference/{name} is out of date; run scripts/write_reference"
+    assert written == PAGES[name], f"docs/reference/{name} is out of date; run scripts/dev/write_reference"
 
 
 def test_the_documented_defaults_parse_to_the_real_ones():

@@ -1,4 +1,4 @@
-"""A real daemon and gateway in front of an engine: the stand-ins by default, the real ones under scripts/test_engines.
+"""A real daemon and gateway in front of an engine: stand-ins by default, real ones under scripts/suites/engines.
 
 Most engines start from the checkpoint `final`, and their first output is the oracle. Tests move them to other weights
 and back, so one start serves as both the fresh engine and the updated one. The model families get two starts.

@@ -1,4 +1,4 @@
-"""Data, expert and pipeline parallelism in the real engines. Run these with scripts/test_engines."""
+"""Data, expert and pipeline parallelism in the real engines. Run these with scripts/suites/engines."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Each engine's own parser reads every declared setting as it was meant. Run this with scripts/test_engines."""
+"""Each engine's own parser reads every declared setting as it was meant. Run this with scripts/suites/engines."""
 
 import json
 import subprocess

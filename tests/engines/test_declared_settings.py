@@ -1,4 +1,4 @@
-"""Two real vLLM hosts, one of them without the trainer's --logprobs-mode. Run this with scripts/test_engines."""
+"""Two real vLLM hosts, one of them without the trainer's --logprobs-mode. Run this with scripts/suites/engines."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Real engines forget weights, and prefixes, that came from a damaged slot. Run them with scripts/test_engines."""
+"""Real engines forget weights, and prefixes, that came from a damaged slot. Run them with scripts/suites/engines."""
 
 SETUPS = ("dense",)
 

@@ -1,4 +1,4 @@
-"""An MTP draft takes each version with its target. Run this with scripts/test_engines.
+"""An MTP draft takes each version with its target. Run this with scripts/suites/engines.
 
 The oracles are the checksums of the draft in engines that started on these versions.
 """

@@ -1,4 +1,4 @@
-"""Every model family takes each tensor of a new version. Run these with scripts/test_engines.
+"""Every model family takes each tensor of a new version. Run these with scripts/suites/engines.
 
 The engine starts on the old version, so an update that changes nothing fails. The oracles are its own first output and
 that of an engine which started on the new version.

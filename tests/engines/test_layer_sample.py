@@ -1,4 +1,4 @@
-"""The delta check of a 60-layer model on a host that rebuilds on demand. Run this with scripts/test_engines."""
+"""The delta check of a 60-layer model on a host that rebuilds on demand. Run this with scripts/suites/engines."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Deltas reach weights in the layouts of GPU kernels. Run these with scripts/test_engines, on a CPU.
+"""Deltas reach weights in the layouts of GPU kernels. Run these with scripts/suites/engines, on a CPU.
 
 Each engine sees an imitated GPU and chooses its kernels. Its own model classes, loaders and conversions run, without a
 forward pass. The oracle is a fresh load of the same version: every tensor that a module or its kernels hold.

@@ -1,4 +1,4 @@
-"""Real engines follow a host that rebuilds on demand. Run them with scripts/test_engines; --short runs the dense case.
+"""Real engines follow a host that rebuilds on demand. Run scripts/suites/engines; --short runs the dense case.
 
 The last step leads to the checkpoint that the engine started on, so its first output is that of a fresh engine.
 """

@@ -12,7 +12,7 @@ from patchswarm.daemon.trainer.export.model_export import ModelExporter
 SETUPS = ("blockfp8",)
 PARTIAL = "model.layers.0.self_attn.kv_a_proj_with_mqa.weight"
 
-pytestmark = pytest.mark.skipif(not REAL, reason="needs scripts/test_engines")
+pytestmark = pytest.mark.skipif(not REAL, reason="needs scripts/suites/engines")
 
 
 @pytest.fixture

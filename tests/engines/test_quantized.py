@@ -1,4 +1,4 @@
-"""Engines read what `quantize_like` writes, and take its steps as deltas. Run these with scripts/test_engines."""
+"""Engines read what `quantize_like` writes, and take its steps as deltas. Run these with scripts/suites/engines."""
 
 import pytest
 from engines.conftest import probe

@@ -1,4 +1,4 @@
-"""Delta updates in real vLLM and SGLang. Run them with scripts/test_engines."""
+"""Delta updates in real vLLM and SGLang. Run them with scripts/suites/engines."""
 
 import asyncio
 import base64

@@ -1,4 +1,4 @@
-"""The engine settings that the frameworks' pages name, on real vLLM. Run these with scripts/test_engines.
+"""The engine settings that the frameworks' pages name, on real vLLM. Run these with scripts/suites/engines.
 
 test_families.py also runs on the FP32 setups, and shows that patched updates stay exact with them.
 """

@@ -1,4 +1,4 @@
-"""Sessions keep their cached prefixes in the real engines. `scripts/test_engines -s` prints the counts."""
+"""Sessions keep their cached prefixes in the real engines. `scripts/suites/engines -s` prints the counts."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""The verl backend's requests with images, on real vLLM and SGLang. Run them with scripts/test_engines."""
+"""The verl backend's requests with images, on real vLLM and SGLang. Run them with scripts/suites/engines."""
 
 import asyncio
 

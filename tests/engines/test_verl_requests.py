@@ -1,11 +1,11 @@
-"""The requests of our verl and OpenRLHF clients on real vLLM and SGLang. Run them with scripts/test_engines."""
+"""The requests of our verl and OpenRLHF clients on real vLLM and SGLang. Run them with scripts/suites/engines."""
 
 import asyncio
 
 import numpy as np
 import pytest
 import torch
-from cpu_openrlhf import SamplingParams
+from cpu_frameworks.cpu_openrlhf import SamplingParams
 from engines.conftest import KEY
 from engines.generation import SAMPLING, published
 from local_fleet import free_port

@@ -7,7 +7,7 @@ import pytest
 from kubelab.tools import NODE_IP
 from kubernetes.harness import SMALL_IMAGE, STREAM, until
 from kubernetes.trainers import job
-from local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs
+from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs
 
 NO_HOSTS = {"head": {"image": SMALL_IMAGE}, "hosts": {"replicas": 0}}
 TRAINER = """

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import torch
 import transformers
-from quantized_checkpoints import FORMATS, encode, read_tensors
 from safetensors.torch import save_file
+from workloads.quantized_checkpoints import FORMATS, encode, read_tensors
 
 HIDDEN = 128
 SIZES = {"vocab_size": 64, "hidden_size": HIDDEN, "num_hidden_layers": 1, "num_experts_per_tok": 1}

@@ -1,4 +1,4 @@
-"""`quantize_like` on the real tools' checkpoints and on public models' names. Run scripts/test_quantizers."""
+"""`quantize_like` on the real tools' checkpoints and on public models' names. Run scripts/suites/quantizers."""
 
 import asyncio
 import functools
@@ -9,17 +9,19 @@ from collections import defaultdict
 import pytest
 
 if not os.environ.get("PATCHSWARM_TEST_QUANTIZERS"):
-    pytest.skip("needs the output of llmcompressor and ModelOpt: run scripts/test_quantizers", allow_module_level=True)
+    pytest.skip(
+        "needs the output of llmcompressor and ModelOpt: run scripts/suites/quantizers", allow_module_level=True
+    )
 
-import deepseek_v4_checkpoint as v4
 import torch
 import transformers
-from quantized_checkpoints import read_tensors
 from quantizers import public_models
 from quantizers.decoding import dequantized, relative_error
 from quantizers.ways import WAYS, Trainer, configuration, load
-from rank_pool import RankPool
 from real_quantizers import recipes
+from workloads import deepseek_v4_checkpoint as v4
+from workloads.quantized_checkpoints import read_tensors
+from workloads.rank_pool import RankPool
 
 from patchswarm.daemon.errors import BadInputError
 
@@ -73,7 +75,7 @@ def folder(case, tmp_path):
         v4.write_served(model := v4.new_model(), tmp_path / "served", case[-3:])
         model.save_pretrained(tmp_path / "plain")
     elif not case.folder.exists():
-        pytest.fail(f"{case.folder} is missing: run scripts/test_quantizers, with --slow for a pretrained model")
+        pytest.fail(f"{case.folder} is missing: run scripts/suites/quantizers, with --slow for a pretrained model")
     return tmp_path if case in PUBLIC else case.folder
 
 

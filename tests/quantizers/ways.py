@@ -4,9 +4,9 @@ from itertools import pairwise, product
 
 import torch
 import transformers
-from quantized_checkpoints import read_tensors
-from rank_pool import Raised
 from torch.distributed.fsdp import fully_shard
+from workloads.quantized_checkpoints import read_tensors
+from workloads.rank_pool import Raised
 
 from patchswarm import Client, Publisher, Shard
 from patchswarm.daemon.errors import BadInputError

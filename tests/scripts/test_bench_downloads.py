@@ -1,21 +1,21 @@
-"""The benchmarks that need vLLM, ARC or a downloaded model run at a tiny size: scripts/test_benchmarks."""
+"""The benchmarks that need vLLM, ARC or a downloaded model run at a tiny size: scripts/suites/benchmarks."""
 
 import os
 import subprocess
 from pathlib import Path
 
-import codec_data
 import pytest
 from benchmarks.models.catalog import MODELS, Model
 from real_engines.launch import quick_start
 from support.running import tiny_runs
+from workloads import codec_data
 
 pytestmark = [
-    pytest.mark.skipif(not os.environ.get("PATCHSWARM_TEST_BENCHMARKS"), reason="run by scripts/test_benchmarks"),
+    pytest.mark.skipif(not os.environ.get("PATCHSWARM_TEST_BENCHMARKS"), reason="run by scripts/suites/benchmarks"),
     pytest.mark.timeout(1200),  # the first run installs the engine and the frameworks
 ]
 
-SCRIPTS = Path(__file__).parents[2] / "scripts"
+BENCH = Path(__file__).parents[2] / "scripts/bench"
 
 
 @pytest.fixture(autouse=True)
@@ -38,25 +38,25 @@ def tiny_model(tmp_path):
 
 def script(name, arguments, file):
     done = subprocess.run(
-        [SCRIPTS / name, *arguments.split(), "--json", file], stdout=subprocess.PIPE, text=True, check=False
+        [BENCH, name, *arguments.split(), "--json", file], stdout=subprocess.PIPE, text=True, check=False
     )
     return tiny_runs.checked(done.returncode, done.stdout, file)
 
 
 def test_engine_pause(tiny_model, file):
-    (found,) = script("bench_pause", f"--steps 1 --model {tiny_model}", file)["steps"]
+    (found,) = script("pause", f"--steps 1 --model {tiny_model}", file)["steps"]
     assert found["changed_percent"] > 0
 
 
 def test_end_to_end_beside_sparse_disk(file):
-    found = script("bench_end_to_end", "--only dense --size 1MiB --rounds 1", file)["figures"]
+    found = script("end_to_end", "--only dense --size 1MiB --rounds 1", file)["figures"]
     assert 0 < found["dense, patchswarm: patch, MB"] < found["dense, sparse_disk: patch, MB"]
 
 
 def test_the_script_of_the_sharded_benchmark_starts():
     if subprocess.run(["unshare", "--map-root-user", "--net", "true"], check=False).returncode:
         pytest.skip("network namespaces are not allowed here")
-    assert "--trainers" in subprocess.check_output([SCRIPTS / "bench_sharded", "--help"], text=True)
+    assert "--trainers" in subprocess.check_output([BENCH, "sharded", "--help"], text=True)
 
 
 def test_codec_on_training_steps(monkeypatch, file):

@@ -6,11 +6,11 @@ test_bench_downloads.py has those that need downloads. test_bench_start.py and t
 import importlib.util
 import re
 import shutil
+import subprocess
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import codec_data
 import pytest
 from benchmarks.engine_cost import Moe
 from benchmarks.step import __main__ as step
@@ -21,10 +21,13 @@ from support.running import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
 from wanlab.namespaces import missing
+from workloads import codec_data
 
 pytestmark = pytest.mark.extended
 
 ROOT = Path(__file__).parents[2]
+BENCH = ROOT / "scripts/bench"
+MODULES = dict(re.findall(r"^([a-z-]+) +(\S+)", BENCH.read_text().split('benchmarks="')[1].split('"')[0], re.MULTILINE))
 MIB = 2**20
 
 forks_torch = pytest.mark.preload("torch.distributed.fsdp")
@@ -58,12 +61,18 @@ def tiny_case(name, seed):
     return replace(full, plan=only(full.plan, "head", "b1"), size_bytes=MIB)
 
 
-@pytest.mark.parametrize("script", sorted(path.name for path in ROOT.glob("scripts/bench_*")))
-def test_a_script_starts_a_module_that_has_a_tiny_run(script):
-    module = re.search(r"-m (benchmarks\.\w+)", (ROOT / "scripts" / script).read_text())[1]
+def test_the_script_lists_the_benchmarks_and_refuses_other_names():
+    listed = subprocess.check_output([BENCH], text=True)
+    assert re.findall(r"^  (\S+)", listed, re.MULTILINE) == list(MODULES) != []
+    done = subprocess.run([BENCH, "ste"], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (2, "error: there is no benchmark 'ste'; scripts/bench lists them\n")
+
+
+@pytest.mark.parametrize(("name", "module"), MODULES.items())
+def test_a_name_starts_a_module_that_has_a_tiny_run(name, module):
     assert importlib.util.find_spec(module)
-    tests = "".join(path.read_text() for path in Path(__file__).parent.glob("test_bench_*.py"))
-    assert f'"{module}' in tests or f'"{script}"' in tests
+    tests = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
+    assert f'"{module}' in tests or f'script("{name}"' in tests
 
 
 def test_end_to_end_streaming(run):

@@ -1,4 +1,4 @@
-"""The sharded benchmark runs at a tiny size. It shares the fork servers of scripts/test_megatron."""
+"""The sharded benchmark runs at a tiny size. It shares the fork servers of scripts/suites/megatron."""
 
 import os
 
@@ -6,7 +6,7 @@ import pytest
 from support.running import tiny_runs
 
 
-@pytest.mark.skipif(not os.environ.get("PATCHSWARM_TEST_MEGATRON"), reason="run by scripts/test_megatron")
+@pytest.mark.skipif(not os.environ.get("PATCHSWARM_TEST_MEGATRON"), reason="run by scripts/suites/megatron")
 @pytest.mark.timeout(1200)
 def test_publishing_from_every_trainer_node(tmp_path, monkeypatch):
     monkeypatch.setattr("benchmarks.sharded.WARM_UP_STEPS", 1)

@@ -1,13 +1,13 @@
-"""scripts/chaos_hostile without its lab: what it is held against, and that its attacks are attacks."""
+"""scripts/chaos/hostile without its lab: what it is held against, and that its attacks are attacks."""
 
 import asyncio
 import time
 
 import pytest
 from daemon.nodes import Head, make_member
+from measuring.targets import MISSED, exit_code
 from support.running.little_room import keep_little
 from support.timing import until
-from targets import MISSED, exit_code
 from wanlab.attacker import ATTACKS, Attacker
 from wanlab.hostile import ALL, QUIET, WAYS, Round, Way, targets
 from wanlab.member import LIES, Lies

@@ -30,7 +30,7 @@ def check(root, files):
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_text(text)
     done = subprocess.run(
-        [sys.executable, REPOSITORY / "scripts/check_layers", root], capture_output=True, text=True, check=False
+        [sys.executable, REPOSITORY / "scripts/dev/check_layers", root], capture_output=True, text=True, check=False
     )
     return done.returncode, done.stdout.splitlines()
 

@@ -13,7 +13,7 @@ import demo
 import numpy as np
 import pytest
 from support.checkpoints import model, tensor, write
-from trainer import Trainer, read_safetensors, to_bf16
+from workloads.trainer import Trainer, read_safetensors, to_bf16
 
 DEMO = Path(demo.__file__)
 

@@ -1,4 +1,4 @@
-"""The pins of scripts/test_lowest, and its check that every module can be imported."""
+"""The pins of scripts/suites/lowest, and its check that every module can be imported."""
 
 import importlib
 import importlib.util
@@ -6,7 +6,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from lowest_versions import lowest_versions
+from generators.lowest_versions import lowest_versions
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -26,7 +26,7 @@ def test_a_requirement_without_a_plain_lower_bound_is_refused(requirement):
         lowest_versions({"dependencies": [requirement], "optional-dependencies": {"dev": []}})
 
 
-@pytest.mark.skipif(importlib.util.find_spec("torch") is not None, reason="it is for scripts/test_lowest")
+@pytest.mark.skipif(importlib.util.find_spec("torch") is not None, reason="it is for scripts/suites/lowest")
 def test_every_module_imports_unless_it_needs_a_framework():
     files = [path for layer in ("protocol", "storage", "daemon") for path in sorted((ROOT / layer).rglob("*.py"))]
     missing = set()

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import yaml
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
+from local_fleet.served_host import until
 from safetensors.numpy import save_file
-from served_host import until
 from support.engines import stand_in_engine
 
 from patchswarm.daemon.cli.app import main

@@ -3,13 +3,13 @@
 import json
 import math
 
-import codec_data
 import numpy as np
 import pytest
-import stillness_measure as measure
-import stillness_study as study
 from hypothesis import given
 from hypothesis import strategies as st
+from stillness import stillness_measure as measure
+from stillness import stillness_study as study
+from workloads import codec_data
 
 
 def weights(shape=(256, 384), seed=0, spread=0.03):
@@ -157,7 +157,7 @@ def test_a_wrong_command_line_is_said_before_anything_is_trained(tmp_path, monke
         (["--json", missing], "not a directory"),
         (["--rates", "fast"], "invalid float value: 'fast'"),
     ):
-        monkeypatch.setattr("sys.argv", ["stillness_study", *arguments])
+        monkeypatch.setattr("sys.argv", ["stillness.stillness_study", *arguments])
         with pytest.raises(SystemExit) as raised:
             study.main()
         assert raised.value.code == 2

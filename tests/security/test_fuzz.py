@@ -1,4 +1,4 @@
-"""The fuzzer, for a moment in every run, and for a minute a target with `-m slow`; `scripts/fuzz` goes on longer."""
+"""The fuzzer, for a moment in every run, and for a minute a target with `-m slow`; `scripts/chaos/fuzz` runs longer."""
 
 import random
 import time

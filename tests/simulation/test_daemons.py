@@ -50,7 +50,7 @@ def simulate(tmp_path, *seeds):
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     ended = subprocess.run(list(map(str, line)), env=environment, stdout=subprocess.PIPE, text=True, check=False)
     found = json.loads((tmp_path / "found").read_text())
-    assert found["failures"] == {}, "replay a seed with scripts/simulate_daemons --seed N"
+    assert found["failures"] == {}, "replay a seed with scripts/simulate/daemons --seed N"
     assert (ended.returncode, found["seeds"]) == (0, len(seeds))
     return ended.stdout.splitlines()[:-1], found["counts"]
 

@@ -54,9 +54,9 @@ AREAS = {
 @pytest.mark.timeout(900)
 def test_the_fixed_seeds_break_no_rule_and_reach_every_area():
     outcomes = [run_seed(seed) for seed in SEEDS]
-    assert [f"scripts/simulate_gateway --seed {each.seed}: {each.violation}" for each in outcomes if each.rule] == []
+    assert [f"scripts/simulate/gateway --seed {each.seed}: {each.violation}" for each in outcomes if each.rule] == []
     missed = AREAS - {area for each in outcomes for area in each.reached}
-    assert not missed, f"add to SEEDS the `examples` of {missed} from scripts/simulate_gateway --seeds 3000 --json FILE"
+    assert not missed, f"add to SEEDS the `examples` of {missed} from scripts/simulate/gateway --seeds 3000 --json FILE"
 
 
 @pytest.mark.extended
@@ -99,7 +99,7 @@ def test_a_seed_replays_exactly_in_another_process():
 def test_a_failure_names_its_seed_and_sets_the_exit_code(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(GatewayState, "owed", property(lambda _: 1 / 0))
     assert command.main(["--first", "7", "--seeds", "2", "--json", str(tmp_path / "found.json")]) == 3
-    assert "scripts/simulate_gateway --seed 8: crash: " in capsys.readouterr().out
+    assert "scripts/simulate/gateway --seed 8: crash: " in capsys.readouterr().out
     assert list(json.loads((tmp_path / "found.json").read_text())["failures"]) == ["7", "8"]
 
 

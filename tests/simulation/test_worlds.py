@@ -179,7 +179,7 @@ def quiet_last_s(seed, beside, chunks):
     ids=["few chunks", "many", "beside the seed"],
 )
 def test_one_liar_costs_the_others_half_as_long_again_at_most(lie, chunks, seed, beside, liar):
-    """As in scripts/chaos_hostile: a version that takes six seconds into a site of which the liar is one border.
+    """As in scripts/chaos/hostile: a version that takes six seconds into a site of which the liar is one border.
 
     Or it is one of those over which chunks leave the seed's site.
     """

@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import numpy as np
-from trainer import Tensor, write_safetensors
+from workloads.trainer import Tensor, write_safetensors
 
 BITS = {
     "BOOL": 8,

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
 import pytest
-from releases import UnknownCommitError, python_of
+from local_fleet.releases import UnknownCommitError, python_of
 
 FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES = ("b788435", "907d539", "636e4a4", "4759acf", "73d1808")
 

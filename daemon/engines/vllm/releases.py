@@ -1,7 +1,7 @@
 """Hold all that differs between the supported releases of vLLM.
 
 The functions look for features, because a build from source lies between two releases. They import vLLM only when they
-are called, so `serve` can read the range. `scripts/check_engine_releases` compares the plugin with each release.
+are called, so `serve` can read the range. `scripts/dev/check_engine_releases` compares the plugin with each release.
 """
 
 from __future__ import annotations

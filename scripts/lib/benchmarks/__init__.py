@@ -1,1 +1,1 @@
-"""The programs behind the `scripts/bench_*` commands."""
+"""The programs behind the `scripts/bench` command."""

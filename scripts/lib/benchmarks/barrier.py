@@ -14,11 +14,11 @@ import time
 from pathlib import Path
 from typing import Final
 
+from measuring.targets import Target, close
 from simulator.places import GBIT, Patch, map_of_sites
 from simulator.reporting import ReportingWorld
 from simulator.trust import remembered_signatures
 from simulator.world import Options
-from targets import Target, close
 
 from patchswarm.protocol.gossip.barrier import Quorum, Until, recheck_s, tally
 from patchswarm.protocol.swarm.peer import PeerState

@@ -17,9 +17,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import codec_data
 import numpy as np
-from targets import Target, close
+from measuring.targets import Target, close
+from workloads import codec_data
 
 from patchswarm.protocol.change_stats import bound_bytes
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, warm_up

@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 import zstandard
-from targets import Target
+from measuring.targets import Target
 
 from patchswarm.daemon.publish.chunk_sizing import plan_sizes
 from patchswarm.protocol.codec.chunk import CodecOptions
@@ -76,7 +76,7 @@ def save(model: Any, folder: Path, forms: tuple[str, ...]) -> None:
 
 def quantize(step: Path, form: str, start: Path) -> Path:
     """Write a step like the checkpoint that another tool has made of the run's start, and return its folder."""
-    other_tool = importlib.import_module("quantized_checkpoints")
+    other_tool = importlib.import_module("workloads.quantized_checkpoints")
     if not (folder := step / form).exists():
         if form == RECOMPUTED:
             other_tool.write_quantized(step / "BF16", folder, "nvfp4")
@@ -116,7 +116,7 @@ def recomputed_scales(peaks: list[Any]) -> dict[str, float]:
 
 def rescaled_share(old: Path, new: Path) -> float:
     """Return the share of a checkpoint's bytes in the modules whose global scale has changed."""
-    before, after = map(importlib.import_module("quantized_checkpoints").read_tensors, (old, new))
+    before, after = map(importlib.import_module("workloads.quantized_checkpoints").read_tensors, (old, new))
     modules = {name: FUSED.sub("", name).rpartition(".")[0] for name in after}
     changed = {modules[name] for name in after if name.endswith("scale_2") and not before[name].equal(after[name])}
     sizes = {name: int(each.nbytes) for name, each in after.items()}

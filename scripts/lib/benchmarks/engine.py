@@ -21,11 +21,11 @@ from typing import Any
 import numpy as np
 import torch
 from local_fleet import LocalFleet, Node, termination_as_exit
+from measuring.targets import Target, close
 from rich.console import Console
 from rich.table import Table
 from safetensors.torch import load_file
-from targets import Target, close
-from trainer import Tensor, write_safetensors
+from workloads.trainer import Tensor, write_safetensors
 
 from benchmarks import engine_cost, engine_device
 from patchswarm.daemon.client.applying import apply_delta
@@ -278,7 +278,7 @@ def device(options: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_engine", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench engine", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--mib", type=int, default=512, help="size of the model (default: 512)")
     parser.add_argument("--rounds", type=int, default=9, help="runs of each (default: 9)")

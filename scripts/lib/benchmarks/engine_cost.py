@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from local_fleet import Node
-from targets import Target
-from trainer import Tensor, write_safetensors
+from measuring.targets import Target
+from workloads.trainer import Tensor, write_safetensors
 
 SHARES = (0.003, 0.003, 0.003, 0.01, 0.01)
 """The share of the elements that each step changes. A figure is the lowest of the steps with one share."""

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from targets import Target
+from measuring.targets import Target
 
 from patchswarm.daemon.client.schemas import TensorSums
 from patchswarm.daemon.engines.checks.comparison import Comparison

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 
 from local_fleet import LocalFleet, Node, termination_as_exit
-from releases import ROOT, python_in
-from targets import Target, close
+from local_fleet.releases import ROOT, python_in
+from measuring.targets import Target, close
 
 from .scale.daemons import STREAM, WAIT_S, Trainer, enrol
 
@@ -107,7 +107,7 @@ def measure(root: Path, size_bytes: int, steps: int) -> dict[str, float]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_start", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench start", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
     parser.add_argument("--size", type=int, default=64, metavar="MIB", help="size of the BF16 model (64)")
     parser.add_argument("--steps", type=int, default=9, help="steps during the background work, and after it (9)")

@@ -21,11 +21,12 @@ from typing import cast
 import numpy as np
 import uvloop
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port, termination_as_exit
+from measuring.targets import Target, close
 from rich.console import Console
 from rich.table import Table
 from safetensors.numpy import save_file
-from targets import Target, close
-from token_engine import TokenEngine
+
+from benchmarks.token_engine import TokenEngine
 
 STREAM = "bench"
 ARMS = ("direct", "plain", "gateway")
@@ -256,7 +257,7 @@ def show(rows: list[Row]) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_gateway", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench gateway", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--quick", action="store_true", help="one short round of each")
     parser.add_argument("--streams", type=int, default=200, help="concurrent streams (default: 200)")

@@ -13,8 +13,8 @@ from statistics import mean
 
 import numpy as np
 from local_fleet import LocalFleet, Node, termination_as_exit
+from measuring.targets import Target, close
 from safetensors.numpy import save_file
-from targets import Target, close
 
 from .idle import MIB, STREAM, cpu_s, rss_bytes
 
@@ -69,7 +69,7 @@ def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:
 
 def main() -> int:
     """Compare the means of the run's second and last quarters."""
-    parser = argparse.ArgumentParser(prog="scripts/bench_history", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench history", description=__doc__)
     parser.add_argument("--versions", type=int, default=10_000, metavar="N", help="default: 10000")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures")
     options, rows = parser.parse_args(), []

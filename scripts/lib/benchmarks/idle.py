@@ -11,10 +11,10 @@ from pathlib import Path
 
 import numpy as np
 from local_fleet import LocalFleet, Node, termination_as_exit
+from measuring.targets import Target, close
 from rich.console import Console
 from rich.table import Table
 from safetensors.numpy import save_file
-from targets import Target, close
 
 from patchswarm.daemon.client.client import Client
 
@@ -108,7 +108,7 @@ def measure(peers: int, seconds: float) -> tuple[dict[str, float], list[Target]]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_idle", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench idle", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
     parser.add_argument("--peers", type=int, default=50, help="daemons beside the head (50)")
     parser.add_argument("--seconds", type=float, default=30.0, help="how long nothing happens (30)")

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
+from measuring.targets import Target
 from real_engines import models
 from real_engines.install import install
 from real_engines.launch import RealEngine, isolate, serve_with
-from targets import Target
 
 STREAM, KEY = "bench", "engine-key-0123456789"
 START_S = 900.0

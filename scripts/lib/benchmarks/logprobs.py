@@ -12,7 +12,7 @@ import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 
-from targets import Target, close
+from measuring.targets import Target, close
 
 from patchswarm.daemon.gateway.proxy.request_body import parse_body
 from patchswarm.daemon.gateway.response_stamp import Mark, StreamStamper, assemble, stamp
@@ -53,7 +53,7 @@ def cost(work: Callable[[bytes], object], data: bytes) -> tuple[float, float]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_logprobs", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench logprobs", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--megabytes", type=float, default=32.0, help="size of the body (default: 32)")
     options = parser.parse_args()

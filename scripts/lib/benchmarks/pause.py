@@ -19,10 +19,10 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 from local_fleet import LocalFleet, Node, termination_as_exit
+from measuring.targets import Target, close
 from real_engines import models
 from real_engines.install import VERSIONS, device, install
 from real_engines.launch import ROOT, RealEngine, isolate
-from targets import Target, close
 
 from patchswarm.daemon.gateway.drivers.base import Load
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
@@ -149,7 +149,7 @@ async def measure(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("scripts/bench_pause", description=__doc__)
+    parser = argparse.ArgumentParser("scripts/bench pause", description=__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--moe", type=int, default=0, metavar="LAYERS", help="instead of --model; 100 MB per layer")
     parser.add_argument("--steps", type=int, default=7)

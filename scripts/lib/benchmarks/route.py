@@ -20,10 +20,10 @@ import numpy as np
 import uvloop
 from aiohttp import ClientSession, ClientTimeout, TCPConnector, web
 from local_fleet import COMMAND, LocalFleet, Node, free_port
+from measuring.targets import Target, close
 from safetensors.numpy import save_file
-from targets import Target, close
-from token_engine import TokenEngine
 
+from benchmarks.token_engine import TokenEngine
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.fleet import Registration, ServedVersion
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
@@ -152,7 +152,7 @@ def count(json: Path | None) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_route", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench route", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--requests", type=int, default=3000, help="small requests that wait at once (default: 3000)")
     parser.add_argument("--streams", type=int, default=200, help="streams of 20 tokens per second (default: 200)")

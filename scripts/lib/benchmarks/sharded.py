@@ -32,9 +32,9 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 from local_fleet import LocalFleet, Node, termination_as_exit
-from rank_pool import PRELOAD, RankPool
+from measuring.targets import Target, close
 from safetensors import safe_open
-from targets import Target, close
+from workloads.rank_pool import PRELOAD, RankPool
 
 from patchswarm import Publisher, Shard
 
@@ -113,7 +113,7 @@ def build(job: Any, trainer: str, base: Path) -> None:
 
     job.publisher, job.masters = Publisher(STREAM, side_files=base), None
     if trainer == "megatron":
-        import cpu_megatron
+        from cpu_frameworks import cpu_megatron
         from megatron.bridge import AutoBridge  # type: ignore[import-not-found]
 
         from patchswarm import MegatronModel
@@ -244,7 +244,7 @@ def tensors_digest(host: Node) -> str:
 def measure(trainer: str, count: int, base: Path, options: argparse.Namespace) -> Iterator[Run]:
     """Publish the steps of each mode in turn, from `count` nodes to one rollout host at another site."""
     steps, per_node = options.steps, RANKS_PER_NODE[trainer]
-    preload = [*PRELOAD, *["cpu_megatron"] * ("megatron" in options.trainers)]
+    preload = [*PRELOAD, *["cpu_frameworks.cpu_megatron"] * ("megatron" in options.trainers)]
     with tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as root, LocalFleet(Path(root)) as fleet:
         nodes = [fleet.add_head("trainers"), *(fleet.add(f"trainer{n}", "trainers") for n in range(1, count))]
         host = fleet.add("host", "rollouts")

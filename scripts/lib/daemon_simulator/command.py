@@ -1,4 +1,4 @@
-"""The command line of `scripts/simulate_daemons`."""
+"""The command line of `scripts/simulate/daemons`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(*outcome.trace, sep="\n")
         if outcome.rule:
             failures[outcome.seed] = outcome.violation
-            print(f"FAILED scripts/simulate_daemons --seed {outcome.seed}: {outcome.violation}", flush=True)
+            print(f"FAILED scripts/simulate/daemons --seed {outcome.seed}: {outcome.violation}", flush=True)
             if options.traces:
                 options.traces.mkdir(parents=True, exist_ok=True)
                 (options.traces / f"{outcome.seed}.txt").write_text("\n".join(outcome.trace) + "\n")
@@ -54,7 +54,7 @@ def _positive(text: str) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="scripts/simulate_daemons", description="Test whole daemons under injected faults, in simulated time."
+        prog="scripts/simulate/daemons", description="Test whole daemons under injected faults, in simulated time."
     )
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--seeds", type=_positive, default=50, metavar="N", help="run this many seeds (default: 50)")

@@ -13,8 +13,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-import targets
 from local_fleet import CommandError, termination_as_exit
+from measuring import targets
 from real_engines.install import install
 from real_engines.launch import LaunchError, isolate, quick_start
 

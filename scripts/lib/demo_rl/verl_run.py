@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import torch
+from cpu_frameworks.ray_isolation import ray_environment
 from local_fleet import Node
-from ray_isolation import ray_environment
 from real_engines.launch import python_path
 from real_engines.models import read_tensors
 from real_engines.vision_model import noise

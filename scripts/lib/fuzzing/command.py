@@ -1,4 +1,4 @@
-"""Command: the options of `scripts/fuzz`, and its table."""
+"""Command: the options of `scripts/chaos/fuzz`, and its table."""
 
 from __future__ import annotations
 

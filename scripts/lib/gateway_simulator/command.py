@@ -1,4 +1,4 @@
-"""The command line of `scripts/simulate_gateway`."""
+"""The command line of `scripts/simulate/gateway`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 failures[outcome.seed] = outcome.violation
                 broken[outcome.rule] += 1
                 if broken[outcome.rule] <= _SHOWN:
-                    print(f"FAILED scripts/simulate_gateway --seed {outcome.seed}: {outcome.violation}", flush=True)
+                    print(f"FAILED scripts/simulate/gateway --seed {outcome.seed}: {outcome.violation}", flush=True)
     if options.seed is None:
         for area, count in sorted(reached.items()):
             print(f"{count:7} reached: {area}")
@@ -77,7 +77,7 @@ def _positive(text: str) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="scripts/simulate_gateway", description="Test the gateway under injected faults, in simulated time."
+        prog="scripts/simulate/gateway", description="Test the gateway under injected faults, in simulated time."
     )
     which = parser.add_mutually_exclusive_group()
     which.add_argument("--seeds", type=_positive, default=200, metavar="N", help="run this many seeds (default: 200)")

@@ -15,7 +15,7 @@ from .launch import ROOT, isolate, quick_start
 
 def main() -> int:
     usage = "%(prog)s [vllm|sglang] [--short] [PYTEST OPTIONS]"
-    parser = argparse.ArgumentParser("scripts/test_engines", usage, __doc__, allow_abbrev=False)
+    parser = argparse.ArgumentParser("scripts/suites/engines", usage, __doc__, allow_abbrev=False)
     parser.add_argument("--short", action="store_true", help="run only a dense model; in vLLM also gpt-oss")
     options, rest = parser.parse_known_args()
     engines = []

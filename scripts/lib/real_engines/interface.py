@@ -170,7 +170,7 @@ def problems(root: Path) -> tuple[int, list[str]]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("scripts/check_engine_releases", description=__doc__)
+    parser = argparse.ArgumentParser("scripts/dev/check_engine_releases", description=__doc__)
     parser.add_argument("releases", nargs="*", metavar="ENGINE-RELEASE", help="a release, or its unpacked wheel")
     supported = {f"vllm-0.{minor}.0" for minor in range(vllm.SUPPORTED.first[1], vllm.SUPPORTED.last[1] + 1)}
     supported |= {f"sglang-{'.'.join(map(str, sglang.SUPPORTED.first))}", *map("-".join, VERSIONS.items())}

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 import torch
-from quantized_checkpoints import FORMATS, read_dequantized, write_like, write_quantized
+from workloads.quantized_checkpoints import FORMATS, read_dequantized, write_like, write_quantized
 
 from .families import write_family
 from .models import read_tensors, write_step, write_variant

@@ -1,1 +1,1 @@
-"""Small checkpoints that llmcompressor and ModelOpt write, for scripts/test_quantizers."""
+"""Small checkpoints that llmcompressor and ModelOpt write, for scripts/suites/quantizers."""

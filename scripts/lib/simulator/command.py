@@ -1,4 +1,4 @@
-"""Parse the options of `scripts/simulate`, run the simulation and print its report."""
+"""Parse the options of `scripts/simulate/swarm`, run the simulation and print its report."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from targets import Target, exit_code, summary
+from measuring.targets import Target, exit_code, summary
 from wanlab.cases import NAMES
 
 from patchswarm.daemon.config.units import Rate, Size
@@ -47,7 +47,7 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument(
         "--targets", nargs="*", metavar="WORD", help="judge the scenarios (whose names have a WORD in them)"
     )
-    found.add_argument("--lab", choices=NAMES, help="a case of scripts/wan_lab instead")
+    found.add_argument("--lab", choices=NAMES, help="a case of scripts/bench wan instead")
     found.add_argument("--encode", type=Rate.parse, default=Rate.parse("1GB/s"), help="patch that the head makes")
     found.add_argument("--compiled", action="store_true", help="compile the core first, as is done for large fleets")
     found.add_argument("--json", type=Path, help="write the report to this file")

@@ -1,4 +1,4 @@
-"""Simulate the cases of `scripts/wan_lab`, to compare the simulator with measurements."""
+"""Simulate the cases of `scripts/bench wan`, to compare the simulator with measurements."""
 
 from __future__ import annotations
 

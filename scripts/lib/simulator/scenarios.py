@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from targets import Target
+from measuring.targets import Target
 
 from .places import GBIT, Host, Map, Patch, chunk_count, map_of_sites, mixed
 from .report import Report

@@ -1,4 +1,4 @@
-"""The command line of scripts/wan_lab."""
+"""The command line of scripts/bench wan."""
 
 from __future__ import annotations
 
@@ -10,9 +10,8 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-import tmpfs
-from local_fleet import CommandError, termination_as_exit
-from targets import close
+from local_fleet import CommandError, termination_as_exit, tmpfs
+from measuring.targets import close
 
 from patchswarm import LocalError
 
@@ -28,7 +27,7 @@ _SKIPPED = 4
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/wan_lab", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench wan", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     runner = commands.add_parser("run", help="start the lab, run one case in it, print its table, clean up")
     runner.add_argument("case", choices=NAMES)

@@ -19,9 +19,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from local_fleet import CommandError, clean_environment, termination_as_exit
+from measuring.targets import Target, close
 from rich.console import Console
 from rich.table import Table
-from targets import Target, close
 
 from patchswarm import LocalError
 
@@ -42,7 +42,7 @@ MEETING_S = 20.0
 LOOK_S = 0.1
 MOST = 1.5
 MOST_MEMORY_MIB = 768
-"""A node at rest (256 MiB, as scripts/bench_idle holds it to) and its `storage.memory_limit` (512 MiB)."""
+"""A node at rest (256 MiB, as scripts/bench idle holds it to) and its `storage.memory_limit` (512 MiB)."""
 
 _SKIPPED = 4
 _MEMORY = Path("/dev/shm")  # noqa: S108 -- only mkdtemp makes anything there
@@ -274,7 +274,7 @@ def text(rounds: Sequence[Round], honest: int) -> Table:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/chaos_hostile", description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser(prog="scripts/chaos/hostile", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--seed", type=int, default=1, metavar="N", help="of the lab (default: 1)")
     parser.add_argument("--mib", type=int, default=24, metavar="N", help="size of each version (default: 24)")

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import tmpfs
+from local_fleet import tmpfs
 
 from .namespaces import LabError
 

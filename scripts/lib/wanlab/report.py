@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Any
 
-from targets import Target
+from measuring.targets import Target
 
 from .baselines import Baseline
 from .experiment import STEP_S, Outcome

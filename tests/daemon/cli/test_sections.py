@@ -5,9 +5,9 @@ import shlex
 
 import click
 import pytest
-import reference_pages
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner
+from generators import reference_pages
 
 from patchswarm.daemon.cli import sections
 from patchswarm.daemon.cli.app import main

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from safetensors import safe_open
 from support.checkpoints import BITS, files_of, model, stepped, tensor, weights, write
-from trainer import Tensor, write_safetensors
+from workloads.trainer import Tensor, write_safetensors
 
 
 @pytest.fixture

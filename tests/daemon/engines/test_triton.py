@@ -1,4 +1,4 @@
-"""The Triton kernel, in Triton's interpreter and in its compiler. Run scripts/test_triton."""
+"""The Triton kernel, in Triton's interpreter and in its compiler. Run scripts/suites/triton."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 if not os.environ.get("TRITON_INTERPRET"):
-    pytest.skip("needs Triton: run scripts/test_triton", allow_module_level=True)
+    pytest.skip("needs Triton: run scripts/suites/triton", allow_module_level=True)
 
 from benchmarks import engine_device
 from daemon.engines.references import adjacent, compare_with_the_definition

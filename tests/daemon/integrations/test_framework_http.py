@@ -1,4 +1,4 @@
-"""The HTTP code of slime or miles on Ray, while two real routers stop and return. Run scripts/test_slime."""
+"""The HTTP code of slime or miles on Ray, while two real routers stop and return. Run scripts/suites/slime."""
 
 import asyncio
 import contextlib
@@ -9,11 +9,11 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from cpu_frameworks.ray_isolation import ray_environment
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.route.join_router import Router
 from daemon.single import member_of
 from local_fleet import free_port
-from ray_isolation import ray_environment
 from support.daemons.homes import Cluster
 from support.timing import until
 
@@ -21,7 +21,7 @@ from daemon.gateway import host
 
 TRAINER = Path(os.environ.get("PATCHSWARM_TEST_TRAINER", ""))
 if not (CHECKOUT := os.environ.get(f"PATCHSWARM_{TRAINER.name.upper()}")):
-    pytest.skip("needs a checkout of slime or miles: run scripts/test_slime", allow_module_level=True)
+    pytest.skip("needs a checkout of slime or miles: run scripts/suites/slime", allow_module_level=True)
 
 
 async def start(cluster, line, **variables):

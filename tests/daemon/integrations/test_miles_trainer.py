@@ -1,4 +1,4 @@
-"""miles's own train_async.py with the commands of its page, on real SGLang hosts. Run `scripts/test_slime miles`.
+"""miles's own train_async.py with the commands of its page, on real SGLang hosts. Run `scripts/suites/slime miles`.
 
 The checkout decides which recipe runs. One with `--rollout-external` needs the command and the change in the reference.
 """
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 if not (os.environ.get("PATCHSWARM_TEST_TRAINER") and (CHECKOUT := os.environ.get("PATCHSWARM_MILES"))):
-    pytest.skip("needs a checkout of miles: run scripts/test_slime miles", allow_module_level=True)
+    pytest.skip("needs a checkout of miles: run scripts/suites/slime miles", allow_module_level=True)
 
 from support.trainers import slime_jobs as jobs
 
@@ -27,9 +27,9 @@ def job(fleet, rollouts, *flags, changes=None):
     is_rewritten = (Path(CHECKOUT) / "miles/ray/rollout/external_engine_provider.py").exists()
     page, start = PAGE if is_rewritten else REFERENCE, "python3 train_async.py"
     words = jobs.command(page, start, fleet.examples | {"gpus 8": "gpus 1", "engine 8": "engine 1"} | (changes or {}))
-    words += ["--spec", "cpu_miles", "dense", "--use-rollout-logprobs", *flags]
+    words += ["--spec", "cpu_frameworks.cpu_miles", "dense", "--use-rollout-logprobs", *flags]
     started = jobs.Job(fleet, CHECKOUT, words, rollouts=rollouts)
-    started._line[started._line.index("cpu_slime")] = "cpu_miles"
+    started._line[started._line.index("cpu_frameworks.cpu_slime")] = "cpu_frameworks.cpu_miles"
     return started
 
 

@@ -1,4 +1,4 @@
-"""The verl and OpenRLHF hooks on a real Ray cluster, between a real head and rollout daemon. Run scripts/test_verl.
+"""The verl and OpenRLHF hooks on a real Ray cluster, between a real head and rollout daemon. Run scripts/suites/verl.
 
 verl's configuration, registry, worker groups, agent loop and update manager are real. OpenRLHF's trainer is a stand-in
 here, as are the inference engines of both.
@@ -19,14 +19,14 @@ from unittest.mock import AsyncMock
 import pytest
 
 if not os.environ.get("PATCHSWARM_TEST_VERL"):
-    pytest.skip("needs verl and Ray: run scripts/test_verl", allow_module_level=True)
+    pytest.skip("needs verl and Ray: run scripts/suites/verl", allow_module_level=True)
 
 import aiohttp
 import hydra
 import msgspec
 import ray
+from cpu_frameworks.ray_isolation import ray_environment
 from demo_rl import verl_run, verl_tool  # noqa: F401 -- it registers a tool and a parser
-from ray_isolation import ray_environment
 from real_engines.models import write_model
 from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet
 from support.trainers.hf_models import load, save_base, step, torch

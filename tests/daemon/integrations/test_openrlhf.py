@@ -81,7 +81,10 @@ def test_a_publish_that_fails_stops_the_save(head, tmp_path):
 
 @pytest.mark.parametrize("zero_stage", [2, 3, None])
 def test_updates_and_saves_have_the_format_of_the_served_checkpoint(head, tmp_path, monkeypatch, zero_stage):
-    models, quantized = pytest.importorskip("support.trainers.hf_models"), pytest.importorskip("quantized_checkpoints")
+    models, quantized = (
+        pytest.importorskip("support.trainers.hf_models"),
+        pytest.importorskip("workloads.quantized_checkpoints"),
+    )
     base = models.save_base(tmp_path / "base")
     served = quantized.write_quantized(base, tmp_path / "served", "fp8")
     settings = SimpleNamespace(ds=SimpleNamespace(zero_stage=zero_stage, tensor_parallel_size=1))

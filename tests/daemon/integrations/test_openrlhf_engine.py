@@ -4,10 +4,10 @@ import asyncio
 import sys
 from types import SimpleNamespace
 
-import cpu_openrlhf
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from cpu_frameworks import cpu_openrlhf
 from support.timing import until
 
 from patchswarm.daemon.errors import BadInputError

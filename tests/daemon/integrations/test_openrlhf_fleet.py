@@ -1,4 +1,4 @@
-"""OpenRLHF's real `train_ppo_ray` on Ray and DeepSpeed, through `route`. Run `scripts/test_verl openrlhf`."""
+"""OpenRLHF's real `train_ppo_ray` on Ray and DeepSpeed, through `route`. Run `scripts/suites/verl openrlhf`."""
 
 import asyncio
 import json
@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 if os.environ.get("PATCHSWARM_TEST_VERL") != "openrlhf":
-    pytest.skip("needs OpenRLHF and Ray: run 'scripts/test_verl openrlhf'", allow_module_level=True)
+    pytest.skip("needs OpenRLHF and Ray: run 'scripts/suites/verl openrlhf'", allow_module_level=True)
 
+from cpu_frameworks.ray_isolation import ray_environment
 from daemon.single import short_path
-from ray_isolation import ray_environment
 from real_engines.models import write_model
 from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet, safetensors
 
@@ -27,11 +27,13 @@ pytestmark = pytest.mark.timeout(1800)
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "frameworks" / "openrlhf.md").read_text()
 START = """
-import cpu_openrlhf, ray
+import ray
+from cpu_frameworks import cpu_openrlhf
 cpu_openrlhf.patch()
 ray.init(
     "local", num_cpus=8, num_gpus=1, include_dashboard=False, object_store_memory=100 << 20,
-    _node_ip_address="127.0.0.1", _temp_dir="{temp}", runtime_env={{"worker_process_setup_hook": "cpu_openrlhf.patch"}},
+    _node_ip_address="127.0.0.1", _temp_dir="{temp}",
+    runtime_env={{"worker_process_setup_hook": "cpu_frameworks.cpu_openrlhf.patch"}},
 )
 """
 AGENT = """

@@ -1,4 +1,4 @@
-"""SkyRL's whole trainer with the documented recipe, through `route` to real vLLM hosts. Run `scripts/test_skyrl`.
+"""SkyRL's whole trainer with the documented recipe, through `route` to real vLLM hosts. Run `scripts/suites/skyrl`.
 
 The steps change most weights, so that logprobs tell neighbouring versions apart. The hosts therefore reload each one.
 """
@@ -21,7 +21,7 @@ from types import SimpleNamespace
 import pytest
 
 if not (ENVIRONMENT := os.environ.get("PATCHSWARM_TEST_SKYRL")):
-    pytest.skip("needs SkyRL, Ray and vLLM: run scripts/test_skyrl", allow_module_level=True)
+    pytest.skip("needs SkyRL, Ray and vLLM: run scripts/suites/skyrl", allow_module_level=True)
 
 import torch
 from daemon.single import short_path
@@ -108,7 +108,9 @@ class Job:
         }
         log = self.folder / "skyrl.log"
         with short_path() as temp, log.open("wb") as file:
-            (self.folder / "train.py").write_text(f"import cpu_skyrl\ncpu_skyrl.patch_driver({str(temp)!r})\n{recipe}")
+            (self.folder / "train.py").write_text(
+                f"from cpu_frameworks import cpu_skyrl\ncpu_skyrl.patch_driver({str(temp)!r})\n{recipe}"
+            )
             options = {"cwd": self.folder, "env": environment, "stdout": file, "stderr": file}
             job = subprocess.Popen([f"{ENVIRONMENT}/bin/python", *command], start_new_session=True, **options)
             try:

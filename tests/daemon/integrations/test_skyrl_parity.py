@@ -1,4 +1,4 @@
-"""SkyRL's own client and ours, under its generator, on one recording engine. Run `scripts/test_skyrl parity`."""
+"""SkyRL's own client and ours, under its generator, on one recording engine. Run `scripts/suites/skyrl parity`."""
 
 import asyncio
 import importlib
@@ -13,13 +13,13 @@ from unittest import mock
 import pytest
 
 if not (VLLM := os.environ.get("PATCHSWARM_TEST_SKYRL_VLLM")):
-    pytest.skip("needs SkyRL: run scripts/test_skyrl", allow_module_level=True)
+    pytest.skip("needs SkyRL: run scripts/suites/skyrl", allow_module_level=True)
 
 import aiohttp
 import skyrl_gym
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from cpu_cuda import placeholders
+from cpu_frameworks.cpu_cuda import placeholders
 from fastapi import FastAPI
 from real_engines.models import write_model
 from skyrl.backends.skyrl_train.inference_servers.engine_utils import get_vllm_sampling_params

@@ -1,4 +1,4 @@
-"""The hook that replaces the delta updater, on stand-in modules. scripts/test_megatron runs the frameworks' own."""
+"""The hook that replaces the delta updater, on stand-in modules. scripts/suites/megatron runs the frameworks' own."""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""slime's own train.py with the recipe of its page, through a router to two real SGLang hosts. Run scripts/test_slime.
+"""slime's own train.py with its page's recipe, through a router to two real SGLang hosts. Run scripts/suites/slime.
 
 The tests share one fleet and one training run, which each of them resumes.
 """
@@ -8,7 +8,7 @@ import os
 import pytest
 
 if not (os.environ.get("PATCHSWARM_TEST_TRAINER") and (SLIME := os.environ.get("PATCHSWARM_SLIME"))):
-    pytest.skip("needs checkouts of slime and Megatron-LM: run scripts/test_slime", allow_module_level=True)
+    pytest.skip("needs checkouts of slime and Megatron-LM: run scripts/suites/slime", allow_module_level=True)
 
 from daemon.single import short_path
 from demo_rl.cluster import STREAM

@@ -84,7 +84,7 @@ def test_a_lora_run_publishes_its_adapter(head, grpo, tmp_path, every_steps):
 
 @pytest.mark.parametrize("every_steps", [None, 1])
 def test_each_version_has_the_format_of_the_served_checkpoint(head, grpo, base, tmp_path, every_steps):
-    quantized = pytest.importorskip("quantized_checkpoints")
+    quantized = pytest.importorskip("workloads.quantized_checkpoints")
     served = quantized.write_quantized(base, tmp_path / "served", "fp8")
     grpo(PatchswarmCallback(every_steps=every_steps, quantize_like=served, fp8_power_of_two=True), 1).train()
     scales = [each for name, each in quantized.read_tensors(head.path()).items() if "scale" in name]

@@ -1,4 +1,4 @@
-"""Publishing from verl's own actor worker, on one gloo rank without Ray. Run scripts/test_verl."""
+"""Publishing from verl's own actor worker, on one gloo rank without Ray. Run scripts/suites/verl."""
 
 import importlib
 import os
@@ -7,13 +7,13 @@ from concurrent.futures import Future
 import pytest
 
 if not os.environ.get("PATCHSWARM_TEST_VERL"):
-    pytest.skip("needs verl: run scripts/test_verl", allow_module_level=True)
+    pytest.skip("needs verl: run scripts/suites/verl", allow_module_level=True)
 
 import hydra
 import torch
 from local_fleet import free_port
-from quantized_checkpoints import write_quantized
 from real_engines.models import read_tensors, write_model
+from workloads.quantized_checkpoints import write_quantized
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.verl_backend import actor
@@ -38,7 +38,7 @@ CASES = {
 
 def megatron_on_cpu(patch):
     """Build verl's Megatron engine from Megatron's own layers, without CUDA streams or fused kernels."""
-    import cpu_megatron
+    from cpu_frameworks import cpu_megatron
 
     importlib.import_module("demo_rl.verl_cpu")
     with cpu_megatron.placeholders("verl", "megatron"):

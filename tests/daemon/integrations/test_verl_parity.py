@@ -1,4 +1,4 @@
-"""verl's own clients and servers, and ours, on one recording engine. Run scripts/test_verl.
+"""verl's own clients and servers, and ours, on one recording engine. Run scripts/suites/verl.
 
 Ray's calls are local here, and verl's servers get placeholders for what they import from vLLM and SGLang.
 """
@@ -17,13 +17,13 @@ from unittest import mock
 import pytest
 
 if os.environ.get("PATCHSWARM_TEST_VERL") != "fsdp2":
-    pytest.skip("needs verl: run scripts/test_verl", allow_module_level=True)
+    pytest.skip("needs verl: run scripts/suites/verl", allow_module_level=True)
 
 import demo_rl.verl_cpu  # noqa: F401 -- it adapts verl to a CPU
 import hydra
 import torch
 from aiohttp.test_utils import RawTestServer
-from cpu_cuda import placeholders
+from cpu_frameworks.cpu_cuda import placeholders
 from demo_rl import verl_tool
 from demo_rl.verl_run import chatml_tokenizer
 from omegaconf import OmegaConf

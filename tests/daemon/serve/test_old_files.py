@@ -9,7 +9,7 @@ import pytest
 import xxhash
 from daemon.serve.hosts import BAD, cluster_of, generated, starts
 from local_fleet import LocalFleet, free_port
-from served_host import Served
+from local_fleet.served_host import Served
 from support.engines import stand_in_engine
 from support.timing import PATIENCE_S, wait_until
 

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 from daemon.single import short_path
 from local_fleet import LocalFleet, Node
-from rank_pool import RankPool
 from safetensors import deserialize
 from support.running import forking, patient_peers
 from support.storage.sums import plain_sum
 from support.timing import PATIENCE_S, wait_until
+from workloads.rank_pool import RankPool
 
 MAX_STREAMS = 8
 """Every stream keeps five daemons a little busy, so beyond this number a new cluster is cheaper."""

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import pytest
 from daemon.sharded.members import get
 from local_fleet import clean_environment, free_port
-from rank_pool import Raised, RankPool
 from support.daemons.trainer_head import tensors_of
 from support.released import released_command
 from support.timing import MS, PATIENCE_S, wait_until
 from support.trainers.hf_models import edit_weights
+from workloads.rank_pool import Raised, RankPool
 
 from patchswarm import Publisher
 from patchswarm.daemon.client.connection import stream_path
@@ -26,9 +26,9 @@ from patchswarm.daemon.trainer.scale_rule import Rule
 
 transformers = pytest.importorskip("transformers")
 
-from quantized_checkpoints import write_like, write_quantized  # noqa: E402
 from support.ranks import sharded_jobs as jobs  # noqa: E402
 from support.trainers import fp8_bases  # noqa: E402
+from workloads.quantized_checkpoints import write_like, write_quantized  # noqa: E402
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server")]
 

@@ -1,4 +1,4 @@
-"""Real megatron-core and megatron-bridge on four gloo ranks of two nodes, with real daemons. Run scripts/test_megatron.
+"""Real megatron-core and megatron-bridge on four gloo ranks of two nodes, with daemons. Run scripts/suites/megatron.
 
 Each version follows a step of Megatron's own schedule and optimizer. The reference is a gather that the tests write.
 """
@@ -10,13 +10,13 @@ import shutil
 import pytest
 
 if not os.environ.get("PATCHSWARM_TEST_MEGATRON"):
-    pytest.skip("needs megatron-core and megatron-bridge: run scripts/test_megatron", allow_module_level=True)
+    pytest.skip("needs megatron-core and megatron-bridge: run scripts/suites/megatron", allow_module_level=True)
 
 import torch
 import transformers
-from rank_pool import RankPool
 from safetensors.torch import load_file, save_file
 from support.ranks import megatron_jobs as jobs
+from workloads.rank_pool import RankPool
 
 from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 

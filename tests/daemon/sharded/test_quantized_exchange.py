@@ -14,11 +14,11 @@ torch = pytest.importorskip("torch")
 pytest.importorskip("compressed_tensors")
 
 # ruff: noqa: E402
-from quantized_checkpoints import write_quantized
 from safetensors.torch import save_file
 from support.engines.pretend_cuda import pretend_cuda
 from support.ranks.rank_threads import Job, bytes_of, dtensor, export_of, shard, small_slabs
 from support.trainers.fp8_bases import block_by_block
+from workloads.quantized_checkpoints import write_quantized
 
 from patchswarm import BadTensorError
 from patchswarm.daemon.trainer.export.reference import Reference

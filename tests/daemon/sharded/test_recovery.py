@@ -20,11 +20,11 @@ from daemon.sharded.members import add_host, joined
 from daemon.single import Single, head_of, short_path
 from daemon_simulator.disk import Disks
 from msgspec.structs import replace
-from rank_pool import RankPool
-from sharded_trainer import ShardedTrainer, flip_bit
 from support.daemons.trainer_head import tensors_of
 from support.running.ram import use_as_ram
 from support.timing import PATIENCE_S, until, wait_until
+from workloads.rank_pool import RankPool
+from workloads.sharded_trainer import ShardedTrainer, flip_bit
 
 from patchswarm import apply_delta
 from patchswarm.daemon.admin import backup

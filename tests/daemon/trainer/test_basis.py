@@ -9,10 +9,10 @@ torch = pytest.importorskip("torch")
 pytest.importorskip("compressed_tensors")
 
 # ruff: noqa: E402
-from quantized_checkpoints import read_dequantized, read_tensors, write_like, write_quantized
 from safetensors.torch import save_file
 from support.engines.pretend_cuda import pretend_cuda
 from support.ranks.rank_threads import Job, dtensor, export_of, shard
+from workloads.quantized_checkpoints import read_dequantized, read_tensors, write_like, write_quantized
 
 from patchswarm import BadTensorError
 from patchswarm.daemon.errors import BadInputError

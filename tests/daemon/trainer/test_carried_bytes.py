@@ -9,10 +9,10 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.single import head_of
-from quantized_checkpoints import read_tensors, write_quantized
 from safetensors.torch import save_file
 from support.daemons.trainer_head import tensors_of
 from support.ranks.rank_threads import Job, export_of, shard
+from workloads.quantized_checkpoints import read_tensors, write_quantized
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.trainer.export.reference import Reference

@@ -14,8 +14,8 @@ pytest.importorskip("compressed_tensors")
 
 import transformers
 from click.testing import CliRunner
-from quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_quantized
 from safetensors.torch import save_file
+from workloads.quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_quantized
 
 from patchswarm import BadTensorError, Publisher
 from patchswarm.daemon.cli.app import main

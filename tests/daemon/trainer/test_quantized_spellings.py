@@ -9,11 +9,11 @@ from support.trainers.hf_models import torch
 
 pytest.importorskip("compressed_tensors")
 
-import deepseek_v4_checkpoint as deepseek
 import transformers
-from quantized_checkpoints import FORMATS, encode, read_tensors, write_like
 from safetensors.torch import save_file
 from support.ranks.rank_threads import Job, bytes_of, export_of, shard
+from workloads import deepseek_v4_checkpoint as deepseek
+from workloads.quantized_checkpoints import FORMATS, encode, read_tensors, write_like
 
 from patchswarm import BadTensorError
 from patchswarm.daemon.engines import tensor_names

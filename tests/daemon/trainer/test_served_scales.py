@@ -15,8 +15,8 @@ from support.trainers.hf_models import torch
 pytest.importorskip("compressed_tensors")
 
 from click.testing import CliRunner
-from quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_like, write_quantized
 from safetensors.torch import save_file
+from workloads.quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_like, write_quantized
 
 from patchswarm import Publisher
 from patchswarm.daemon.cli.app import main

@@ -38,7 +38,7 @@ def base(tmp_path_factory):
 @pytest.fixture(scope="module")
 def nvfp4(base, tmp_path_factory):
     pytest.importorskip("compressed_tensors")
-    from quantized_checkpoints import write_quantized
+    from workloads.quantized_checkpoints import write_quantized
 
     return write_quantized(base, tmp_path_factory.mktemp("served") / "nvfp4", "nvfp4")
 

@@ -5,8 +5,8 @@ import re
 import shutil
 
 import torch
-from quantized_checkpoints import read_tensors, write_like, write_quantized
 from real_engines import families, models
+from workloads.quantized_checkpoints import read_tensors, write_like, write_quantized
 
 from patchswarm.daemon.trainer.quantization.block_fp8 import quantize
 

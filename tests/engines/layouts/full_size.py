@@ -1,4 +1,4 @@
-"""Trace and calibrate one rank of a full-size model for scripts/bench_models. This runs in the engine's environment.
+"""Trace and calibrate one rank of a full-size model for scripts/bench models. This runs in the engine's environment.
 
 The engine builds the model twice: with two layers and real values, and with all layers and no memory for its weights.
 Each tensor of the second then gets the memory of its counterpart in the first. The checkpoint repeats in the same way.

@@ -47,7 +47,7 @@ def is_pinned(engine):
 
 
 def remedy(engine):
-    return f"run `LAYOUTS_WRITE=1 scripts/test_engines {engine} -k test_layouts`"
+    return f"run `LAYOUTS_WRITE=1 scripts/suites/engines {engine} -k test_layouts`"
 
 
 def places(engine):

@@ -6,7 +6,7 @@ import tracemalloc
 import numpy as np
 import pytest
 from support.checkpoints import BITS, model, stepped, tensor, weights, write
-from trainer import Tensor
+from workloads.trainer import Tensor
 
 from patchswarm.protocol.codec.chunk import CodecOptions, warm_up
 from patchswarm.protocol.dtypes import Kind

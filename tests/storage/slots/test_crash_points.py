@@ -10,14 +10,14 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-import minilm
 import msgspec
 import numpy as np
 import pytest
 from daemon_simulator.disk import Disks
 from support.storage.crashing import FaultyFiles, Stopped
 from support.streams import Stream, manifest_of, model, read_tree, resharded, write_tree
-from trainer import Trainer
+from workloads import minilm
+from workloads.trainer import Trainer
 
 from patchswarm.protocol.codec import chunk as codec
 from patchswarm.protocol.codec.decode.batches import decode_chunk
@@ -529,7 +529,7 @@ def real(root):
     """Folder with four versions of all-MiniLM-L6-v2 under AdamW, and their files."""
     directory = minilm.cached()
     if directory is None:
-        pytest.skip("needs all-MiniLM-L6-v2: scripts/lib/minilm.py")
+        pytest.skip("needs all-MiniLM-L6-v2: scripts/lib/workloads/minilm.py")
     trainer = Trainer(directory)
     trees = {}
     for version in (1, 2, 3, 4):

@@ -1,4 +1,4 @@
-"""The engine of `scripts/chaos_crash`: the vLLM stand-in, with the plugin's real workers on two ranks of a flat model.
+"""The engine of `scripts/chaos/crash`: the vLLM stand-in, with the plugin's real workers on two ranks of a flat model.
 
 A token is the SHA-256 of each tensor as the ranks hold it. For each line on its input, the program forks an engine with
 zeros for weights and prints its process ID, and an empty line once that has ended. A restart thus imports nothing.

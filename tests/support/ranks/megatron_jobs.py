@@ -8,9 +8,9 @@ from argparse import Namespace
 from types import SimpleNamespace
 from unittest import mock
 
-import cpu_megatron
 import torch
 import torch.distributed as dist
+from cpu_frameworks import cpu_megatron
 from megatron.bridge import AutoBridge
 from megatron.bridge.models.conversion import param_mapping
 from megatron.bridge.models.conversion.mapping_registry import MegatronMappingRegistry

@@ -10,8 +10,8 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-import targets
-from targets import MISSED
+from measuring import targets
+from measuring.targets import MISSED
 
 
 def checked(code, output, file):
@@ -37,7 +37,7 @@ def run(module, arguments, file):
 def start(module, arguments, file):
     """Run a module in a process of its own, for one that counts or changes its process's memory. Return its JSON."""
     command = [sys.executable, "-P", "-m", module, *arguments.split(), "--json", file]
-    environment = os.environ | {"PYTHONPATH": str(Path(targets.__file__).parent)}
+    environment = os.environ | {"PYTHONPATH": str(Path(targets.__file__).parents[1])}
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     return checked(done.returncode, done.stdout, file)
 

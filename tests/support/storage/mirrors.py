@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 from local_fleet import free_port
-from local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs, running
+from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs, running
 
 
 class _Quiet(http.server.SimpleHTTPRequestHandler):

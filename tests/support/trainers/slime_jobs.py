@@ -1,4 +1,4 @@
-"""Run the trainer of slime or miles with the commands of its page, on two SGLang hosts. See scripts/test_slime.
+"""Run the trainer of slime or miles with the commands of its page, on two SGLang hosts. See scripts/suites/slime.
 
 The reference for a version is the checkpoint that the trainer itself exports with `--save-hf`, run by transformers.
 """
@@ -15,9 +15,9 @@ from pathlib import Path
 
 import torch
 import transformers
+from cpu_frameworks.ray_isolation import ray_environment
 from demo_rl.cluster import STREAM, Cluster, run_cluster
 from docs.markdown import ROOT, Page
-from ray_isolation import ray_environment
 from real_engines import models
 from safetensors.torch import load_file
 
@@ -41,7 +41,7 @@ _GRPO = f"""
     --attention-dropout 0 --hidden-dropout 0 --use-dynamic-batch-size --max-tokens-per-gpu 1024 --actor-num-nodes 1
 """
 _CPU = """
-    --spec cpu_layers dense --transformer-impl local --distributed-backend gloo --use-cpu-initialization
+    --spec cpu_frameworks.cpu_layers dense --transformer-impl local --distributed-backend gloo --use-cpu-initialization
     --no-rope-fusion --no-persist-layer-norm --no-gradient-accumulation-fusion --no-masked-softmax-fusion
 """
 
@@ -124,7 +124,7 @@ class Job:
         self.fleet, self.log = fleet, root / f"trainer-{rollouts}.log"
         prompts = root / "prompts.jsonl"
         prompts.write_text("".join(json.dumps({"prompt": f"Count from {n}:"}) + "\n" for n in range(64)))
-        self._line = [environment / "bin/python", "-P", "-m", "cpu_slime", Path(checkout) / words[1]]
+        self._line = [environment / "bin/python", "-P", "-m", "cpu_frameworks.cpu_slime", Path(checkout) / words[1]]
         self._line += f"{_MODEL} {_GRPO} {_CPU} --num-rollout {rollouts} --actor-num-gpus-per-node {ranks}".split()
         self._line += ["--prompt-data", prompts, "--ref-load", fleet.model, "--load", root / "saved"]
         self._line += ["--save", root / "saved", "--save-hf", root / "hf-{rollout_id}"]

@@ -1,4 +1,4 @@
-"""The command line of scripts/bench_path: the bulk path from one process to the next, on loopback.
+"""The command line of scripts/bench path: the bulk path from one process to the next, on loopback.
 
 Chunks lie where a daemon's do: in files on a disk, of which the system keeps in memory what was just written.
 """
@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from targets import Target, close
+from measuring.targets import Target, close
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.pki import identity
@@ -165,7 +165,7 @@ def table(found: dict[str, float]) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_path", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench path", description=__doc__)
     parser.add_argument("--gb", type=float, default=2.0, metavar="N", help="to move in each measurement (default: 2)")
     parser.add_argument(
         "--chunk-kib", type=int, default=CHUNK_KIB, metavar="N", help="size of a chunk (default: %(default)s)"

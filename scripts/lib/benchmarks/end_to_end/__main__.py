@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from local_fleet import termination_as_exit
+from measuring.targets import Target, close
 from real_engines.install import install
 from real_engines.launch import isolate
 from rich.console import Console
 from rich.table import Table
-from targets import Target, close
 from wanlab.namespaces import missing
 
 from patchswarm.daemon.config.sizing import is_on_disk
@@ -37,7 +37,7 @@ HOST_ROOM: Final = 3
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_end_to_end", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench end-to-end", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
     parser.add_argument("--size", default="2GiB", help="size of the model (2GiB); a quarter of it in the WAN lab")
     parser.add_argument("--rounds", type=int, default=6, help="steps of each kind (6)")

@@ -24,10 +24,10 @@ from typing import Any, Final
 
 import numpy as np
 from local_fleet import COMMAND, LocalFleet, free_port
+from measuring.targets import Target
 from real_engines import models
 from real_engines.install import install
 from real_engines.launch import ROOT, RealEngine, engine_environment, python_path, serve_with
-from targets import Target
 
 from benchmarks.step import footprint
 from benchmarks.step.meter import Meter

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from local_fleet import LocalFleet, Node
-from targets import Target
+from measuring.targets import Target
 
 from patchswarm.daemon.client.schemas import PublishResult
 

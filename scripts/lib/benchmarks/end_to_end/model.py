@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-from trainer import Tensor, write_safetensors
+from workloads.trainer import Tensor, write_safetensors
 
 SHARDS = 8
 

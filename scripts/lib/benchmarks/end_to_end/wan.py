@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from targets import Target
+from measuring.targets import Target
 from wanlab import baselines
 from wanlab.cases import case
 from wanlab.lab import Lab, running

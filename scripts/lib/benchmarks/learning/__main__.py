@@ -15,8 +15,8 @@ from pathlib import Path
 from statistics import mean, median
 
 import msgspec
-import targets
 from local_fleet import CommandError, termination_as_exit
+from measuring import targets
 from real_engines.install import install
 from real_engines.launch import ROOT, LaunchError, isolate
 
@@ -28,7 +28,7 @@ from .results import MISMATCH, RUNS, STEPS, Results, Run, faults_of, reward, tar
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench_learning", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench learning", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results, also after each run")
     parser.add_argument("--resume", action="store_true", help="keep the runs that the JSON file already has")
     parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the curves")

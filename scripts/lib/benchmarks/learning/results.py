@@ -7,7 +7,7 @@ from statistics import mean
 from typing import Final
 
 import msgspec
-from targets import Target
+from measuring.targets import Target
 
 RUNS: Final = ("trl-1", "trl-2", "trl-3", "fleet-1", "fleet-2", "fleet-3", "lag-1")
 """Each name is an arm and a seed."""

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from local_fleet import termination_as_exit
+from measuring.targets import Target, close
 from real_engines.install import install, library_sources
 from real_engines.launch import ROOT, engine_environment, isolate, python_path
-from targets import Target, close
 
 from .catalog import MODELS, size_bytes
 
@@ -56,7 +56,7 @@ def targets_of(name: str, figures: dict[str, Any]) -> Iterator[Target]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("scripts/bench_models", description=__doc__)
+    parser = argparse.ArgumentParser("scripts/bench models", description=__doc__)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--only", nargs="+", choices=("publish", *ENGINES), default=["publish", *ENGINES])
     parser.add_argument("--layers", type=int, help="build only this many layers, for a quick run")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from local_fleet import termination_as_exit
-from targets import Target, close
+from measuring.targets import Target, close
 
 from . import cold, daemons, metadata
 
@@ -22,7 +22,7 @@ Result = tuple[dict[str, Any], list[Target]]
 
 def main() -> int:
     parts = {"metadata": _metadata, "bytes": _bytes, "join": _join, "cold": _cold}
-    parser = argparse.ArgumentParser(prog="scripts/bench_scale", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench scale", description=__doc__)
     parser.add_argument("--only", choices=parts, action="append", help="run only this part; may be repeated")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to check that the benchmark works")
     parser.add_argument("--slots", type=int, choices=(1, 2), default=2, help="slots per daemon (default: 2)")

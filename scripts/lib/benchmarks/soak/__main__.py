@@ -14,7 +14,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, TypeVar
 
-from targets import Target, close
+from measuring.targets import Target, close
 
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
 
@@ -35,11 +35,11 @@ async def _stoppable(work: Awaitable[T]) -> T:
     try:
         return await task
     except asyncio.CancelledError:
-        raise SystemExit("scripts/bench_soak: stopped by a signal") from None
+        raise SystemExit("scripts/bench soak: stopped by a signal") from None
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="scripts/bench_soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="scripts/bench soak", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--streams", type=int, help="concurrent requests (default: 1000, or 24 with --seed)")
     parser.add_argument("--hosts", type=int, default=4, help="rollout hosts; every other one dials out (default: 4)")

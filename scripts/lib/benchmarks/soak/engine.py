@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from token_engine import HEAD, Connection, TokenEngine
+from benchmarks.token_engine import HEAD, Connection, TokenEngine
 
 from .weights import UNKNOWN, version_of
 

@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 import numpy as np
 from local_fleet import COMMAND, CommandError, LocalFleet, Node, clean_environment, free_port
-from targets import Target
+from measuring.targets import Target
 
 from ..gateway import cpu_of
 from .clients import ask

@@ -8,7 +8,7 @@ import statistics
 from collections import Counter
 from typing import Any, Final
 
-from targets import Target
+from measuring.targets import Target
 
 from .engine import DEADLY_EXIT
 from .judge import Exchange, breach, judge

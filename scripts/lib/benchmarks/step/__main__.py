@@ -40,9 +40,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-import releases
-from local_fleet import termination_as_exit
-from targets import Target, close
+from local_fleet import releases, termination_as_exit
+from measuring.targets import Target, close
 
 from patchswarm.daemon.config.schema import Storage
 from patchswarm.storage.files import Files
@@ -350,7 +349,7 @@ def run_on(build: tuple[str, ...], rows: set[str]) -> object:
     package = subprocess.check_output([*build, "-c", "import patchswarm; print(*patchswarm.__path__)"], text=True)
     with tempfile.TemporaryDirectory(prefix="step-") as name:
         folder = Path(name)
-        for path in (Path(package.strip()), *Path(releases.__file__).parent.iterdir()):
+        for path in (Path(package.strip()), *Path(releases.__file__).parents[1].iterdir()):
             (folder / path.name).symlink_to(path)
         options = "--against=", f"--only={','.join(rows)}", f"--json={(output := folder / 'figures.json')}"
         subprocess.run([*releases.python_in(folder), "-m", "benchmarks.step", *sys.argv[1:], *options], check=False)

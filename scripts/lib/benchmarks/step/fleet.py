@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Self
 
 from local_fleet import LocalFleet, Node
-from rank_pool import RankPool
+from workloads.rank_pool import RankPool
 
 from patchswarm.daemon.client.delta import Delta
 from patchswarm.daemon.client.schemas import PublishResult

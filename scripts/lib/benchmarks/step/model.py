@@ -9,10 +9,10 @@ from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any
 
-import codec_data
 import numpy as np
 from numpy.typing import NDArray
-from trainer import Tensor, read_safetensors, write_safetensors
+from workloads import codec_data
+from workloads.trainer import Tensor, read_safetensors, write_safetensors
 
 from patchswarm.daemon.client.delta import Delta
 

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from local_fleet import LocalFleet
-from rank_pool import RankPool
+from workloads.rank_pool import RankPool
 
 from . import footprint, meter, ranks
 from .fleet import STREAM, WARM_UP_STEPS, Figures, Setup, enrol, reach

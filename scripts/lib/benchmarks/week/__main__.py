@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from local_fleet import termination_as_exit
-from targets import Target, close
+from measuring.targets import Target, close
 
 from .events import KINDS, OF_TRAINER, OVERLAP, QUIET, play, schedule
 from .fleet import DELTA_SHARE, STREAM, Fleet

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from local_fleet import Node
-from served_host import until
-from sharded_trainer import flip_bit
+from local_fleet.served_host import until
+from workloads.sharded_trainer import flip_bit
 
 from .fleet import ALONE, PAIR, STREAM, Fleet, Member
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from local_fleet import Node
-from served_host import Served
-from sharded_trainer import ShardedTrainer
+from local_fleet.served_host import Served
+from workloads.sharded_trainer import ShardedTrainer
 
 from patchswarm.daemon.client.errors import LocalError
 

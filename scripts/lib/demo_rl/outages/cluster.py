@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from local_fleet import CommandError, LocalFleet, Node, clean_environment, free_port
-from local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs
+from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs
 
 from ..cluster import STREAM, Cluster, Host, spawn
 from .machine import Machine

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from targets import Target
+from measuring.targets import Target
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import numpy as np
-from trainer import Tensor
+from workloads.trainer import Tensor
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "slime"
 EXAMPLES = [(encoding, checksum) for encoding in ("xor", "overwrite") for checksum in ("xxh3-128", "blake3", "adler32")]

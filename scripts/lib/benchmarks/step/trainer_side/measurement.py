@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 from msgspec import msgpack
-from rank_pool import RankPool
+from workloads.rank_pool import RankPool
 
 from benchmarks.sharded import rank_cpu_by_axis
 from patchswarm.daemon.trainer.sharded.group import RankGroup

@@ -1,0 +1,1 @@
+"""Run training frameworks and Ray on a CPU, without a network."""

@@ -1,0 +1,1 @@
+"""Kill real daemons and engines at random moments, for `scripts/chaos/crash`."""

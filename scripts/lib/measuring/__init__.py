@@ -1,0 +1,1 @@
+"""What the benchmarks and the labs share: options, process counters and targets."""

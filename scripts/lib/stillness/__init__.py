@@ -1,0 +1,1 @@
+"""Study how many served weights an optimizer step changes."""

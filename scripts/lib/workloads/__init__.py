@@ -1,0 +1,1 @@
+"""Trainers and checkpoints that give the tests, the demo and the benchmarks weights to publish."""
