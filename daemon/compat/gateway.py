@@ -10,7 +10,7 @@ import msgspec
 
 from ..client.schemas import VersionInfo
 from ..gateway.admission import AdmissionGate
-from ..gateway.core.events import Cached, Confirmed, Diagnosed, Followed
+from ..gateway.core import events
 from ..gateway.core.state import Fault
 from ..gateway.core.transitions import Event, State, after
 from ..gateway.drivers.routes import GENERATION
@@ -89,19 +89,19 @@ class GateMembers(AdmissionGate):
     def apply(self, stream: str, applied: Applied) -> None:
         """Label a stream with weights that the engine has confirmed."""
         if stream not in self.state.streams:
-            self.dispatch(Followed(stream))
-        self.dispatch(Confirmed(stream, applied, self.state.streams[stream].path))
+            self.dispatch(events.followed(stream))
+        self.dispatch(events.confirmed(stream, applied, self.state.streams[stream].path))
 
     def forget(self, *streams: str) -> None:
         """Withdraw these streams' labels."""
         for stream in filter(self.applied, streams):
-            self.dispatch(Confirmed(stream, None))
+            self.dispatch(events.confirmed(stream, None))
 
     def block(self, why: str) -> None:
         """Refuse all requests with this reason, until called with ""."""
-        self.dispatch(Diagnosed(Fault.BLOCKED, why), quiet=True)
+        self.dispatch(events.diagnosed(Fault.BLOCKED, why), quiet=True)
         if not why:
-            self.dispatch(Diagnosed(Fault.UNCHECKED), quiet=True)
+            self.dispatch(events.diagnosed(Fault.UNCHECKED), quiet=True)
 
     @property
     def unsalted(self) -> bool:
@@ -110,7 +110,7 @@ class GateMembers(AdmissionGate):
 
     @unsalted.setter
     def unsalted(self, value: bool) -> None:
-        self.dispatch(Cached(["", *self.state.streams] if value else None))
+        self.dispatch(events.cached(["", *self.state.streams] if value else None))
 
 
 class _Derived:

@@ -21,8 +21,9 @@ import structlog
 from ..runtime.threads import within
 from ..telemetry.phases import USUALLY_BRIEF_S, phase
 from .constraint import Constraint
-from .core.events import Confirmed, Cut, Diagnosed, Draining, Event, Log, handle
-from .core.state import Fault, GatewayState
+from .core import events
+from .core.events import Cut, Event, Log, handle
+from .core.state import RUNNING, Fault, GatewayState
 from .errors import EngineSettingsError, EngineUnavailableError, GatewayError, GatewayStoppingError, UpdatePendingError
 from .version_policy import Applied, Order
 
@@ -30,8 +31,6 @@ _log: Final = structlog.get_logger(__name__)
 
 PARTIAL_S: Final = 2.5
 """How long the engine gets to end a preempted request. It must fit between a grace period and the platform's kill."""
-_LABELS: Final = 4096
-"""More versions than any request runs through."""
 
 
 class Drain(Enum):
@@ -111,8 +110,6 @@ class AdmissionGate:
         self.screen: Screen | None = None
         self._inside: set[Admission] = set()
         self._waiting: dict[object, tuple[str, Constraint]] = {}
-        self._labels: dict[tuple[str, int], str] = {}
-        self._holds = 0
         self._changed, self._news = asyncio.Event(), asyncio.Event()
         self.wanted = asyncio.Event()
         """Set when a request begins to wait for other weights than are applied."""
@@ -137,11 +134,6 @@ class AdmissionGate:
                     self._wake_tasks()
         if self.screen:
             self.screen.observe()
-        if isinstance(event, Confirmed) and event.applied:
-            self._labels.pop(key := (event.stream, event.applied.version), None)
-            self._labels[key] = event.applied.label
-            if len(self._labels) > _LABELS:
-                del self._labels[next(iter(self._labels))]
 
     def applied(self, stream: str) -> Applied | None:
         """The weights of a stream that the engine has confirmed."""
@@ -157,7 +149,7 @@ class AdmissionGate:
 
     def label(self, stream: str, version: int) -> str:
         """Return the label of a version that the engine has served recently, or ""."""
-        return self._labels.get((stream, version), "")
+        return found.labels.get(version, "") if (found := self.state.streams.get(stream)) else ""
 
     @property
     def running(self) -> tuple[Admission, ...]:
@@ -262,7 +254,7 @@ class AdmissionGate:
                         raise refusal
                     await within(left_s, self._changed.wait())
                     continue
-                elif self._holds or "trainer" in self.state.holds:
+                elif self.state.holds_requests:
                     await self._changed.wait()
                     arrived_s = time.monotonic()  # a hold does not use up the request's patience
                     continue
@@ -301,7 +293,7 @@ class AdmissionGate:
     def leave(self, admission: Admission) -> None:
         """The request has ended, here and in the engine."""
         self._inside.discard(admission)
-        has_emptied = not self._inside and (self._holds or self.state.holds or self.stopping or self.blocked)
+        has_emptied = not self._inside and (self.state.holds or self.stopping or self.blocked)
         if has_emptied or self._awaiting(admission.stream, admission.constraint):
             self._wake_tasks()
 
@@ -317,7 +309,7 @@ class AdmissionGate:
 
     async def take_down(self, why: str, timeout_s: float) -> None:
         """Block the gate for a restart, wait for the running requests, and then preempt the rest."""
-        self.dispatch(Diagnosed(Fault.DOWN, why))
+        self.dispatch(events.diagnosed(Fault.DOWN, why))
         with phase(_log.info, "waiting for running requests before a restart", quiet_s=USUALLY_BRIEF_S):
             await within(timeout_s, self.until_empty())
         self.preempt(self.running, EngineUnavailableError(self.blocked))
@@ -326,12 +318,11 @@ class AdmissionGate:
     @contextmanager
     def held(self) -> Iterator[None]:
         """Make new requests wait, without a timeout. Updates go on."""
-        self._holds += 1
+        self.dispatch(events.held(token := object(), RUNNING))
         try:
             yield
         finally:
-            self._holds -= 1
-            self.changed()
+            self.dispatch(events.held(token, None))
 
     # -- moving ---------------------------------------------------------------------------------------------
 
@@ -382,13 +373,13 @@ class AdmissionGate:
             while not self.stopping:
                 if not (inside := self._conflicting(update)):
                     return
-                self.dispatch(Draining(update.stream, waits=not all(each.cut for each in inside)))
+                self.dispatch(events.draining(update.stream, waits=not all(each.cut for each in inside)))
                 left_s = math.inf if self.loading else update.began_s + update.drain_s - time.monotonic()
                 if left_s <= 0:
                     self.preempt(inside, cut)
                 await self.wait(left_s if left_s > 0 else math.inf)  # a cancelled request leaves by itself
         finally:
-            self.dispatch(Draining(update.stream, waits=False))
+            self.dispatch(events.draining(update.stream, waits=False))
         raise GatewayStoppingError("the gateway is stopping")
 
     def preempt(self, those: Iterable[Admission], why: GatewayError) -> None:

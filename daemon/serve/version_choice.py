@@ -22,7 +22,7 @@ from ..client.errors import LocalError, UnknownVersionError
 from ..client.schemas import Backlog, VersionInfo
 from ..engines import tensor_names
 from ..errors import BadInputError
-from ..gateway.core.events import StartsFailed
+from ..gateway.core import events
 from ..gateway.update.old_files import only_weights_change
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
@@ -210,7 +210,7 @@ class VersionChoice:
             held = map(identity, self._updater.context.model.held)
             between = [each for each in held if older and older.order < each.order < failure.version.order]
             refused = {each.manifest: failure.why for each in (failure.version, *between)}
-        self._updater.gate.dispatch(StartsFailed(refused))
+        self._updater.gate.dispatch(events.starts_failed(refused))
 
     async def _older(self, holds: contextlib.AsyncExitStack) -> AsyncLease | str:
         """Return the last good version's files, or why there are none."""

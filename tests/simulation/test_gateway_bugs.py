@@ -12,11 +12,10 @@ from gateway_simulator.story import run_seed
 from gateway_simulator.world import World
 
 from patchswarm.daemon.gateway.admission import AdmissionGate, Update
-from patchswarm.daemon.gateway.core.events import Cached, Lost, Reported
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.drivers.base import EngineError
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
-from patchswarm.daemon.gateway.errors import WeightVersionMovedError
 from patchswarm.daemon.gateway.proxy.pause_state import PauseFile, Saved
 from patchswarm.daemon.gateway.update.doubt_tracker import DoubtTracker
 from patchswarm.daemon.gateway.update.pause import PauseControl
@@ -47,14 +46,8 @@ def a_failed_pause_of_an_update_resumes_the_engine(patch):
 
 def a_refused_adapter_cuts_all_requests(patch):
     """Up to 0.3.0."""
-    dispatch = AdmissionGate.dispatch
-
-    def cutting(self, event, **options):
-        if isinstance(event, Lost):
-            self.cut_all(WeightVersionMovedError(event.why))
-        dispatch(self, event, **options)
-
-    patch.setattr(AdmissionGate, "dispatch", cutting)
+    lose = events._lose
+    patch.setattr(events, "_lose", lambda *given, **options: [events.Cut("lost"), *lose(*given, **options)])
     return lambda run: len(run.streams) > 1 and run.troubles == (Trouble.BAD_VERSIONS,)
 
 
@@ -130,13 +123,13 @@ def an_update_drains_requests_that_accept_it(patch):
 
 
 def a_flush_is_forgotten(patch):
-    apply, troubles = Cached._apply, (Trouble.LONG_REQUESTS, Trouble.UNKEYED_REQUESTS)
-    patch.setattr(Cached, "_apply", lambda self, *arguments: self.streams and apply(self, *arguments))
+    cached, troubles = events.cached, (Trouble.LONG_REQUESTS, Trouble.UNKEYED_REQUESTS)
+    patch.setattr(events, "cached", lambda streams: cached(streams or ()))
     return lambda run: not run.quiesce and run.troubles == troubles
 
 
 def the_engines_own_label_is_ignored(patch):
-    patch.setattr(Reported, "_apply", lambda *_: None)
+    patch.setattr(events, "reported", lambda _running: lambda _state: None)
     return lambda run: not (run.plugin or run.supervised) and run.troubles == (Trouble.ENGINE_RESTARTS,)
 
 

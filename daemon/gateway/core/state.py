@@ -84,6 +84,8 @@ class Stream:
     adapter: str = ""
     applied: Applied | None = None
     """The label of its responses."""
+    labels: dict[int, str] = field(default_factory=dict)
+    """The publisher's labels of the versions that it has served recently. Changed in place."""
     path: str | None = None
     """What the engine should report: the path of the last full load."""
     lost: str = ""
@@ -137,12 +139,14 @@ class Stream:
 class GatewayState:
     """One engine. Collections are replaced and never changed, so that a shallow copy shows what an event did."""
 
+    now_s: float = 0.0
+    """The time of the last event."""
     streams: Mapping[str, Stream] = field(default_factory=dict)
     faults: Mapping[Fault, Finding] = field(default_factory=dict)
     workers: tuple[Reply, ...] = ()
     """How the workers last described themselves."""
-    holds: Mapping[Holder, Pause] = field(default_factory=dict)
-    """A trainer that holds RUNNING only keeps new requests waiting."""
+    holds: Mapping[object, Pause] = field(default_factory=dict)
+    """By `Holder`, or by a token of whoever else holds. A hold of RUNNING only keeps new requests waiting."""
     draining: frozenset[str] = frozenset()
     """The streams whose updates wait for running requests."""
     confirmed: Pause | None = RUNNING
@@ -205,6 +209,11 @@ class GatewayState:
         model = self.model
         is_preparing = (model.awaits_files or (model.target and not model.failure)) and not self.unavailable
         return self.why(*STUCK) or ("" if is_preparing or model.phase in MOVING else self.blocked)
+
+    @property
+    def holds_requests(self) -> bool:
+        """Whether new requests wait without a time limit. An update's pause has one."""
+        return any(holder != "update" for holder in self.holds)
 
     @property
     def frozen(self) -> bool:

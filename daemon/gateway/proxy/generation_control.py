@@ -23,7 +23,7 @@ from ....protocol.errors import ProtocolError
 from ....protocol.wire.control import PauseMode, PauseState, peek_pause
 from ...runtime.threads import within
 from ..admission import AdmissionGate
-from ..core.events import Held
+from ..core import events
 from ..core.state import RUNNING, Pause
 from ..drivers.base import Engine, EngineError
 from ..drivers.routes import PAUSES, RESUMES, RouteKind
@@ -284,7 +284,7 @@ class GenerationControl:
     def _enter(self, mode: PauseMode, for_s: float) -> None:
         self._mode = mode
         if mode and "trainer" not in self._gate.state.holds:
-            self._gate.dispatch(Held("trainer", RUNNING))
+            self._gate.dispatch(events.held("trainer", RUNNING))
         self._unsettled.set()
         self._renew(for_s)
 
@@ -301,7 +301,7 @@ class GenerationControl:
                 if not self._mode:
                     await self._pauses.for_trainer(RUNNING)
                     if not self._mode:
-                        self._gate.dispatch(Held("trainer", None))
+                        self._gate.dispatch(events.held("trainer", None))
                 elif self._gate.active and self._mode == "abort":
                     await self._end_running()
                 elif self._gate.active and self._mode == "wait":

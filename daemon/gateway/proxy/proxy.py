@@ -25,7 +25,7 @@ from .. import access
 from ..access import CREDENTIALS, attempts, is_preflight
 from ..admission import Admission, AdmissionGate
 from ..constraint import Constraint
-from ..core.events import Cached
+from ..core import events
 from ..drivers.base import Engine, EngineError, member
 from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES, RouteKind
 from ..errors import (
@@ -264,7 +264,7 @@ class Proxy:
         A batch of `mixed` adapters is admitted under one stream. It must end before any is updated, and has no session.
         """
         if mixed or kind is None:  # an unknown route may name an adapter in any way
-            self._gate.dispatch(Cached(self._gate.state.streams))
+            self._gate.dispatch(events.cached(self._gate.state.streams))
         weights, model = self._gate.all_applied(), self._gate.state.model.name
         if exchange.start is not None:
             exchange.cache_version = exchange.start.version
@@ -285,7 +285,7 @@ class Proxy:
             elif constrained or changes:
                 exchange.body = assemble(body)
         if kind is not RouteKind.PASSIVE:
-            self._gate.dispatch(Cached([exchange.stream]))
+            self._gate.dispatch(events.cached([exchange.stream]))
 
     def _follow_session(self, exchange: ProxiedRequest, body: Members, path: str, *, mixed: bool) -> list[Applied]:
         """Send a request to its session's rank. Return the weights at which the session began, or []."""
@@ -499,9 +499,9 @@ class Proxy:
                     self._health.suspect()
                 if self._gate.state.doubters:
                     await self._gate.until_cleared(exchange.admission)
-                events = stamper.feed(chunk)
-                if events:
-                    await response.write(self._renumber(exchange, exchange.restore_name(events)))
+                stamped = stamper.feed(chunk)
+                if stamped:
+                    await response.write(self._renumber(exchange, exchange.restore_name(stamped)))
             if rest := stamper.rest():
                 await response.write(self._renumber(exchange, rest))
         except GatewayError as error:

@@ -11,7 +11,7 @@ from typing import Final
 
 from ...client.errors import LocalError
 from ...client.schemas import Backlog, VersionInfo
-from ..core.events import Aimed
+from ..core import events
 from ..errors import GroupNotReadyError
 from ..version_policy import identity
 from .context import UpdateContext
@@ -86,4 +86,4 @@ class OldFiles:
                 async with asyncio.timeout(_GROUP_S):
                     await context.group.until_committed(backlog.end)
                 goal = backlog.end
-        context.gate.dispatch(Aimed(goal, identity(least).order))
+        context.gate.dispatch(events.aimed(goal, identity(least).order))

@@ -9,7 +9,7 @@ from typing import Final
 
 import structlog
 
-from ..core.events import Cached, Held, PauseSent
+from ..core import events
 from ..core.state import RUNNING, Fault, Pause
 from ..drivers.base import EngineError, EngineRefusedError
 from .context import UpdateContext
@@ -35,9 +35,9 @@ class PauseControl:
                 await self._send(pause)
             except (EngineError, asyncio.CancelledError) as error:
                 rejected = isinstance(error, EngineRefusedError) and error.unauthorized
-                self._gate.dispatch(PauseSent(pause, str(error) or "the call was cancelled", rejected))
+                self._gate.dispatch(events.pause_sent(pause, str(error) or "the call was cancelled", rejected=rejected))
                 raise
-            self._gate.dispatch(PauseSent(pause))
+            self._gate.dispatch(events.pause_sent(pause))
 
     async def _send(self, pause: Pause) -> None:
         if pause.holder == "trainer" and not pause.keep_cache:
@@ -54,37 +54,37 @@ class PauseControl:
         self, *, idle: bool = False, keep_cache: bool = False, flush: bool = False
     ) -> AsyncIterator[None]:
         """Keep the engine paused in the block. A resume that fails is a fault of the engine, and is not raised."""
-        self._gate.dispatch(Held("update", Pause("update", idle, keep_cache)))
+        self._gate.dispatch(events.held("update", Pause("update", idle, keep_cache)))
         try:
             if flush:
                 await self.flush()
             await self.settle()
             yield
         finally:
-            self._gate.dispatch(Held("update", None))
+            self._gate.dispatch(events.held("update", None))
             if not ((task := asyncio.current_task()) and task.cancelling()):  # `at_exit` has a time limit
                 with contextlib.suppress(EngineError):
                     await self.settle()
 
     async def clear_caches(self) -> None:
         """Turn an update's pause into one that keeps no cache."""
-        self._gate.dispatch(Held("update", Pause("update")))
+        self._gate.dispatch(events.held("update", Pause("update")))
         await self.settle()
 
     async def flush(self) -> None:
         """Empty the prefix cache of an idle engine."""
         unsalted = self._state.unsalted
-        self._gate.dispatch(Cached(None))  # first, so that a request that enters meanwhile counts
+        self._gate.dispatch(events.cached(None))  # first, so that a request that enters meanwhile counts
         try:
             await self._engine.flush()
         except EngineError:
-            self._gate.dispatch(Cached(unsalted))
+            self._gate.dispatch(events.cached(unsalted))
             raise
 
     async def for_trainer(self, pause: Pause) -> None:
         """During a trainer's pause, stop the running requests or let them go on. Return when the engine has done so."""
         if "trainer" in self._state.holds and (self._state.frozen or pause != RUNNING or self._state.why(Fault.PAUSED)):
-            self._gate.dispatch(Held("trainer", pause))
+            self._gate.dispatch(events.held("trainer", pause))
             while True:
                 async with self._lock:
                     await self.settle()
@@ -94,7 +94,7 @@ class PauseControl:
 
     async def at_exit(self) -> None:
         """Resume an engine that this gateway may have left paused. A failure is only logged."""
-        self._gate.dispatch(Held("trainer", None))
+        self._gate.dispatch(events.held("trainer", None))
         try:
             await asyncio.wait_for(self.settle(), _LAST_RESUME_S)
         except (EngineError, TimeoutError) as error:

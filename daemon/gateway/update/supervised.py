@@ -26,7 +26,7 @@ from ...client.aio_client import AsyncLease
 from ...client.errors import LocalError
 from ...client.lease import REATTACH_S
 from ...client.schemas import VersionInfo
-from ..core.events import Diagnosed, Lost, Started, Stopped
+from ..core import events
 from ..core.state import Fault
 from ..drivers.base import EngineError, EngineGoneError, Load
 from ..version_policy import Applied, identity
@@ -58,7 +58,7 @@ class SupervisedUpdater(Updater):
         """End all requests, and refuse new ones with this reason."""
         self.limits.stop("the engine is being replaced")  # open calls would delay its exit
         self.turns.current()  # the weights that it has confirmed are about to be forgotten
-        self.gate.dispatch(Stopped(why))
+        self.gate.dispatch(events.stopped(why))
 
     async def engine_started(
         self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack, least: VersionInfo | None = None
@@ -72,7 +72,7 @@ class SupervisedUpdater(Updater):
         held = msgspec.convert(lease.info, VersionInfo, from_attributes=True)
         async with self.context.model_lock, self.context.engine_lock:
             began_s, model = time.monotonic(), self.context.model
-            self.gate.dispatch(Started(self.state.why(Fault.DOWN) or "it is starting"))
+            self.gate.dispatch(events.started(self.state.why(Fault.DOWN) or "it is starting"))
             self._files, self.limits.stopped = files, ""
             self._postponed.clear()
             try:
@@ -91,14 +91,14 @@ class SupervisedUpdater(Updater):
                 raise
             except (EngineError, LocalError) as error:
                 why = f"the engine's own load of version {held.version} is not confirmed: {error.args[0]}"
-                self.gate.dispatch(Lost(held.stream, why))
+                self.gate.dispatch(events.lost(held.stream, why))
             else:
                 self.slots.label(held, reported, doubts)
                 why, checked_s = "the engine started on this version", time.monotonic() - began_s
                 self.switch.record(MoveInfo(held.stream, held.version, 0, 0.0, 0.0, 0.0, "start", why, checked_s))
             self.turns.restarts.started(identity(least or held).order, files.setup, time.monotonic())
             self.turns.end_settings_restart()
-            self.gate.dispatch(Diagnosed(Fault.DOWN))
+            self.gate.dispatch(events.diagnosed(Fault.DOWN))
 
     async def wait_outdated(self) -> str:
         """Wait until a version needs a new engine and it is this one's turn, and drain it for `drain_s`. Return why."""

@@ -28,7 +28,7 @@ from ...client.schemas import VersionInfo
 from ...errors import DaemonError
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import Admission, Drain
-from ..core.events import FilesNeeded, Lost, Stepped
+from ..core import events
 from ..core.state import Fault
 from ..core.transitions import Event
 from ..drivers.base import EngineAnswerError, EngineError, EngineGoneError, EngineRefusedError, FilesDifferError, Load
@@ -129,7 +129,7 @@ class VersionSwitch:
                     raise PutOffError
                 async with self._paused(load, plan, may_keep=may_keep) as (ready, drained_s):
                     load, plan, loads, later = await self._load(version, ready, plan, lease, holds)
-                    self._gate.dispatch(Stepped(stream.name, Event.CONFIRMED))
+                    self._gate.dispatch(events.stepped(stream.name, Event.CONFIRMED))
                     if not stream.adapter and (plan.check or not plan.relative or (plan.reload and lease)):
                         fresh = version.version + self.prefixes.max_age
                         self._overwrite = set(self._gate.running), fresh if load.keep_cache else 0
@@ -249,7 +249,7 @@ class VersionSwitch:
         drain = Drain.ALL if goes_back else drain
         cut = WeightVersionMovedError(f"the engine is updating to version {load.applied.version}; retry")
         load_s, guard = self._context.limits.load_s, partial(self._checked, load)
-        gate.dispatch(Stepped(load.stream, Event.HELD))
+        gate.dispatch(events.stepped(load.stream, Event.HELD))
         async with gate.closed(
             load.stream, load.applied.order, drain, drain_s=self.drain_s, cut=cut, load_s=load_s, guard=guard
         ):
@@ -263,11 +263,11 @@ class VersionSwitch:
                 except EngineRefusedError as error:
                     _log.warning("clearing all of the engine's caches", reason=str(error))
                     await self._pauses.clear_caches()
-                gate.dispatch(Stepped(load.stream, Event.PAUSED))
+                gate.dispatch(events.stepped(load.stream, Event.PAUSED))
                 yield replace(load, idle=gate.active == 0, keep_cache=keep), drained_s
             if time.monotonic() > drained_s + self._context.watch_s:
                 await self._monitor.poll()  # a process that has started meanwhile confirms the resume too
-        gate.dispatch(Stepped(load.stream, Event.RESUMED))
+        gate.dispatch(events.stepped(load.stream, Event.RESUMED))
 
     async def _load(
         self,
@@ -290,7 +290,7 @@ class VersionSwitch:
                 # A sample fails on all equal engines at once, so its requests would have nowhere else to go.
                 if isinstance(failure, EngineGoneError) or (lease is None and follower.on_demand and not plan.sample):
                     break  # requests are refused, and not held, until the engine is back or the files are rebuilt
-                self._gate.dispatch(Stepped(load.stream, Event.RETRY))
+                self._gate.dispatch(events.stepped(load.stream, Event.RETRY))
                 _log.warning("load failed", **about, attempt=attempt - 1, reason=str(failure))
             differs = isinstance(failure, FilesDifferError)
             if differs or (full and not load.adapter):  # the requests' tokens may be wrong, or the reset aborts them
@@ -332,7 +332,7 @@ class VersionSwitch:
                 break  # the bytes may have changed while they were read
             return load, plan, attempt, doubts
         why = f"loading version {version.version} failed: {failure}"
-        self._gate.dispatch(Lost(load.stream, why, flush=was_wrong))
+        self._gate.dispatch(events.lost(load.stream, why, flush=was_wrong))
         raise failure
 
     async def _lease_in_pause(
@@ -340,7 +340,7 @@ class VersionSwitch:
     ) -> AsyncLease:
         """Lease the files after a delta has failed without them. The status shows the wait for a rebuild."""
         reason, limit_s = reason if follower.on_demand else "", self._context.limits.load_s
-        self._gate.dispatch(FilesNeeded(version.stream, reason, waits=follower.on_demand))
+        self._gate.dispatch(events.files_needed(version.stream, reason, waits=follower.on_demand))
         try:
             with phase(_log.info, "waiting for the files in a pause", quiet_s=USUALLY_BRIEF_S, stream=version.stream):
                 async with asyncio.timeout(limit_s):
@@ -348,7 +348,7 @@ class VersionSwitch:
         except TimeoutError:
             raise GroupNotReadyError(f"its files were not ready within {limit_s:.5g} s") from None
         finally:
-            self._gate.dispatch(FilesNeeded(version.stream, reason))
+            self._gate.dispatch(events.files_needed(version.stream, reason))
 
     async def _calibrate(self, version: VersionInfo, holds: contextlib.AsyncExitStack) -> None:
         """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""
@@ -361,7 +361,7 @@ class VersionSwitch:
             await self._loader.update_layout()
         except (EngineError, GroupNotReadyError, LocalError) as error:
             why = f"version {version.version} could not be checked after its load: {error}"
-            self._gate.dispatch(Lost(version.stream, why, flush=True))
+            self._gate.dispatch(events.lost(version.stream, why, flush=True))
 
 
 def _loading(plan: LoadPlan, load: Load) -> contextlib.AbstractContextManager[None]:

@@ -28,18 +28,7 @@ from ...client.fleet import Turn
 from ...client.schemas import StreamState, VersionInfo
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
-from ..core.events import (
-    Aimed,
-    Compared,
-    Diagnosed,
-    Ended,
-    Failed,
-    FilesNeeded,
-    Followed,
-    HoldChanged,
-    Refused,
-    Stepped,
-)
+from ..core import events
 from ..core.state import NOT_CHECKED_YET, Fault
 from ..core.transitions import Event, State
 from ..drivers.base import Engine, EngineError
@@ -108,7 +97,7 @@ class Updater:
         self._lag_before_stop = 0
         """How many versions the model was behind before its last update, if that was a stop on the way."""
         self._loses_ground = False
-        gate.dispatch(Diagnosed(Fault.UNCHECKED, NOT_CHECKED_YET), quiet=True)
+        gate.dispatch(events.diagnosed(Fault.UNCHECKED, NOT_CHECKED_YET), quiet=True)
 
     @property
     def followers(self) -> Sequence[Follower]:
@@ -119,7 +108,7 @@ class Updater:
     def followers(self, followers: Sequence[Follower]) -> None:
         for each in followers:
             self.context.followers[each.target.stream] = each
-            self.gate.dispatch(Followed(each.target.stream, each.target.adapter))
+            self.gate.dispatch(events.followed(each.target.stream, each.target.adapter))
 
     def wake(self) -> None:
         """React to a change in a follower's versions, doubts or hold."""
@@ -130,7 +119,7 @@ class Updater:
         self.gate.changed()
 
     def _hold_changed(self, follower: Follower) -> None:
-        self.gate.dispatch(HoldChanged(follower.target.stream, follower.hold))
+        self.gate.dispatch(events.hold_changed(follower.target.stream, follower.hold))
         self.on_hold()
 
     def _hold_note(self) -> str:
@@ -208,7 +197,7 @@ class Updater:
             has_caught_up = stream.applied and follower.current and stream.applied.order >= follower.current
             follower.is_apart &= follower.hold is not None or not has_caught_up
             self.turns.end_reload(stream.name, goes_on=bool(version or (is_behind and not self.refusal(follower))))
-            self.gate.dispatch(Stepped(stream.name, Event.ANNOUNCED if version or is_behind else Event.GONE))
+            self.gate.dispatch(events.stepped(stream.name, Event.ANNOUNCED if version or is_behind else Event.GONE))
             await self.gate.wait(self.context.watch_s)
 
     def _next(self, follower: Follower) -> VersionInfo | None:
@@ -249,7 +238,7 @@ class Updater:
     async def _try(self, follower: Follower, newest: VersionInfo) -> None:
         """Attempt one update, and record how it ended."""
         version, stream, doubts = newest, self.state.streams[newest.stream], follower.doubts.known()
-        self.gate.dispatch(Stepped(stream.name, Event.COMMITTED, newest))
+        self.gate.dispatch(events.stepped(stream.name, Event.COMMITTED, newest))
         try:
             if stream.adapter:
                 await self._with_files(follower, version, "an adapter is loaded from its files")
@@ -259,13 +248,13 @@ class Updater:
                     version = files
                     await self._with_files(follower, files, stream.lost or _NO_VERSION)
                     await self.old_files.aim(newest)
-                    return self.gate.dispatch(Ended(stream.name))
+                    return self.gate.dispatch(events.ended(stream.name))
                 lag = newest.version - stream.applied.version if stream.applied else 0
                 self._loses_ground = 0 < self._lag_before_stop <= lag
                 version, move = await self._by_deltas(follower, newest)
                 if isinstance(move, str):
                     if follower.on_demand and await self.slots.has_new_doubt(follower, doubts):
-                        return self.gate.dispatch(Ended(stream.name))
+                        return self.gate.dispatch(events.ended(stream.name))
                     version = version if self._may_stop(follower, version, move) else newest
                     move = await self._with_files(follower, version, move)
                 self._judge_stop(move, was_stop=version is not newest)
@@ -273,16 +262,18 @@ class Updater:
         except (PutOffError, GatewayStoppingError):
             pass
         except WeightsDifferError as error:
-            self.gate.dispatch(Compared("delta", error.args[0]))
+            self.gate.dispatch(events.compared("delta", error.args[0]))
         except VersionRefusedError as error:
             self.turns.end_reload(stream.name)
-            return self.gate.dispatch(Refused(version, str(error), {each.manifest for each in follower.known}))
+            return self.gate.dispatch(events.refused(version, str(error), {each.manifest for each in follower.known}))
         except (EngineError, GroupNotReadyError, LocalError) as error:
             if isinstance(error, GroupRefusedError) and not stream.adapter:
                 self._not_held = version.manifest
             self.turns.end_reload(stream.name, goes_on=isinstance(error, UnknownVersionError))
-            return self.gate.dispatch(Failed(version, str(error), superseded=isinstance(error, UnknownVersionError)))
-        return self.gate.dispatch(Ended(stream.name))
+            return self.gate.dispatch(
+                events.failed(version, str(error), superseded=isinstance(error, UnknownVersionError))
+            )
+        return self.gate.dispatch(events.ended(stream.name))
 
     async def _prepare_model(self, follower: Follower, version: VersionInfo) -> None:
         self.loader.on_demand = follower.on_demand
@@ -301,7 +292,7 @@ class Updater:
         if self.state.model.applied or self.gate.restarting:
             raise PutOffError  # a supervisor has replaced the engine meanwhile
         files = None if files and files.manifest == self._not_held else files
-        self.gate.dispatch(Aimed(version if files else None, identity(version).order))
+        self.gate.dispatch(events.aimed(version if files else None, identity(version).order))
         return files
 
     async def _by_deltas(self, follower: Follower, newest: VersionInfo) -> tuple[VersionInfo, MoveInfo | str]:
@@ -318,10 +309,10 @@ class Updater:
                 move = await self._without_files(follower, version, is_stop=version is not newest)
                 if isinstance(move, str) or version is newest or not hurries:
                     return version, move
-                self.gate.dispatch(Ended(newest.stream))
+                self.gate.dispatch(events.ended(newest.stream))
                 if not self.state.may_update(newest, time.monotonic()):
                     raise PutOffError
-                self.gate.dispatch(Stepped(newest.stream, Event.COMMITTED, newest))
+                self.gate.dispatch(events.stepped(newest.stream, Event.COMMITTED, newest))
 
     def _may_grow(self, follower: Follower) -> bool:
         """Whether a delta that needs files should exceed the automatic limit, because each stop costs a rebuild."""
@@ -380,11 +371,11 @@ class Updater:
                 _log.warning("every update rebuilds the files", reason=reason, remedy=remedy)
             return reason
         else:
-            self.gate.dispatch(FilesNeeded(model.name, ""))
+            self.gate.dispatch(events.files_needed(model.name, ""))
             await self.context.group.until_committed(version)  # or one late host would have all rebuild their files
         move = await self.switch.to(follower, version, time.monotonic(), leased=False)
         if move and move.relative:
-            self.gate.dispatch(Compared("delta"))
+            self.gate.dispatch(events.compared("delta"))
         return move or self.loader.files_reason
 
     async def _with_files(self, follower: Follower, version: VersionInfo, reason: str) -> MoveInfo:
@@ -396,14 +387,14 @@ class Updater:
         is_starved, reason = self.verifier.starved and not follower.target.adapter, reason if follower.on_demand else ""
         try:
             if follower.on_demand or is_starved:
-                self.gate.dispatch(FilesNeeded(version.stream, reason, waits=follower.on_demand))
+                self.gate.dispatch(events.files_needed(version.stream, reason, waits=follower.on_demand))
                 doing = "waiting for a lease on the files" if version.path else "rebuilding the files for an update"
                 about = {"stream": version.stream, "version": version.version} | ({"reason": reason} if reason else {})
                 try:
                     with phase(_log.info, doing, quiet_s=USUALLY_BRIEF_S if version.path else 0.0, **about):
                         lease = await holds.enter_async_context(self.context.group.holding(version))
                 finally:
-                    self.gate.dispatch(FilesNeeded(version.stream, reason))
+                    self.gate.dispatch(events.files_needed(version.stream, reason))
                 with contextlib.suppress(LocalError):  # no commit tells the verifier that rebuilt files are there
                     await follower.look()
             move = await self.switch.to(follower, version, began_s, leased=True)

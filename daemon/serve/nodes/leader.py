@@ -27,7 +27,7 @@ from ...client.engine_settings import SETTINGS
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ...config.units import format_address, format_duration
-from ...gateway.core.events import Diagnosed
+from ...gateway.core import events
 from ...gateway.core.state import Fault
 from ...gateway.errors import GroupNotReadyError
 from ...gateway.server import listening
@@ -351,7 +351,7 @@ class Leader(OtherNodes):
         while not (end := next(filter(None, map(self._end_of, self.seats)), None)):
             why = next((seat.silence for seat in self.seats if seat.silence), "")
             if why != self._updater.state.why(Fault.NODE):
-                self._updater.gate.dispatch(Diagnosed(Fault.NODE, why))
+                self._updater.gate.dispatch(events.diagnosed(Fault.NODE, why))
             await asyncio.sleep(_POLL_S)
         is_whole = not any(seat.is_gone for seat in self.seats)
         if is_whole and any(seat.report and seat.report.leaving and seat.report.running for seat in self.seats):

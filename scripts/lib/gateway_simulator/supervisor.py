@@ -10,7 +10,7 @@ from typing import Final
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import LocalError
-from patchswarm.daemon.gateway.core.events import StartsFailed
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError
 from patchswarm.daemon.gateway.update.loader import VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
@@ -60,7 +60,7 @@ class Supervisor:
         if version is None:
             return "there is no version to start on"
         skipped = world.versions[MODEL][version.number + 1 : held[0] + 1]
-        updater.gate.dispatch(StartsFailed({each.manifest: "it did not start" for each in skipped if each.bad}))
+        updater.gate.dispatch(events.starts_failed({each.manifest: "it did not start" for each in skipped if each.bad}))
         least, old_files = None, updater.old_files
         if (
             world.scenario.on_demand

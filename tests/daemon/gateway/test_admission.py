@@ -6,7 +6,7 @@ import pytest
 
 from patchswarm.daemon.gateway.admission import AdmissionGate, Drain
 from patchswarm.daemon.gateway.constraint import ANY, Constraint
-from patchswarm.daemon.gateway.core.events import Diagnosed, Stopped
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.errors import EngineUnavailableError, GatewayStoppingError, WeightVersionMovedError
 from patchswarm.daemon.gateway.version_policy import Applied
@@ -177,7 +177,7 @@ async def test_forgotten_weights_satisfy_nobody(gate):
 
 
 async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gate):
-    gate.dispatch(Stopped("starting"))
+    gate.dispatch(events.stopped("starting"))
     with pytest.raises(EngineUnavailableError, match="starting; try again"):
         await gate.enter("qwen", ANY, patient)
     with pytest.raises(EngineUnavailableError, match="starting"):
@@ -187,7 +187,7 @@ async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gat
     gate.apply("qwen", version(2))
     await settled()
     assert gate.active == 0
-    gate.dispatch(Diagnosed(Fault.DOWN))
+    gate.dispatch(events.diagnosed(Fault.DOWN))
     await settled()
     assert [each.admission.start for each in visitors] == [version(2)] * 2
     for each in visitors:
@@ -197,7 +197,7 @@ async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gat
     gate.block("dead")
     with pytest.raises(EngineUnavailableError, match="dead"):
         await gate.enter("qwen", Constraint(wait_s=3600), patient)
-    gate.dispatch(Stopped("starting"))
+    gate.dispatch(events.stopped("starting"))
     late = Visitor(gate, Constraint(wait_s=3600))
     await settled()
     gate.stop()

@@ -83,7 +83,7 @@ async def test_an_engine_whose_drains_outlast_a_delta_catches_up_under_one_drain
         drain, record, coming, held = AdmissionGate._drain, VersionSwitch.record, [5, 6], []
 
         async def slow_drain(gate, *given):
-            held.append(bool(gate._holds))
+            held.append(gate.state.holds_requests)
             while coming:
                 await fleet.publish(version := coming.pop(0))
                 await fleet.gateway.until(lambda status, version=version: version in status.streams[0].held)

@@ -12,10 +12,9 @@ from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import STREAM_HEADER
-from patchswarm.daemon.gateway.core.events import Diagnosed, Held
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Pause
 from patchswarm.daemon.gateway.drivers.limits import STALL_S
-from patchswarm.daemon.gateway.update.checks import engine_health
 
 pytestmark = simulated
 
@@ -139,14 +138,14 @@ async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_
 
 @pytest.mark.parametrize("why", ["a pause", "a load", "a long forward pass"])
 async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node, engine, why, monkeypatch):
-    updater, verdicts = gateway.updater, []
-    monkeypatch.setattr(engine_health, "Diagnosed", lambda fault, why: verdicts.append(why) or Diagnosed(fault, why))
+    updater, verdicts, diagnosed = gateway.updater, [], events.diagnosed
+    monkeypatch.setattr(events, "diagnosed", lambda fault, why: verdicts.append(why) or diagnosed(fault, why))
     request = await hold_request(gateway, engine)
     engine.ills.health, engine.ills.health_s = 503, 8.0
     updater.health.suspect()
     await until(lambda: engine.checks)
     if why == "a pause":
-        updater.gate.dispatch(Held("trainer", Pause("trainer", keep_cache=True)))
+        updater.gate.dispatch(events.held("trainer", Pause("trainer", keep_cache=True)))
     elif why == "a load":
         engine.faults = {"/collective_rpc": ["wait"], "/update_weights_from_disk": ["wait"]}
         await node.commit(2)

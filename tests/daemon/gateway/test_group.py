@@ -10,7 +10,7 @@ from support.timing import MS
 
 from daemon.gateway import host
 from patchswarm.daemon.client.errors import ForbiddenError, VersionNotReadyError
-from patchswarm.daemon.gateway.core.events import Compared
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.update import group_lease
 
 TOKEN = "the-secret-of-the-group"
@@ -234,7 +234,7 @@ async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_ha
     async with leader.updater.context.model_lock:  # as a pass holds it
         await both(node, second, 2)
         await second[0].until(lambda: "leased qwen 2" in second[0].log)
-        leader.updater.gate.dispatch(Compared("files", "a tensor differs"))
+        leader.updater.gate.dispatch(events.compared("files", "a tensor differs"))
     await leader.at(2)
     assert hashed == [(True, 1)] * 2
 
@@ -249,7 +249,7 @@ async def test_files_are_believed_over_the_sums_unhashed_only_if_a_host_may_not_
     await both(node, second, 1)
     await leader.at(1)
     for _ in range(2):
-        leader.updater.gate.dispatch(Compared("pass", "a tensor differs"))
+        leader.updater.gate.dispatch(events.compared("pass", "a tensor differs"))
     assert (await leader.until(lambda s: "cannot check its slots" in str(s.last_error))).applied is None
     failure = ForbiddenError
     await leader.at(1)
@@ -273,6 +273,6 @@ async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(le
     node.verify = second[0].verify = verify
     await both(node, second, 1)
     await leader.at(1)
-    leader.updater.gate.dispatch(Compared("files", "a tensor differs"))
+    leader.updater.gate.dispatch(events.compared("files", "a tensor differs"))
     await leader.until(lambda status: len(status.moves) == 2)
     assert hashed == [(True, 1)] * 2

@@ -7,7 +7,7 @@ from daemon.gateway.simulated import simulated
 from support.timing import until
 
 from patchswarm.daemon.engines.plugin_protocol import Reply
-from patchswarm.daemon.gateway.core.events import Described
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.drivers.base import Condition
 from patchswarm.daemon.gateway.drivers.limits import STALL_S
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
@@ -65,5 +65,5 @@ async def test_the_workers_of_all_replicas_count_as_spinning(vllm):
 async def test_with_the_plugin_pings_replace_the_polls_that_the_engine_lock_holds_up(gateway, vllm):
     context, worker = gateway.updater.context, Reply(manifest=gateway.updater.state.model.applied.manifest)
     async with context.engine_lock:
-        context.gate.dispatch(Described("vllm", Condition(workers=(worker,))))
+        context.gate.dispatch(events.described("vllm", Condition(workers=(worker,))))
         await until(lambda: vllm.count("/collective_rpc") >= 3)

@@ -6,7 +6,7 @@ import pytest
 from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.gateway import admission
-from patchswarm.daemon.gateway.core.events import Lost
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.proxy.router_stop import SECRET_HEADER, TAG_HEADER, tag_of
 
 PARTIAL = {"X-Patchswarm-Partial": "true"}
@@ -146,7 +146,7 @@ async def test_a_restart_of_the_engine_preempts_after_its_drain(opened, engine):
 async def test_tokens_of_doubtful_weights_are_never_returned(opened, engine):
     gateway = await opened()
     running = await start(gateway, engine, PARTIAL)
-    gateway.updater.gate.dispatch(Lost("qwen", "its files were damaged"))
+    gateway.updater.gate.dispatch(events.lost("qwen", "its files were damaged"))
     assert outcome(await running) == "EngineUnavailable"
 
 

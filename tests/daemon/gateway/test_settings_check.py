@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from patchswarm.daemon.client.actual_settings import COMPARED, ActualSettings
 from patchswarm.daemon.client.engine_settings import SETTINGS, Declaration, EngineSettings, declaration_of
 from patchswarm.daemon.client.fleet import FleetTurns
-from patchswarm.daemon.gateway.core.events import Diagnosed
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.drivers.server_info import sglang_settings, vllm_settings
 from patchswarm.daemon.gateway.update.checks import engine_settings
@@ -135,7 +135,7 @@ async def test_barriers_wait_for_a_restart_unless_one_has_failed_at_the_settings
     await node.commit(1, engine_settings=BINDING)
     gateway = await open_gateway(engine)
     await gateway.until(lambda status: status.settings["qwen"].refused_through)
-    gateway.updater.gate.dispatch(Diagnosed(Fault.DOWN, "it restarts"))
+    gateway.updater.gate.dispatch(events.diagnosed(Fault.DOWN, "it restarts"))
     for note, refused in ("", None), ("out of memory", (1, 1)):
         gateway.updater.settings.note = note
         await asyncio.sleep(6)
@@ -191,8 +191,8 @@ async def test_an_engine_that_serves_restarts_for_settings_in_its_turn(open_gate
     assert (updater.turn().phase, report(node).refused_through) == (Phase.WAITING, None)
     other = replace(other, phase=Phase.RUNNING)
     assert await may_restart()
-    updater.gate.dispatch(Diagnosed(Fault.DOWN, "it restarts"))
+    updater.gate.dispatch(events.diagnosed(Fault.DOWN, "it restarts"))
     assert updater.turn().phase is Phase.RESTARTING
-    updater.gate.dispatch(Diagnosed(Fault.DOWN))
+    updater.gate.dispatch(events.diagnosed(Fault.DOWN))
     updater.settings.note = "the start failed"
     assert (await may_restart(), updater.turn().phase is Phase.WAITING) == (is_idle, is_idle)

@@ -9,7 +9,7 @@ from support.timing import MS, until
 from patchswarm.daemon.client.errors import NotRunningError, UnknownRouteError
 from patchswarm.daemon.client.fleet import FleetTurns, Turn
 from patchswarm.daemon.gateway.admission import AdmissionGate
-from patchswarm.daemon.gateway.core.events import Confirmed, Diagnosed, Followed, Lost, StartsFailed, Stopped
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.update import turns as module
 from patchswarm.daemon.gateway.update.turns import Turns
@@ -29,7 +29,7 @@ class Engine:
 
     def __init__(self):
         self.gate, self.answer, self.now_s = AdmissionGate(), BUSY, 0.0
-        self.gate.dispatch(Followed("s"))
+        self.gate.dispatch(events.followed("s"))
         self.turns = Turns(SimpleNamespace(gate=self.gate, model=SimpleNamespace(known=[], turns=self._ask)))
         self.start(1, "old")
 
@@ -39,9 +39,9 @@ class Engine:
         return self.answer
 
     def start(self, number, setup):
-        self.gate.dispatch(Confirmed("s", version(number)))
+        self.gate.dispatch(events.confirmed("s", version(number)))
         self.turns.restarts.started((1, number), setup, self.now_s)
-        self.gate.dispatch(Diagnosed(Fault.DOWN))
+        self.gate.dispatch(events.diagnosed(Fault.DOWN))
 
     def need(self, number, setup="new"):
         self.turns.restarts.need(Restart((1, number), f"m{number}", setup, "it changes the chat template"))
@@ -63,7 +63,7 @@ def engine(monkeypatch):
     "release",
     [
         lambda engine: engine.turns.configure(100, 3600),
-        lambda engine: engine.gate.dispatch(Lost("s", "they differ")),
+        lambda engine: engine.gate.dispatch(events.lost("s", "they differ")),
         lambda engine: setattr(engine, "answer", UnknownRouteError("an earlier release")),
         lambda engine: setattr(engine, "answer", FleetTurns(nodes={}, lag_s=0)) or setattr(engine, "now_s", 60),
     ],
@@ -74,10 +74,10 @@ async def test_the_wait_says_why_and_ends(engine, release):
     await until(lambda: engine.turns.note() == "version 2 needs a restart, and waits until one engine has tried it")
     engine.answer = NotRunningError("gone")
     await until(lambda: engine.turns.note().endswith("waits for the daemon"))
-    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED, "asleep"))
+    engine.gate.dispatch(events.diagnosed(Fault.SUSPENDED, "asleep"))
     release(engine)
     await until(lambda: "woken up" in engine.turns.note())
-    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED))
+    engine.gate.dispatch(events.diagnosed(Fault.SUSPENDED))
     await waiting
     assert engine.turns.note() == ""
 
@@ -85,9 +85,9 @@ async def test_the_wait_says_why_and_ends(engine, release):
 def test_a_later_version_that_needs_no_restart_withdraws_the_wish(engine):
     engine.need(3)
     engine.need(2, "older")
-    engine.gate.dispatch(Confirmed("s", version(2)))
+    engine.gate.dispatch(events.confirmed("s", version(2)))
     assert (engine.turns.current().order, engine.told()) == ((1, 3), ("waiting", "new", ""))
-    engine.gate.dispatch(Confirmed("s", version(4)))
+    engine.gate.dispatch(events.confirmed("s", version(4)))
     assert (engine.turns.current(), engine.told()) == (None, ("running", "old", ""))
 
 
@@ -99,8 +99,8 @@ def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(eng
             assert engine.told() == ("running", "old", "new")
             engine.now_s += 1
         assert engine.told()[:2] == ("waiting", "new")
-        engine.gate.dispatch(Stopped("starting"))
-        engine.gate.dispatch(StartsFailed({f"m{number}": "bad\x1b[2J" + "x" * 300}))
+        engine.gate.dispatch(events.stopped("starting"))
+        engine.gate.dispatch(events.starts_failed({f"m{number}": "bad\x1b[2J" + "x" * 300}))
         assert engine.told() == ("restarting", "new", "new")
         assert engine.turns.turn().cause == "bad [2J" + "x" * 193
         engine.start(1, "old")
@@ -113,25 +113,25 @@ def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(eng
 @pytest.mark.parametrize("is_reloaded", [True, False])
 def test_a_restart_keeps_its_place_and_is_no_success_until_the_weights_are_confirmed(engine, is_reloaded):
     engine.need(2)
-    engine.gate.dispatch(Stopped("starting"))
-    engine.gate.dispatch(Lost("s", "its own load is not confirmed"))
+    engine.gate.dispatch(events.stopped("starting"))
+    engine.gate.dispatch(events.lost("s", "its own load is not confirmed"))
     engine.turns.restarts.started((1, 2), "new", engine.now_s)
-    engine.gate.dispatch(Diagnosed(Fault.DOWN))
+    engine.gate.dispatch(events.diagnosed(Fault.DOWN))
     assert (engine.told(), engine.turns.current()) == (("restarting", "new", ""), None)
     if is_reloaded:
-        engine.gate.dispatch(Confirmed("s", version(2)))
+        engine.gate.dispatch(events.confirmed("s", version(2)))
         assert engine.told() == ("running", "new", "")
-        engine.gate.dispatch(Stopped("it has crashed"))
+        engine.gate.dispatch(events.stopped("it has crashed"))
         assert engine.told() == ("running", "new", "")
     else:
-        engine.gate.dispatch(Stopped("it has served nothing"))
+        engine.gate.dispatch(events.stopped("it has served nothing"))
         engine.start(1, "old")
         assert engine.told() == ("running", "old", "new")
 
 
 def test_an_engine_that_is_asleep_keeps_no_place_from_the_others(engine):
     engine.need(2)
-    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED, "asleep"))
+    engine.gate.dispatch(events.diagnosed(Fault.SUSPENDED, "asleep"))
     assert engine.told() == ("running", "old", "")
-    engine.gate.dispatch(Diagnosed(Fault.SUSPENDED))
+    engine.gate.dispatch(events.diagnosed(Fault.SUSPENDED))
     assert engine.told() == ("waiting", "new", "")

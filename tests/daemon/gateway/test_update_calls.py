@@ -9,7 +9,7 @@ from daemon.gateway.simulated import simulated
 from support.timing import MS
 
 from patchswarm.daemon.gateway.admission import AdmissionGate
-from patchswarm.daemon.gateway.core.events import Confirmed, Followed, Stopped
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.proxy.trainer_numbers import TrainerNumbers
 from patchswarm.daemon.gateway.version_policy import Applied
 
@@ -110,7 +110,7 @@ async def test_a_call_that_times_out_says_what_keeps_the_engine_behind(open_gate
     assert "publishes to this stream" in await message()
     gateway.updater.notes.append(lambda: "version 2 needs a restart, and waits for its turn")
     assert "and waits for its turn; try again" in await message()
-    gateway.updater.gate.dispatch(Stopped("starting vllm on version 2"))
+    gateway.updater.gate.dispatch(events.stopped("starting vllm on version 2"))
     assert "starting vllm on version 2; try again" in await message()
 
 
@@ -140,9 +140,9 @@ async def test_without_the_option_a_label_changes_no_number(open_gateway, node, 
 
 def test_token_spans_are_renumbered_and_what_the_model_wrote_is_not():
     gate, start = AdmissionGate(), Applied(1, 7, "m", "step_0")
-    gate.dispatch(Followed("qwen"))
+    gate.dispatch(events.followed("qwen"))
     for applied in start, Applied(1, 8, "m", "step_1"):
-        gate.dispatch(Confirmed("qwen", applied))
+        gate.dispatch(events.confirmed("qwen", applied))
     numbers = TrainerNumbers(gate, "qwen")
 
     def rewritten(path, body):

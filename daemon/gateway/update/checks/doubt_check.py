@@ -19,7 +19,7 @@ from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Forget, Reply
 from ...admission import Admission
-from ...core.events import Compared, Doubted, Lost
+from ...core import events
 from ...drivers.base import EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import Applied
@@ -65,7 +65,7 @@ class DoubtCheck:
             await self._prove(applied, tensors)
         except EngineError as error:
             if self._state.model.applied is applied:
-                self._gate.dispatch(Lost(self._state.model.name, f"{why}, and {error.args[0]}", flush=True))
+                self._gate.dispatch(events.lost(self._state.model.name, f"{why}, and {error.args[0]}", flush=True))
             return
         if self._state.model.applied is applied:
             tracker.vouch(doubts)
@@ -94,13 +94,15 @@ class DoubtCheck:
         names, applied = {name for reply in replies for name in reply.mismatched}, self._state.model.applied
         if not (names and applied and self._slots.may_clear):
             return replies
-        differs = Compared("files", f"tensor {min(names)!r} in the engine differs from version {version.version}")
-        self._gate.dispatch(Doubted("files", is_open=True))
+        differs = events.compared(
+            "files", f"tensor {min(names)!r} in the engine differs from version {version.version}"
+        )
+        self._gate.dispatch(events.doubted("files", is_open=True))
         try:
             async with self._context.engine_lock:
                 replies = await self._prove(applied, tuple(sorted(names)))
             self._damaged = version
-            self._gate.dispatch(Doubted("files", is_open=False))
+            self._gate.dispatch(events.doubted("files", is_open=False))
             _log.error("the files differ from the signed sums", version=version.version, tensor=min(names))
         except EngineError:
             self._gate.dispatch(differs)

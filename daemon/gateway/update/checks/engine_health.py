@@ -21,7 +21,7 @@ import time
 from typing import Any, Final
 
 from ....runtime.threads import first, within
-from ...core.events import Diagnosed
+from ...core import events
 from ...core.state import Fault
 from ...drivers.base import EngineError, EngineHungError, EngineRefusedError
 from ..context import UpdateContext
@@ -66,7 +66,7 @@ class EngineHealth:
             if self._may_probe and (is_suspect or self._may_ask_health):
                 verdict = await first(self._probe(is_suspect=is_suspect), self._until_interrupted())
                 if verdict is not None and self._may_probe:
-                    context.gate.dispatch(Diagnosed(Fault.UNHEALTHY, verdict))
+                    context.gate.dispatch(events.diagnosed(Fault.UNHEALTHY, verdict))
             if is_suspect or Fault.UNHEALTHY in self._state.faults:  # otherwise a new suspicion still needs its token
                 self._suspicion.clear()
                 self._judged.set()

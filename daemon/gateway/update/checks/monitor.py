@@ -11,7 +11,7 @@ import time
 from typing import Final
 
 from ....runtime.threads import within
-from ...core.events import Cached, Described, Lost, Mistrusted, Polled, Reported, Ticked
+from ...core import events
 from ...core.state import Fault
 from ...drivers.base import EngineError, EngineGoneError, EngineRefusedError, PluginEngine, Running
 from ..context import UpdateContext
@@ -45,7 +45,7 @@ class EngineMonitor:
                 self._tick()
 
     def _tick(self) -> None:
-        self._gate.dispatch(Ticked(self._limits.overdue, _CUT * self._limits.stall_s))
+        self._gate.dispatch(events.ticked(self._limits.overdue, _CUT * self._limits.stall_s))
 
     async def _keep_polling(self) -> None:
         while True:
@@ -68,11 +68,11 @@ class EngineMonitor:
                         await engine.ping()
                     except EngineError as error:  # a refusal is an answer too
                         if isinstance(error, EngineGoneError):  # even in an update, whose resume a new process confirms
-                            gate.dispatch(Polled(reached_s, str(error)))
+                            gate.dispatch(events.polled(reached_s, str(error)))
 
     def mistrust(self, why: str) -> None:
         """Refuse requests until the engine has been checked again, after a wrong label or a broken connection."""
-        self._gate.dispatch(Mistrusted(why))
+        self._gate.dispatch(events.mistrusted(why))
 
     @property
     def may_adopt(self) -> bool:
@@ -99,8 +99,8 @@ class EngineMonitor:
         began_s, failure = time.monotonic(), ""
         try:
             running = await self._engine.running()
-            self._gate.dispatch(Reported(running))
-            self._gate.dispatch(Described(self._engine.name, await self._engine.condition()))
+            self._gate.dispatch(events.reported(running))
+            self._gate.dispatch(events.described(self._engine.name, await self._engine.condition()))
             with contextlib.suppress(EngineError):  # the state has recorded it, and the next poll tries again
                 await self._pauses.settle()
             if adopt and self.may_adopt and Fault.SUSPENDED not in self._state.faults:
@@ -109,13 +109,13 @@ class EngineMonitor:
         except EngineError as error:
             failure = str(error)
         self._tick()
-        self._gate.dispatch(Polled(began_s, failure))
+        self._gate.dispatch(events.polled(began_s, failure))
 
     async def _compare_adapters(self) -> None:
         """Notice a restart by the adapters' paths, if there is no version of the base model to notice it by."""
         for each in () if self._state.model.applied else self._state.streams.values():
             if each.applied and (path := await self._engine.adapter_path(each.adapter)) != each.path:
-                self._gate.dispatch(Lost(each.name, f"the engine has adapter {each.adapter} from {path}"))
+                self._gate.dispatch(events.lost(each.name, f"the engine has adapter {each.adapter} from {path}"))
 
     async def _adopt(self, running: Running) -> None:
         """Adopt an engine that an earlier gateway updated, if its label is confirmed. Its last load may have failed."""
@@ -125,7 +125,7 @@ class EngineMonitor:
             confirmed = await self._context.loader.holds(known.manifest)
             is_newest = (known.epoch, known.version) == follower.current  # a failed reload leaves the old path
             if confirmed or (confirmed is None and is_newest and known.path is not None and known.path == running.path):
-                self._gate.dispatch(Cached(self._state.streams))  # that gateway may have let unkeyed requests in
+                self._gate.dispatch(events.cached(self._state.streams))  # that gateway may have let unkeyed requests in
                 if not self._gate.active:  # so that no update has to drain for it
                     with contextlib.suppress(EngineRefusedError):  # SGLang refuses while it has requests
                         await self._pauses.flush()
@@ -139,6 +139,6 @@ class EngineMonitor:
         is_torn = len(manifests) > 1 or ("" in manifests and (follower.failure or follower.known))
         why = f"the engine reports version {running.label}, and that cannot be confirmed"
         if could_load and await self._engine.running() == running:
-            self._gate.dispatch(Lost(follower.target.stream, why))
+            self._gate.dispatch(events.lost(follower.target.stream, why))
         elif follower.held or follower.doubts.known() or is_torn:
             raise EngineError(why, remedy="")  # the next poll may still adopt it

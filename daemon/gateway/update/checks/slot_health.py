@@ -12,7 +12,7 @@ import structlog
 from .....protocol.ids import digest
 from ....client.errors import ForbiddenError, LocalError
 from ....client.schemas import Doubt, VersionInfo
-from ...core.events import Compared, Confirmed, Doubted, Lost
+from ...core import events
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import identity
 from ..context import UpdateContext
@@ -42,7 +42,8 @@ class SlotHealth:
             self.is_as_loaded = not by_delta
         if self._gate.state.doubters and not follower.target.adapter:
             self._gate.cut_all(EngineUnavailableError("weights in doubt were replaced before they could be checked"))
-        self._gate.dispatch(Confirmed(version.stream, applied, path, by_delta, repaired=follower.doubts.clear(doubts)))
+        repaired = follower.doubts.clear(doubts)
+        self._gate.dispatch(events.confirmed(version.stream, applied, path, by_delta=by_delta, repaired=repaired))
         self.check_doubts()
 
     def check_doubts(self) -> None:
@@ -55,10 +56,10 @@ class SlotHealth:
                     awaits_sums = True
                     continue
                 why = f"version {applied.version} is in doubt: {doubt.reason}"
-                self._gate.dispatch(Lost(stream, why, flush=not known.adapter))
+                self._gate.dispatch(events.lost(stream, why, flush=not known.adapter))
             elif known.adapter and not (applied or known.lost) and follower.doubts.known():
-                self._gate.dispatch(Lost(stream, "the version that the engine has may be in doubt"))
-        self._gate.dispatch(Doubted("daemon", awaits_sums))
+                self._gate.dispatch(events.lost(stream, "the version that the engine has may be in doubt"))
+        self._gate.dispatch(events.doubted("daemon", is_open=awaits_sums))
 
     @property
     def may_clear(self) -> bool:
@@ -95,11 +96,11 @@ class SlotHealth:
         """Have the slots hashed and repaired after a mismatch with them. Raises GroupNotReadyError or LocalError."""
         if "files" in self._gate.state.mismatches:
             await self._group.repair(version)
-            self._gate.dispatch(Compared("files"))
+            self._gate.dispatch(events.compared("files"))
         if "source" in self._gate.state.mismatches:  # the files are about to be believed over another check
             with contextlib.suppress(ForbiddenError):
                 await self._group.repair(version)
-            self._gate.dispatch(Compared("source"))
+            self._gate.dispatch(events.compared("source"))
 
     async def finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
         """Have the slots hashed, so that a reload does not copy damage from them. Return whether it still might."""
@@ -109,7 +110,7 @@ class SlotHealth:
         except (GroupNotReadyError, LocalError) as error:
             _log.warning("slots not hashed before the reload", version=version.version, reason=str(error))
             if not isinstance(error, ForbiddenError):  # without the permission, no later try would do better
-                self._gate.dispatch(Compared("files", f"the engine differs from version {version.version}"))
+                self._gate.dispatch(events.compared("files", f"the engine differs from version {version.version}"))
                 return True
         return bool(await self.latest_doubts(follower) - before)
 
@@ -117,7 +118,7 @@ class SlotHealth:
         """Forget a version whose lease turns out to have been voided while the daemon could not be asked."""
         if self._gate.applied(stream):
             why = f"the files of version {version} changed while they were read"
-            self._gate.dispatch(Lost(stream, why, flush=True))
+            self._gate.dispatch(events.lost(stream, why, flush=True))
 
 
 def _is_summed(doubt: Doubt) -> bool:

@@ -24,7 +24,7 @@ from ....client.aio_client import AsyncLease
 from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Reply
-from ...core.events import Compared
+from ...core import events
 from ...drivers.base import NO_PLUGIN, EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import Applied
@@ -132,7 +132,7 @@ class EngineVerifier:
 
         The engine may equal damaged files, so the slots are hashed first if the gateway has the permission.
         """
-        self._gate.dispatch(Compared("source", why))
+        self._gate.dispatch(events.compared("source", why))
 
     async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
         self.schedule.abandon()
@@ -229,14 +229,14 @@ class EngineVerifier:
         mismatched = next((name for reply in replies for name in reply.mismatched), None)
         if mismatched is None:
             if self._by_sums and not self.schedule.name:
-                self._gate.dispatch(Compared("pass"))
+                self._gate.dispatch(events.compared("pass"))
         elif self._by_sums:
             why = f"tensor {mismatched!r} in the engine differs from the signed sums of version {version}"
-            self._gate.dispatch(Compared("pass", why))
+            self._gate.dispatch(events.compared("pass", why))
             self.schedule.hurry()  # only a pass right after the reload tells wrong sums from a second fault
         else:
             why = f"tensor {mismatched!r} in the engine differs from version {version}"
-            self._gate.dispatch(Compared("files", why))
+            self._gate.dispatch(events.compared("files", why))
 
     def _gives_way(self, follower: Follower) -> bool:
         """Return whether a newer version is on its way, and the pass can afford to wait for it."""
