@@ -669,7 +669,7 @@ def _write(
         tensors = common_tensors(old.layout, legs[-1].layout if legs else old.layout)
         versions = {"start": begin.version, "end": end.version}
         _log.info("computing a delta from patches", stream=replica.stream, **versions, legs=len(legs))
-        return write_delta(tensors, _until(compose_legs(tensors, old, legs), check), folder, words, threads)
+        return write_delta(tensors, _until(compose_legs(tensors, old, legs, threads), check), folder, words, threads)
 
     with contextlib.ExitStack() as unchecked:
         with contextlib.ExitStack() as slots:

@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import itertools
 import os
-import tempfile
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import IO, Any, Final
 
 import numpy as np
@@ -26,7 +26,7 @@ from numpy.typing import ArrayLike, NDArray
 from ...protocol.codec.encode.differences import COLUMNS, COUNT, NEW, OLD, SIZE, list_differences
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import File, Layout, Role, intern_layout
-from ..checkpoint.mapped_files import MappedFiles
+from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor, TensorTable, delta_file, storing
 
@@ -48,14 +48,14 @@ _Piece = tuple[int, Tensor, int, int]
 """A range of a tensor: its number, the tensor, and the first byte and size."""
 
 Work = Callable[[], Sequence[Change]]
-"""Finds the changes of one stretch of the old version. Stretches follow each other in the order of its tensors."""
+"""Finds the changes in one tile. A delta's works are in the order of its tensors and their elements."""
 
 
 def common_tensors(old: Layout, new: Layout) -> list[Tensor]:
     """The tensors of two versions, in the order of the old one.
 
-    They may stand in other places and files, and what is no tensor may differ. Raises LoadInFullError when a name,
-    dtype or shape does, or when a name is not unique.
+    Their offsets and files may differ, as may everything besides the tensors. Raises LoadInFullError when a name,
+    dtype or shape differs, or when a name is not unique.
     """
     return list(old.derived(_own_tensors)) if old == new else _matched(old, new)
 
@@ -115,6 +115,11 @@ def _by_name(layout: Layout) -> dict[str, tuple[int, str, tuple[int, ...], int]]
 
 def compare(tensors: Sequence[Tensor], old: MappedFiles, new: MappedFiles) -> Iterator[Work]:
     """Yield work that compares two slots. Hold both until it is done, and `check` them afterwards."""
+    return (partial(compare_tile, tile, old, new) for tile in tiles_of(tensors))
+
+
+def tiles_of(tensors: Sequence[Tensor]) -> Iterator[list[_Piece]]:
+    """Cut tensors into lists of pieces with up to _TILE_BYTES."""
     pieces: list[_Piece] = []
     room = _TILE_BYTES
     for number, tensor in enumerate(tensors):
@@ -124,16 +129,19 @@ def compare(tensors: Sequence[Tensor], old: MappedFiles, new: MappedFiles) -> It
             pieces.append((number, tensor, first, size))
             first, room = first + size, (room - size) // 8 * 8
             if not room:
-                yield partial(_compare_slots, pieces, old, new)
+                yield pieces
                 pieces, room = [], _TILE_BYTES
     if pieces:
-        yield partial(_compare_slots, pieces, old, new)
+        yield pieces
 
 
-def _compare_slots(pieces: Sequence[_Piece], old: MappedFiles, new: MappedFiles) -> list[Change]:
-    before, _old_mappings = _addresses(old, [(tensor.old, first, size) for _, tensor, first, size in pieces])
-    after, _new_mappings = _addresses(new, [(tensor.new, first, size) for _, tensor, first, size in pieces])
-    return _changes(pieces, before, after)
+def compare_tile(tile: Sequence[_Piece], old: MappedFiles, new: MappedFiles | Sequence[Bytes]) -> list[Change]:
+    """Return a tile's changes. `new` is the later version's slot, or its bytes for each piece."""
+    before, _old_mappings = _addresses(old, [(tensor.old, first, size) for _, tensor, first, size in tile])
+    if isinstance(new, Sequence):
+        return _changes(tile, before, [address_of(data) for data in new])
+    after, _new_mappings = _addresses(new, [(tensor.new, first, size) for _, tensor, first, size in tile])
+    return _changes(tile, before, after)
 
 
 def _addresses(files: MappedFiles, segments: Sequence[tuple[int, int, int]]) -> tuple[NDArray[np.int64], object]:
@@ -174,29 +182,6 @@ def _changes(pieces: Sequence[_Piece], before: ArrayLike, after: ArrayLike) -> l
     ]
 
 
-@dataclass(slots=True)
-class _Spools:
-    """Unlinked files that collect what the delta is put together from, each of entries of one width."""
-
-    folder: Path
-    table: TensorTable
-    open: dict[tuple[str, int], IO[bytes]] = field(default_factory=dict)
-    written: int = 0
-
-    def add(self, what: str, data: NDArray[Any]) -> None:
-        key = (what, data.dtype.itemsize)
-        if key not in self.open:
-            self.open[key] = tempfile.TemporaryFile(dir=self.folder)  # noqa: SIM115 -- closed by `close`
-        self.written += data.nbytes
-        self.table.check_size(self.written)
-        self.open[key].write(np.ascontiguousarray(data).data.cast("B") if data.size else b"")
-
-    def close(self) -> None:
-        for spool in self.open.values():
-            with suppress(OSError):  # closing flushes, which fails again on a full disk
-                spool.close()
-
-
 def write_delta(
     tensors: Sequence[Tensor], works: Iterable[Work], folder: Path, words: Mapping[str, str], threads: int
 ) -> IO[bytes]:
@@ -205,22 +190,24 @@ def write_delta(
     Memory stays bounded; `folder` takes twice the delta for a moment. The widest entries come first, so that all are
     aligned. Raises LoadInFullError, NoSpaceError, and what the works raise.
     """
-    spools, counts = _Spools(folder, TensorTable(tensors)), np.zeros(len(tensors), np.int64)
-    with storing(folder), closing(spools):
-        for changes in _in_order(works, threads):
-            for change in changes:
-                counts[change.tensor] += change.positions.size
-                spools.add("indices", change.positions.astype(f"<i{tensors[change.tensor].index_width}", copy=False))
-                spools.add("values", change.values)
-        with delta_file(spools.table, counts, folder, words) as (out, _):
-            for key in sorted(spools.open, key=lambda key: (-key[1], key[0])):
-                spools.open[key].flush()
-                _append(out.fileno(), spools.open[key].fileno())
+    table, counts, size_bytes = TensorTable(tensors), np.zeros(len(tensors), np.int64), 0
+    with storing(folder), ExitStack() as stack:
+        spools = defaultdict[tuple[int, str], IO[bytes]](lambda: stack.enter_context(TemporaryFile(dir=folder)))
+        for change in itertools.chain.from_iterable(_in_order(works, threads)):
+            counts[change.tensor] += change.positions.size
+            indices = change.positions.astype(f"<i{tensors[change.tensor].index_width}", copy=False)
+            table.check_size(size_bytes := size_bytes + indices.nbytes + change.values.nbytes)
+            for what, data in ("indices", indices), ("values", change.values):
+                spools[-data.itemsize, what].write(np.ascontiguousarray(data).data)
+        with delta_file(table, counts, folder, words) as (out, _):
+            for _key, spool in sorted(spools.items()):
+                spool.flush()
+                _append(out.fileno(), spool.fileno())
             return out
 
 
 def _in_order(works: Iterable[Work], threads: int) -> Iterator[Sequence[Change]]:
-    """Results in the order of the works, of which a few are under way at a time."""
+    """Run a few works at a time, and yield their results in order."""
     source = iter(works)
     running: deque[Future[Sequence[Change]]] = deque()
     with ThreadPoolExecutor(threads, thread_name_prefix="delta") as pool:
@@ -236,7 +223,7 @@ def _in_order(works: Iterable[Work], threads: int) -> Iterator[Sequence[Change]]
 
 
 def _append(out: int, source: int) -> None:
-    """Copy all of a file behind what is in another, within the kernel."""
+    """Append a whole file to another, within the kernel."""
     offset = 0
     while sent := os.sendfile(out, source, offset, _COPY_BYTES):
         offset += sent

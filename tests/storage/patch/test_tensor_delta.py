@@ -164,7 +164,8 @@ def test_versions_that_are_the_same_have_an_empty_delta(stream, tmp_path):
 
 
 def test_a_chain_gives_what_the_slots_give(stream, tmp_path, monkeypatch):
-    """Each transition is cut into chunks at other places, so no stretch of one is a stretch of another."""
+    """The windows, and the chunks of each patch, all end at different places."""
+    monkeypatch.setattr(tensor_delta, "_TILE_BYTES", 1000)
     for version in range(1, 5):
         stream.add(version, model(1, version) | {"trainer_state.json": b"x" * 1000 * version})
     stream.commit(None, 1)
