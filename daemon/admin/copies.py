@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from ...protocol.gossip.state import Gossip
+from ...protocol.gossip.records import Records
 from ...protocol.swarm.holdings import encoded_by
 from ...protocol.wire.reports import Order
 from ...storage.pins import list_pins
@@ -26,7 +26,7 @@ _ASKED: Final = 16
 class Copies:
     """What `node` stores. `committed` has the newest version that it has committed in each stream."""
 
-    gossip: Gossip
+    gossip: Records
     node: bytes
     inventory: StateInventory
     committed: Mapping[str, Order]

@@ -52,7 +52,7 @@ class Keeper:
         self, home: Home, settings: Settings, config: Config, driver: SwarmDriver, hosts: FleetService
     ) -> None:
         self._home, self._secrets, self._settings, self._config = home, settings.secrets, settings, config
-        self._driver, self._gossip, self._hosts = driver, driver.swarm.gossip, hosts
+        self._driver, self._gossip, self._hosts = driver, driver.view.records, hosts
         self._state = State.load(home)
         self._lock = asyncio.Lock()
         self._saved: object = None

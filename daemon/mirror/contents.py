@@ -148,7 +148,7 @@ class StreamContents:
             self._deleting -= frozenset(names)
 
     async def _chunks(self, patch: Transition) -> Mapping[int, Entry] | None:
-        state = self._context.driver.swarm.downloader.inventory.patches.get(patch.attempt)
+        state = self._context.driver.view.patches.get(patch.attempt)
         if state is not None and state.named == state.expected():
             return state.chunks
         chunks: dict[int, Entry] = {}

@@ -113,7 +113,7 @@ async def keep_addresses(
         try:
             tokens = [] if state.is_unstored else await asyncio.to_thread(_valid_invites, driver)
             # A membership that has expired since needs no new object, because its node could read this one.
-            rights = tokens, state.roster.data, record_scopes(driver.swarm.gossip.members.revoked_digest, time.time())
+            rights = tokens, state.roster.data, record_scopes(driver.view.records.members.revoked_digest, time.time())
             if sealed_for != (rights, most):
                 locator_keys, node_keys = await asyncio.to_thread(_readers, driver, *rights)
                 sealed = await asyncio.to_thread(sealer.seal, locator_keys, node_keys[:most])
@@ -133,14 +133,14 @@ async def keep_addresses(
 
 def _valid_invites(driver: SwarmDriver) -> list[bytes]:
     usable = invites.usable(Home(driver.identity.keys.parent).invites, now_s=time.time())
-    return [each for each in usable if not driver.swarm.gossip.members.is_revoked(invite_key_id(each))]
+    return [each for each in usable if not driver.view.records.members.is_revoked(invite_key_id(each))]
 
 
 def _readers(
     driver: SwarmDriver, tokens: list[bytes], encoded_roster: bytes, shared_scopes: list[bytes]
 ) -> tuple[list[bytes], list[bytes]]:
     """Return the locator keys and the node keys that may learn the addresses."""
-    own, members = driver.identity, driver.swarm.gossip.members
+    own, members = driver.identity, driver.view.records.members
     known, scopes = roster.decode(encoded_roster), tokens.copy()
     remaining = roster.remaining(known, members)
     # A former member may have the head's latest record: from a lagging peer, or from before it was turned away.

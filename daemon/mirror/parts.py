@@ -25,14 +25,14 @@ _REQUESTS: Final = 4
 def sharded_patches(driver: SwarmDriver, stream: str) -> Iterator[Transition]:
     """Yield the stream's patches of several parts whose chunks this node knows by name."""
     for patch in driver.view.with_metadata(stream):
-        state = driver.swarm.downloader.inventory.patches[patch.attempt]
+        state = driver.view.patches[patch.attempt]
         if len(patch.parts) > 1 and state.named == state.expected():
             yield patch
 
 
 def part_chunks(driver: SwarmDriver, patch: Transition, part: TransitionPart) -> list[tuple[bytes, int]]:
     """Return the name and size of each data chunk of a part."""
-    state = driver.swarm.downloader.inventory.patches[patch.attempt]
+    state = driver.view.patches[patch.attempt]
     return [state.entry(ordinal) for ordinal in range(part.first, part.first + part.count)]
 
 
@@ -41,7 +41,7 @@ def _current(driver: SwarmDriver, stream: str, patches: list[Transition]) -> lis
 
     Only these are uploaded again when the mirror loses them. The head may have deleted older ones on purpose.
     """
-    gossip = driver.swarm.gossip
+    gossip = driver.view.records
     head = gossip.head_digest(stream)
     chain = bootstrap_chain(gossip.routes(stream), head) if head and patches else []
     start = min(((each.epoch, each.version) for each in chain), default=(0, 0))
@@ -79,8 +79,8 @@ class PartUploader:
 
     async def _upload_new(self) -> None:
         driver = self._driver
-        self._done = {each for each in self._done if each[1] in driver.swarm.downloader.inventory.patches}
-        records = [each for stream, each in driver.swarm.gossip.mirrors.items() if self._selects(stream)]
+        self._done = {each for each in self._done if each[1] in driver.view.patches}
+        records = [each for stream, each in driver.view.records.mirrors.items() if self._selects(stream)]
         self._audit_at_s = {each.place: self._audit_at_s.get(each.place, 0.0) for each in records}
         for record in records:
             await self._upload_stream(record)

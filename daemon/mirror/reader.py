@@ -16,7 +16,7 @@ import structlog
 
 from ...protocol.backoff import doubled
 from ...protocol.errors import ProtocolError
-from ...protocol.gossip.state import Gossip
+from ...protocol.gossip.records import Records
 from ...protocol.ids import short
 from ...protocol.swarm.mirror_fallback import Order
 from ...protocol.wire.manifest import MirrorRecord, Transition
@@ -89,7 +89,7 @@ class Reader:
 
     async def _looking(self) -> None:
         while True:
-            for stream, record in list(self._driver.swarm.gossip.mirrors.items()):
+            for stream, record in list(self._driver.view.records.mirrors.items()):
                 if not self._follows(stream) or self._owns(stream):
                     self._tags.pop(stream, None)
                     continue
@@ -114,12 +114,12 @@ class Reader:
 
     def _is_needed(self, stream: str) -> bool:
         """Whether nobody is there to be asked, or nobody has what is wanted."""
-        swarm = self._driver.swarm
-        return not any(swarm.connected()) or swarm.downloader.mirror_fallback.lacks(stream, time.monotonic())
+        view = self._driver.view
+        return not any(view.connected()) or view.needs_mirror(stream)
 
     def problems(self) -> list[str]:
         """Streams whose list cannot be read, and why."""
-        mirrored = self._driver.swarm.gossip.mirrors
+        mirrored = self._driver.view.records.mirrors
         return [
             f"stream {stream} cannot be read from the mirror: {what}"
             for stream, what in self._problems.items()
@@ -139,7 +139,7 @@ class Reader:
         except (NotThereError, AccessDeniedError) as error:
             if must_exist:
                 raise
-            self._driver.swarm.downloader.mirror_fallback.holds(stream, frozenset())
+            self._driver.mirror_fallback.holds(stream, frozenset())
             self._failures.pop(stream, None)
             self._problems.pop(stream, None)
             self._tags.pop(stream, None)
@@ -155,7 +155,7 @@ class Reader:
             for what in self._driver.learn(objects):
                 self._tell(stream, f"the mirror's index has an invalid record: {what}")
             self._tags[stream] = record, got.tag
-            self._driver.mirror_holds(stream, listed_attempts(self._driver.swarm.gossip, objects))
+            self._driver.mirror_holds(stream, listed_attempts(self._driver.view.records, objects))
         self._failures.pop(stream, None)
         self._problems.pop(stream, None)
         self._wake.set()
@@ -166,7 +166,7 @@ class Reader:
         """Begin to take what is to be taken now, within the limits."""
         room = self._limit_bytes - sum(self._fetching.values())
         while len(self._fetching) < FETCHES and room > 0:
-            orders = self._driver.swarm.downloader.mirror_fallback.orders(1, time.monotonic(), self._follows)
+            orders = self._driver.mirror_fallback.orders(1, time.monotonic(), self._follows)
             if not orders:
                 return
             for order in orders:
@@ -191,12 +191,12 @@ class Reader:
         except BucketError as error:
             self._tell(order.stream, f"could not read the mirror: {error}")
         finally:
-            self._driver.swarm.downloader.mirror_fallback.close(order, time.monotonic(), arrived=arrived, lacks=lacks)
+            self._driver.mirror_fallback.close(order, time.monotonic(), arrived=arrived, lacks=lacks)
 
     async def _take(self, order: Order) -> Kept:
         """Take one chunk into the store, if it is right. Raises BucketError."""
         await self._driver.peers.chunk_io.allowed()
-        record = self._driver.swarm.gossip.mirrors.get(order.stream)
+        record = self._driver.view.records.mirrors.get(order.stream)
         if record is None:
             raise BucketError(f"stream {order.stream} was deleted", remedy="")
         got = await self._bucket.get(chunk_path(record, order.name), order.size)
@@ -209,7 +209,7 @@ class Reader:
 
     def _tell(self, stream: str, what: str, **more: str) -> None:
         """Say what is wrong, once; the operator sees it in the stream's status while the mirror is needed."""
-        if self._is_inherited and not self._driver.swarm.downloader.mirror_fallback.lacks(stream, time.monotonic()):
+        if self._is_inherited and not self._driver.view.needs_mirror(stream):
             return
         if self._said.get(stream) != what:
             self._said[stream] = what
@@ -219,7 +219,7 @@ class Reader:
             self._report(stream, what)
 
 
-def listed_attempts(gossip: Gossip, objects: list[tuple[ObjectKind, bytes]]) -> frozenset[bytes]:
+def listed_attempts(gossip: Records, objects: list[tuple[ObjectKind, bytes]]) -> frozenset[bytes]:
     """Return the publish IDs of the patches in an index whose records gossip has verified."""
     names = [object_digest(data, Transition) for kind, data in objects if kind is ObjectKind.TRANSITION]
     return frozenset(gossip.transitions[name].attempt for name in names if name in gossip.transitions)

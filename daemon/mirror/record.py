@@ -30,10 +30,10 @@ def current_record(context: PublishContext, key: Ed25519PrivateKey, stream: str,
 
     A new URL alone keeps the index's key, because an isolated host could not learn another. Raises StorageError.
     """
-    gossip, url = context.driver.swarm.gossip, url if len(url.encode()) <= MAX_MIRROR_URL else ""
+    gossip, url = context.driver.view.records, url if len(url.encode()) <= MAX_MIRROR_URL else ""
     known, epoch, revoked = gossip.mirrors.get(stream), gossip.streams[stream].epoch, gossip.members.revoked
     is_fenced = context.driver.fence.is_on
-    if known and known.is_fenced and not is_fenced and context.driver.swarm.unconfirmed():
+    if known and known.is_fenced and not is_fenced and context.driver.view.unconfirmed():
         url, is_fenced = known.url, True  # `restore_evidence` still needs them
     if known is None or known.epoch != epoch or known.serial < revoked:
         place = secrets.token_bytes(16) if known is None else known.place

@@ -30,7 +30,7 @@ class RecoveryObjects:
     def __init__(self, bucket: Bucket, driver: SwarmDriver) -> None:
         self._bucket = bucket
         self._driver = driver
-        self._gossip = driver.swarm.gossip
+        self._gossip = driver.view.records
         self._identity = driver.identity
         self._stored: dict[bytes, tuple[Recovery, int]] = {}  # with its size, by place
         self._written_for: dict[bytes, object] = {}

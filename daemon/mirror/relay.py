@@ -7,8 +7,7 @@ from typing import Final
 
 from ...protocol.chain.durability import MIRROR
 from ...protocol.gossip.presence import downloads
-from ...protocol.swarm.core import Swarm
-from ...protocol.swarm.holdings import Holdings
+from ..net.driver import SwarmDriver
 
 STALLED_S: Final = 8.0
 """A host that reads the mirror itself offers a new chunk within this time."""
@@ -17,17 +16,17 @@ STALLED_S: Final = 8.0
 class MirrorRelay:
     """Notices the hosts that wait for a version that only the mirror has."""
 
-    def __init__(self, swarm: Swarm) -> None:
-        self._swarm = swarm
+    def __init__(self, driver: SwarmDriver) -> None:
+        self._driver = driver
         self._progress: dict[str, tuple[int, float]] = {}  # by stream: the chunks that hosts offer, and since when
 
     def check(self, stream: str, target: bytes) -> None:
         """Fetch the patches to the mirror's newest version, `target`, if the connected hosts get none of them."""
-        swarm, planner, before = self._swarm, self._swarm.downloader.planner, self._progress.pop(stream, None)
-        hosts = [peer for peer in swarm.connected() if peer.record and downloads(peer.record, stream)]
-        if stream not in planner.seeding or not hosts:
+        view, before = self._driver.view, self._progress.pop(stream, None)
+        hosts = [peer for peer in view.connected() if peer.record and downloads(peer.record, stream)]
+        if not view.is_seeding(stream) or not hosts:
             return
-        holdings = Holdings.of(swarm, stream)
+        holdings = view.holdings(stream)
         if holdings.without({MIRROR}).recipe(target) or not (recipe := holdings.recipe(target)):
             return
         offers = [[peer.offers.advertised(each.attempt) for each in recipe.chain] for peer in hosts]
@@ -35,6 +34,4 @@ class MirrorRelay:
         now_s, total = time.monotonic(), sum(part.count for each in recipe.chain for part in each.parts)
         _, since_s = self._progress[stream] = before if before and before[0] == sum(counts) else (sum(counts), now_s)
         if now_s - since_s >= STALLED_S and max(counts) < max(total, 1):
-            for patch in recipe.chain:
-                if state := swarm.downloader.inventory.patches.get(patch.attempt):
-                    planner.relay(state, hosts[0].number)
+            self._driver.relay(recipe.chain, hosts[0].number)

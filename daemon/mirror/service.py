@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib.util
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -64,10 +63,10 @@ class MirrorService:
         """May be replaced while the service runs."""
         self.context, self.key, self.replica = context, key, replica
         self.follows, self.owns, self.report = follows, owns, report
-        self._swarm = context.driver.swarm
+        self._view = context.driver.view
         self._sessions: dict[str, _Session] = {}  # by URL
         self._unusable: dict[str, str] = {}  # by URL
-        self._swarm.downloader.mirror_fallback.unread = self._unread
+        context.driver.mirror_fallback.unread = self._unread
         context.driver.fence.open_store = _open_store
         context.driver.signed_before |= signed_before(context.catalog)
         self.pins = pins
@@ -75,7 +74,7 @@ class MirrorService:
 
     def url_of(self, stream: str) -> str:
         """Return the URL at which this node uses a stream's mirror, or ""."""
-        record = self._swarm.gossip.mirrors.get(stream)
+        record = self._view.records.mirrors.get(stream)
         return (self.config.url or inherited_url(record)) if record and self.follows(stream) else ""
 
     def problems(self) -> list[str]:
@@ -83,10 +82,10 @@ class MirrorService:
         if self.config.url:
             return self._problems_at(self.config.url)
         problems = []
-        for stream in self._swarm.gossip.mirrors:
+        for stream in self._view.records.mirrors:
             if (url := self.url_of(stream)) and self.owns(stream):
                 problems.append(f"stream {stream} is not mirrored: this head has no mirror.url; it was {url}")
-            elif url and self._swarm.downloader.mirror_fallback.lacks(stream, time.monotonic()):
+            elif url and self._view.needs_mirror(stream):
                 problems += self._problems_at(url)
         return list(dict.fromkeys(problems))
 
@@ -111,7 +110,7 @@ class MirrorService:
             while True:
                 self._withdraw_url()
                 is_changed, config = config != self.config, self.config
-                before, used = used, {stream: self.url_of(stream) for stream in self._swarm.gossip.mirrors}
+                before, used = used, {stream: self.url_of(stream) for stream in self._view.records.mirrors}
                 wanted = {config.url, *used.values()} - {""}
                 for url in [url for url in running if is_changed or url not in wanted]:
                     running[url].cancel()
@@ -140,7 +139,7 @@ class MirrorService:
 
     def _withdraw_url(self) -> None:
         """Stop other nodes from using a mirror that was taken out of this head's configuration."""
-        for stream, record in list(self._swarm.gossip.mirrors.items()):
+        for stream, record in list(self._view.records.mirrors.items()):
             if record.url and self.key is not None and not self.config.url and self.owns(stream):
                 with contextlib.suppress(StorageError):  # `problems` names the stream meanwhile
                     if stream in written_records(self.context.catalog):
@@ -190,7 +189,7 @@ class _Session:
         self._parts = None
         if bucket.is_writable and (is_own or urlsplit(url).scheme != "file"):  # no other machine names files to write
             self._parts = PartUploader(bucket, context.driver, is_here, is_inherited=not is_own)
-        self._owned: Callable[[], list[str]] = lambda: list(filter(owns, context.driver.swarm.gossip.streams))
+        self._owned: Callable[[], list[str]] = lambda: list(filter(owns, context.driver.view.records.streams))
         self._failures: dict[str, str] = {}
 
     def problems(self) -> list[str]:

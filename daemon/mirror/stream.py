@@ -44,7 +44,7 @@ class StreamMirror:
     def __init__(self, bucket: Bucket, context: PublishContext, record: MirrorRecord, uploads: int) -> None:
         self._bucket = bucket
         self._driver = context.driver
-        self._gossip = context.driver.swarm.gossip
+        self._gossip = context.driver.view.records
         self._stream = record.stream
         self.record = record
         """The record under whose key the stored index is encrypted."""
@@ -156,7 +156,7 @@ class StreamMirror:
 
     def _retained(self) -> list[Transition]:
         """Return the patches that the head retains, oldest first. Of a sharded one, it may have only the metadata."""
-        states, known = self._driver.swarm.downloader.inventory.patches, self._driver.view.with_metadata(self._stream)
+        states, known = self._driver.view.patches, self._driver.view.with_metadata(self._stream)
         here = (each for each in known if each.parts[1:] or states[each.attempt].complete())
         return sorted(here, key=lambda each: (each.order, each.kind))
 

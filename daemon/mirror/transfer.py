@@ -36,7 +36,7 @@ class Transfer:
         self._store = context.store
         self._contents = contents
         self._uploads = uploads
-        self._states = context.driver.swarm.downloader.inventory.patches
+        self._states = context.driver.view.patches
         self._ask_at_s: dict[bytes, float] = {}  # by publish ID: from when on peers are asked
         self._copied = 0
 
@@ -107,7 +107,7 @@ class Transfer:
 
     def _offered(self, patch: Transition) -> ChunkSet:
         offered = ChunkSet()
-        for peer in self._driver.swarm.connected():
+        for peer in self._driver.view.connected():
             offered.update(peer.offers.of(patch.attempt) or ChunkSet())
         return offered
 
@@ -117,7 +117,7 @@ class Transfer:
         asked: list[int] = []
         with driver.peers.chunk_io.diverting(name) as arrival:
             while not arrival.done():
-                peers = list(driver.swarm.connected())
+                peers = list(driver.view.connected())
                 pending = (peer.request(peer.by_name[name]) for peer in peers if name in peer.by_name)
                 if not any(each and not each.late for each in pending):
                     peers = [

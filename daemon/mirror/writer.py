@@ -19,7 +19,6 @@ from ...protocol.backoff import doubled
 from ...protocol.chain.bootstrap_chain import bootstrap_chain
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import ProtocolError
-from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.manifest import MirrorRecord, Route
 from ...protocol.wire.mirror_index import chunk_path, list_path
 from ...storage.errors import StorageError
@@ -101,14 +100,14 @@ class Writer:
         self._replica = replica
         self._context = context
         self._driver = context.driver
-        self._gossip = context.driver.swarm.gossip
+        self._gossip = context.driver.view.records
         self._key = key
         self._owns = owns
         self._look = look
         self._recovery = RecoveryObjects(bucket, context.driver)
         self.has_recovered = False
         self._recovered_s = 0.0
-        self._relay = MirrorRelay(context.driver.swarm)
+        self._relay = MirrorRelay(context.driver)
         self._places: dict[str, StreamMirror] = {}
         self._writes = _Retries("could not write to the mirror; will retry")
         self._upkeep = _Retries("could not list or clean up the mirror; will retry")
@@ -263,7 +262,7 @@ class Writer:
     def _out_of_reach(self, stream: str, place: StreamMirror) -> bytes:
         """Return the manifest of a version that the fleet has, and that only a snapshot can bring into the mirror."""
         is_stuck = place.stuck_s >= STUCK_S and stream not in self._writes.errors
-        recipe = Holdings.of(self._driver.swarm, stream).newest() if is_stuck else None
+        recipe = self._driver.view.holdings(stream).newest() if is_stuck else None
         version = self._gossip.manifests.get(recipe.target) if recipe else None
         return recipe.target if recipe and version and (version.epoch, version.version) > place.newest else b""
 
@@ -272,7 +271,7 @@ class Writer:
         chain = bootstrap_chain(self._gossip.routes(stream), self._gossip.head_digest(stream) or b"")
         missing = [each for each in chain if each.attempt not in place.contents.whole]
         makers = {part.node for each in missing for part in each.parts if part.count}
-        return bool(makers) and makers <= {peer.node for peer in self._driver.swarm.connected()}
+        return bool(makers) and makers <= {peer.node for peer in self._driver.view.connected()}
 
     async def _replace_snapshot(self, stream: str) -> None:
         """Make a snapshot for a mirror that is stuck, unless a trainer or the head's own upkeep is faster."""

@@ -18,9 +18,8 @@ import msgspec
 from ...protocol.chain.durability import Recipe
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import LIVELY_S, said_at_s
-from ...protocol.gossip.state import MAX_STREAMS, Gossip
+from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.ids import StreamName, digest
-from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.framing import MAX_FRAME_BYTES, FrameDecoder, encode_frame
 from ...protocol.wire.reports import Order
@@ -30,14 +29,15 @@ from ...storage.errors import StorageError
 from ..pki import tls
 from ..pki.identity import Identity
 from .dial_policy import DialPolicy
+from .view import View
 
 _EXCHANGE_S: Final = 30.0
 _Question = Annotated[list[StreamName], msgspec.Meta(max_length=MAX_STREAMS)]
 
 
-async def sync_recipe(swarm: Swarm, store: ChunkStore, recipe: Recipe | None) -> None:
+async def sync_recipe(view: View, store: ChunkStore, recipe: Recipe | None) -> None:
     """Make a recipe's patches on this node durable, since downloads are not. Raises StorageError or OSError."""
-    known = swarm.downloader.inventory.patches
+    known = view.patches
     states = (known[patch.attempt] for patch in recipe.chain if patch.attempt in known) if recipe else ()
     if names := {name for state in states if state.complete() for name, _ in (*state.meta, *state.chunks.values())}:
         await asyncio.to_thread(store.sync, names)
@@ -46,15 +46,15 @@ async def sync_recipe(swarm: Swarm, store: ChunkStore, recipe: Recipe | None) ->
 class CopyQueries:
     """Answers members, one question of each at a time."""
 
-    def __init__(self, swarm: Swarm, store: ChunkStore) -> None:
-        self._swarm = swarm
+    def __init__(self, view: View, store: ChunkStore) -> None:
+        self._view = view
         self._store = store
         self._asking: set[bytes] = set()
 
     async def answer(self, node_key: bytes, streams: tls.Streams) -> None:
         """Answer from this node, its connected peers and the mirror. After any failure, the member gets no answer."""
         (reader, writer), node = streams, digest(node_key)
-        if node in self._asking or self._swarm.gossip.members.is_revoked(node):
+        if node in self._asking or self._view.records.members.is_revoked(node):
             writer.transport.abort()
             return
         self._asking.add(node)
@@ -70,13 +70,13 @@ class CopyQueries:
 
     async def _newest(self, stream: str, leaving: bytes) -> Order | None:
         await asyncio.sleep(0)
-        others = Holdings.of(self._swarm, stream).without({leaving})
-        await sync_recipe(self._swarm, self._store, recipe := others.newest())
+        others = self._view.holdings(stream).without({leaving})
+        await sync_recipe(self._view, self._store, recipe := others.newest())
         return others.order_of(recipe)
 
 
 async def ask(
-    own: Identity, policy: DialPolicy, gossip: Gossip, address: str, streams: Sequence[str]
+    own: Identity, policy: DialPolicy, gossip: Records, address: str, streams: Sequence[str]
 ) -> dict[str, Order | None]:
     """Return the newest version of each stream that remains without this node, by the member at `address`.
 
@@ -103,7 +103,7 @@ async def ask(
     return {}
 
 
-def _by_records(gossip: Gossip, stream: str, running: bytes, leaving: bytes) -> Order | None:
+def _by_records(gossip: Records, stream: str, running: bytes, leaving: bytes) -> Order | None:
     """Answer for a node of an earlier release.
 
     If it is the head, nobody can vouch for the hosts that cannot be dialed, so their recent records count too.

@@ -79,6 +79,9 @@ class SwarmDriver:
     """Feeds local events to the swarm core and runs its effects. Call its methods on the event loop.
 
     `local` receives the effects that concern this host: new streams, versions, metadata, patch chains and deletions.
+
+    Code outside this package reads the core through `view` and changes it through this class. Three parts of the core
+    are driven directly by their users: `mirror_fallback`, `reports` and `assembling`.
     """
 
     def __init__(
@@ -100,6 +103,9 @@ class SwarmDriver:
         )
         self.swarm = Swarm(settings, store.has, random.Random(secrets.randbits(64)))  # noqa: S311
         self.view = View(self.swarm)
+        self.mirror_fallback = self.swarm.downloader.mirror_fallback
+        self.reports = self.swarm.reports
+        self.assembling = self.swarm.assembling
         self.node = identity.node_id
         self.identity = identity
         self.addresses = config.node.addresses
@@ -143,7 +149,7 @@ class SwarmDriver:
         self.handshaker = Handshaker(
             self.swarm, issuer, client_tls, DialPolicy(config.node), self.peers.run_peer, self._dial_failed
         )
-        self.handshaker.accept_query = CopyQueries(self.swarm, store).answer
+        self.handshaker.accept_query = CopyQueries(self.view, store).answer
         self._gossip_store = GossipStore(catalog)
         self._wake = asyncio.Event()
         self._wakes_s = 0.0  # the core's next scheduled tick
@@ -152,6 +158,27 @@ class SwarmDriver:
         self._slicing = asyncio.Lock()
 
     # -- lifecycle ------------------------------------------------------------------------------------------
+
+    def consult(
+        self,
+        *,
+        room: Callable[[str, int, int], bool],
+        committed: Callable[[str], tuple[Order, Order] | None],
+        needs_before: Callable[[str, Order], bool],
+        held_spans: Callable[[str], list[tuple[Order, Order]]],
+    ) -> None:
+        """Set the callbacks that tell the core whether a download fits, and which old records this host needs."""
+        self.swarm.downloader.planner.room = room
+        self.swarm.expiry.committed, self.swarm.expiry.needs_before = committed, needs_before
+        self.swarm.gossip.held_spans = held_spans
+
+    def doubt_while(self, reason: Callable[[], str]) -> None:
+        """Set the callback that answers `view.unconfirmed`."""
+        self.swarm.unconfirmed = reason
+
+    def seed_from_start(self, stream: str) -> None:
+        """Download no versions of a stream. Once the swarm runs, use `set_seeding`."""
+        self.swarm.downloader.planner.seeding.add(stream)
 
     @asynccontextmanager
     async def running(self, listening: socket.socket | None) -> AsyncIterator[None]:
@@ -239,6 +266,17 @@ class SwarmDriver:
         """Return what keeps this node from connecting, downloading or using its TCP settings."""
         return [*self.handshaker.problems(), *self.view.problems(), *self.peers.uplink.problems()]
 
+    def addresses_of(self, node: bytes, *, or_seed: bool = False) -> list[str]:
+        """Return where to dial a node. A working connection's address is first, since the record may not list it."""
+        links = (self.peers.by_number.get(each.number) for each in self.swarm.connected() if each.node == node)
+        dialed = (each.address for each in links if each and each.address)
+        record, seeds = self.swarm.gossip.nodes.get(node), self.swarm.settings.seeds[:1] if or_seed else ()
+        return list(dict.fromkeys([*dialed, *(record.addresses if record else ()), *seeds]))
+
+    def dial_seeds(self, *, always: bool) -> None:
+        """Set whether the seeds are dialed even while this node has peers."""
+        self.swarm.dialer.needs_seeds = always
+
     def add_page(self, signed: bytes) -> None:
         """Send peers an index page that was created here."""
         self.swarm.downloader.add_index_page(signed, -1, self._now())
@@ -300,6 +338,12 @@ class SwarmDriver:
     def replan(self, stream: str) -> None:
         """Choose the chain to the latest version again."""
         self.swarm.downloader.planner.plan(stream)
+
+    def relay(self, patches: Iterable[Transition], peer: int) -> None:
+        """Fetch patches of a stream that this node only seeds, for the peer with this connection number."""
+        for patch in patches:
+            if state := self.view.patches.get(patch.attempt):
+                self.swarm.downloader.planner.relay(state, peer)
 
     def forget_chunks(self, attempt: bytes) -> None:
         """Record that the chunks of a patch were deleted."""
@@ -364,10 +408,11 @@ class SwarmDriver:
             wait_s = self.renewal.said_s + self.record_lag_s - self._now()
             self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._announce_record)
 
-    def set_follow(self, follow: tuple[str, ...]) -> None:
+    def set_follow(self, follow: tuple[str, ...], *, announce: bool = True) -> None:
         """Follow and advertise other streams. The replicas of those that are left out must have stopped."""
         self.swarm.set_follow(follow, self._now())
-        self._announce_record()
+        if announce:
+            self._announce_record()
 
     def unfollow(self, stream: str) -> None:
         """Stop fetching a stream and advertising a version of it."""
@@ -458,7 +503,7 @@ class SwarmDriver:
     # -- effects --------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Run the effects of a direct call into `swarm`."""
+        """Run the effects of a direct call into the core."""
         self._run_effects()
 
     def _run_effects(self) -> None:

@@ -7,9 +7,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from ...protocol.swarm.core import Swarm
 from .data.congestion import Reading
 from .peer import Peer
+from .view import View
 
 LAN_RATE: Final = 10e9 / 8
 """Bytes per second assumed for a nearby peer that has received too little to be measured."""
@@ -18,13 +18,12 @@ MEASURED_BYTES: Final = 256 * 1024
 """A connection that has delivered less is still in slow start."""
 
 
-def link_rate(swarm: Swarm, peers: Mapping[int, Peer], stream: str) -> float:
+def link_rate(view: View, peers: Mapping[int, Peer], stream: str) -> float:
     """Return the bytes per second to the slowest site, or 0 if a site's rate is unknown or nobody follows."""
-    followers = {node: each.site for node, each in swarm.presence.assignable(stream).items() if node != swarm.node}
+    followers = {node: each.site for node, each in view.assignable(stream).items() if node != view.node}
     rates = defaultdict(list)
-    for number, peer in peers.items():
-        state = swarm.peers.get(number)
-        if state is not None and state.node in followers:
+    for state in view.connected():
+        if state.node in followers and (peer := peers.get(state.number)):
             rates[followers[state.node]].append(peer_rate(filter(None, (lane.read() for lane in peer.lanes))))
     known = ([rate for rate in rates[site] if rate] for site in set(followers.values()))
     return min((statistics.median_low(each) if each else 0.0 for each in known), default=0.0)

@@ -9,7 +9,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from ...protocol.chain.bootstrap_chain import hosted_versions, needed_chain
+from ...protocol.chain.bootstrap_chain import bootstrap_chain
 from ...protocol.chain.durability import MIRROR, Holding, Recipe, find_recipe
 from ...protocol.gossip.records import Records
 from ...protocol.ids import short
@@ -46,6 +46,8 @@ class Plan(Protocol):
     @property
     def restore(self) -> AbstractSet[bytes]: ...  # noqa: D102
     @property
+    def relayed_for(self) -> Collection[object]: ...  # noqa: D102
+    @property
     def metadata_of(self) -> frozenset[bytes]: ...  # noqa: D102
 
 
@@ -69,6 +71,10 @@ class View:
         self.follows = swarm.follows
         self.has_old_followers = swarm.has_old_followers
         self.is_receiving_history = swarm.is_receiving_history
+        self.is_receiving_any_history = swarm.is_receiving_any_history
+        self.strikes = swarm.scores.strikes
+        self.places = swarm.downloader.inventory.places
+        self.streams_of = swarm.downloader.inventory.streams_of
         self.is_named = swarm.downloader.inventory.is_named
         self.fetch_cost = planner.fetch_cost
         self.near_share = planner.near_share
@@ -103,11 +109,14 @@ class View:
 
     def hosted_versions(self, stream: str) -> frozenset[bytes]:
         """Return the manifest digests of the versions that online hosts have reached."""
-        return hosted_versions(self._swarm.presence, stream)
+        heads = (head for record in self.online().values() for head in record.all_heads)
+        return frozenset(head.manifest for head in heads if head.stream == stream)
 
     def needed_chain(self, stream: str) -> tuple[Transition, ...]:
         """Return the end of the bootstrap chain that no online host has reached. Hosts supply the rest."""
-        return needed_chain(self.records, self._swarm.presence, stream)
+        chain = bootstrap_chain(self.records.routes(stream), self.records.head_digest(stream) or b"")
+        hosted = self.hosted_versions(stream)
+        return chain[max((number for number, patch in enumerate(chain, 1) if patch.target in hosted), default=0) :]
 
     def share_holders(self, manifest: bytes) -> list[PeerState]:
         """Return the connected nodes that published a version. The head comes last, because it asks the others."""
@@ -121,21 +130,29 @@ class View:
         """Return the publish IDs of the patches that the mirror is known to hold."""
         return self._planner.mirrored.get(stream, ())
 
+    def is_any_mirrored(self) -> bool:
+        """Whether the mirror is known to hold a patch of any stream."""
+        return any(self._planner.mirrored.values())
+
+    def unconfirmed(self) -> str:
+        """Return why a restored head may not know the latest versions yet, or ""."""
+        return self._swarm.unconfirmed()
+
     # -- versions and stored patches ------------------------------------------------------------------------
 
     def manifest(self, name: bytes) -> Manifest | None:
         """Return the manifest with this digest, if it is known."""
-        return self._swarm.gossip.manifests.get(name)
+        return self.records.manifests.get(name)
 
     def engine_settings(self, stream: str, manifest: bytes = b"") -> str:
         """Return what a version declares, or what the latest one does if that manifest is not known."""
-        gossip = self._swarm.gossip
+        gossip = self.records
         found = gossip.manifests.get(manifest) or gossip.head(stream)
         return found.engine_settings if found else ""
 
     def transition_to(self, stream: str, manifest: bytes) -> Transition | None:
         """Return a patch that leads to a version and whose metadata is stored, preferring an incremental one."""
-        known, patches = self._swarm.gossip.patches_to(stream, manifest), self.patches
+        known, patches = self.records.patches_to(stream, manifest), self.patches
         found = [each for each in known if each.attempt in patches and not patches[each.attempt].missing_meta()]
         return min(found, key=lambda each: each.kind, default=None)
 
@@ -144,13 +161,13 @@ class View:
         patches = self.patches
         return [
             each
-            for each in self._swarm.gossip.routes(stream)
+            for each in self.records.routes(stream)
             if each.attempt in patches and not patches[each.attempt].missing_meta()
         ]
 
     def entry_patches(self, stream: str) -> list[Transition]:
         """Return the patches of a stream, without the cumulative ones that this node has deleted for their steps."""
-        known, patches = self._swarm.gossip.routes(stream), self.patches
+        known, patches = self.records.routes(stream), self.patches
         others = self._not_steps(stream)
         bases = {each.target for each in others if each.kind is Route.BASE}
         skips = (patches.get(each.attempt) for each in others if each.kind is Route.SKIP and each.source not in bases)
@@ -159,7 +176,7 @@ class View:
 
     def complete(self, stream: str) -> list[Transition]:
         """Return the patches of a stream whose data and metadata chunks are all stored."""
-        return self.complete_among(self._swarm.gossip.routes(stream))
+        return self.complete_among(self.records.routes(stream))
 
     def complete_among(self, patches: Iterable[Transition]) -> list[Transition]:
         """Return those of some patches that are complete."""
@@ -168,7 +185,7 @@ class View:
 
     def _not_steps(self, stream: str) -> list[Transition]:
         step = Route.STEP
-        return [each for each in self._swarm.gossip.routes(stream) if each.kind is not step or not each.source]
+        return [each for each in self.records.routes(stream) if each.kind is not step or not each.source]
 
     def stored_recipe(self, stream: str, target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
         """Return how the complete patches give a version, from nothing or from one of the `copies`.
@@ -186,7 +203,7 @@ class View:
         before, last = self._recipes.get(stream, (starts, None))
         is_open = before == starts and target not in copies and all(each.target != target for each in others)
         if last and is_open and len(self.complete_among(last.chain)) == len(last.chain):
-            rest = search(self.complete_among(self._swarm.gossip.patches_to(stream, target)), [last.target])
+            rest = search(self.complete_among(self.records.patches_to(stream, target)), [last.target])
             found = replace(last, target=target, chain=last.chain + rest.chain) if rest and rest.start else None
         found = found or search(self.complete(stream), copies)
         self._recipes[stream] = starts, found
@@ -208,15 +225,15 @@ class View:
             state = patches.get(patch.attempt)
             return state.named != state.expected() if state else any(part.node == node for part in patch.parts)
 
-        return list(filter(is_unloaded, self._swarm.gossip.transitions.values()))
+        return list(filter(is_unloaded, self.records.transitions.values()))
 
     def knows_own_chunks(self, marks: Mapping[str, Mark], has: Callable[[bytes], bool]) -> bool:
         """Whether the records and indexes here list all that this node has committed or made. `has` tests the store.
 
         A damaged catalog loses records, and a trainer node gets the index of its own part from the head.
         """
-        gossip = self._swarm.gossip
-        for stream in filter(self._swarm.follows, {*gossip.streams, *marks}):
+        gossip = self.records
+        for stream in filter(self.follows, {*gossip.streams, *marks}):
             patches, mark = gossip.routes(stream), marks.get(stream)
             committed = mark[:2] if mark and mark.epoch > gossip.deleted.get(stream, 0) else None
             if gossip.lacks_records(stream) or (committed and all(each.order < committed for each in patches)):
@@ -228,6 +245,24 @@ class View:
         return True
 
     # -- downloads ------------------------------------------------------------------------------------------
+
+    @property
+    def follow(self) -> tuple[str, ...]:
+        """The patterns of the followed streams."""
+        return tuple(self._swarm.settings.follow)
+
+    @property
+    def duplicate_bytes(self) -> int:
+        """The bytes that were downloaded more than once."""
+        return self._swarm.downloader.duplicate_bytes
+
+    def lacks_any_records(self) -> bool:
+        """Whether announced records of any followed stream have yet to arrive."""
+        return any(map(self.records.lacks_records, self._planner.following))
+
+    def needs_mirror(self, stream: str) -> bool:
+        """Whether this node wants chunks of a stream that no peer supplies."""
+        return self._swarm.downloader.mirror_fallback.lacks(stream, time.monotonic())
 
     def plan(self, stream: str) -> Plan | None:
         """Return the state of a stream's download, or None if the stream is not followed."""
@@ -257,18 +292,18 @@ class View:
         if stream in self._planner.seeding:
             return Lag(0, 0.0)
         self.note_versions(stream)
-        published, seen_s = self._swarm.gossip.published(stream), self._first_seen_s[stream]
+        published, seen_s = self.records.published(stream), self._first_seen_s[stream]
         newer = published[bisect_right(published, current) if current else 0 :]
         return Lag(len(newer), time.monotonic() - min(seen_s[each] for each in newer) if newer else 0.0)
 
     def published(self, stream: str) -> list[int]:
         """Return the numbers of a stream's announced versions, of all epochs that gossip remembers."""
-        return [version for _, version in self._swarm.gossip.published(stream)]
+        return [version for _, version in self.records.published(stream)]
 
     def note_versions(self, stream: str) -> None:
         """Start the lag clock of each announced version that is new."""
         known, now_s = self._first_seen_s.get(stream, {}), time.monotonic()
-        self._first_seen_s[stream] = {each: known.get(each, now_s) for each in self._swarm.gossip.published(stream)}
+        self._first_seen_s[stream] = {each: known.get(each, now_s) for each in self.records.published(stream)}
 
     def planned(self, stream: str) -> frozenset[bytes]:
         """Return the publish IDs of the planned chain to the latest version."""
@@ -280,7 +315,7 @@ class View:
 
         A newer snapshot makes such a chain redundant, but deleting it would throw those peers back to the start.
         """
-        gossip, needed = self._swarm.gossip, set()
+        gossip, needed = self.records, set()
         for node, begun in self._swarm.downloader.uploader.bootstraps.items():
             if stream not in begun or node not in gossip.nodes:
                 continue

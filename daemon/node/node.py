@@ -195,7 +195,7 @@ class Node:
         self._evidence = RestoreEvidence(self.driver)
         if NOT_SERVED in config.streams.follow:
             served = filter(config.streams.follows, served_streams.load(chunks.parent))
-            self.driver.swarm.set_follow(tuple(served), time.monotonic())
+            self.driver.set_follow(tuple(served), announce=False)
         context = PublishContext(
             self.driver,
             store,
@@ -219,10 +219,7 @@ class Node:
         )
         self.driver.peers.blocks.read, self.driver.peers.ranges.fill = relay, relay.fill
         room = Reservations(space, chunks, self._slots_of)
-        self.driver.swarm.downloader.planner.room = room.ask
-        self.driver.swarm.expiry.committed = self._committed
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
-        self.driver.swarm.expiry.needs_before = retention.needs_before
         self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)
         pins = PinStore(chunks.with_name("pins"))
         self._held_copies = HeldStore(slot_dir, chunks.parent, space)
@@ -231,7 +228,7 @@ class Node:
             config.mirror,
             context,
             self._key,
-            follows=self.driver.swarm.follows,
+            follows=self.driver.view.follows,
             owns=self.publisher.owns,
             report=self._report,
             replica=self.replicas.get,
@@ -247,7 +244,7 @@ class Node:
         lives = Timelines(observe, quiet=bool(right and right.job))  # under `train`, the log is the trainer's too
         hosts = FleetService(self.driver, identity, config.node, self.replicas, lives, self.publisher.owns)
         metrics.add(FleetCollector(hosts.owned))
-        metrics.add(DurabilityCollector(self.driver.swarm, self.publisher.owns))
+        metrics.add(DurabilityCollector(self.driver.view, self.publisher.owns))
         self.keeper: Keeper | None = None
         if chart is not None:
             self.keeper = Keeper(Home(chunks.parent), chart, config, self.driver, hosts)
@@ -258,7 +255,7 @@ class Node:
             self.replicas,
             self.upkeeps,
             self.publisher,
-            self.driver.swarm.follows,
+            self.driver.view.follows,
             lives,
             metrics,
             PatchInspector(self.driver, store),
@@ -269,13 +266,18 @@ class Node:
         )
         holds = self.service.holds
         hosts.stored_holds = lambda stream: holds[stream].describe() if stream in holds else []
-        self.driver.swarm.gossip.held_spans = lambda stream: holds[stream].spans() if stream in holds else []
+        self.driver.consult(
+            room=room.ask,
+            committed=self._committed,
+            needs_before=retention.needs_before,
+            held_spans=lambda stream: holds[stream].spans() if stream in holds else [],
+        )
         builder = CheckoutBuilder(context, retention, space, config)
-        catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
+        catch_up = partial(wait_for_peers, self.driver.view, chunks.parent)
         self._history = History(
             self.service,
             self.replicas,
-            self.driver.swarm.gossip,
+            self.driver.view.records,
             builder,
             pins,
             catch_up,
@@ -415,7 +417,7 @@ class Node:
             slots.prefer_one()
         slots.is_only_copy = self.publisher.is_head_of(stream)  # until its chain has been counted
         if not (self._is_head or slots.on_demand):  # `open` may undo an interrupted update, and must sync that
-            slots.is_only_copy = is_sharded(self.driver.swarm.gossip, stream) or is_held(self._catalog, stream)
+            slots.is_only_copy = is_sharded(self.driver.view.records, stream) or is_held(self._catalog, stream)
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None
@@ -533,7 +535,7 @@ class Node:
                 if stream in self.replicas:
                     self.replicas[stream].route_ready(route)
             case ChunkStored(name):
-                for stream in self.driver.swarm.downloader.inventory.streams_of(name):
+                for stream in self.driver.view.streams_of(name):
                     if stream in self.replicas:
                         self.replicas[stream].chunk_stored()
             case IndexHere():
@@ -554,8 +556,8 @@ class Node:
 
     def _remove_soon(self, dropped: Dropped) -> None:
         async def remove() -> None:
-            removed, inventory = await asyncio.to_thread(self._remove, dropped), self.driver.swarm.downloader.inventory
-            for stream in {stream for name in removed for stream in inventory.streams_of(name)}:
+            removed = await asyncio.to_thread(self._remove, dropped)
+            for stream in {stream for name in removed for stream in self.driver.view.streams_of(name)}:
                 self.driver.rescan(stream)  # a new record named a chunk just as it was deleted
 
         work = remove()
@@ -574,7 +576,7 @@ class Node:
         removed = []
         with going_on("chunks not deleted"):
             for name in (*filter(self._store.has, listed), *dropped.names):
-                if not self.driver.swarm.downloader.inventory.is_named(name):
+                if not self.driver.view.is_named(name):
                     removed.append(name)
                     self._store.remove(name)
         return removed
@@ -582,7 +584,7 @@ class Node:
     def follow(self, stream: str) -> None:
         """Start a stream's replica if the node follows it. A failure is reported and retried."""
         cause = self.unusable.pop(stream, None)
-        if not self.driver.swarm.follows(stream) or stream in self._lifecycle.freeing:
+        if not self.driver.view.follows(stream) or stream in self._lifecycle.freeing:
             return
         try:
             replica = self.replica(stream)
@@ -597,7 +599,7 @@ class Node:
     def _committed(self, stream: str) -> tuple[Order, Order] | None:
         """Return the first and last version whose records this node needs to make the one that it has committed."""
         if (replica := self.replicas.get(stream)) is None:  # its slots cannot be read, so any may be needed
-            return (0, 0), (self.driver.swarm.gossip.next_epoch(stream), 0)
+            return (0, 0), (self.driver.view.records.next_epoch(stream), 0)
         base, mark = replica.pending.base(), replica.slots.mark.saved
         return None if base is None else (base.order, max(base.order, mark[:2] if mark else base.order))
 

@@ -175,7 +175,7 @@ class BaselinePlacement:
         recipe, is_short = await self.chain(current), await self.is_short(current)
         patches = recipe.chain if recipe else ()
         is_gain = not is_short or sum(size_of(each) for each in patches if each.kind is Route.STEP) >= slack_bytes
-        routes = self._context.driver.swarm.gossip.routes(current.stream)
+        routes = self._context.driver.view.records.routes(current.stream)
         last = max((each for each in routes if each.kind is Route.FULL), key=lambda each: each.order, default=None)
         if last and not self.underestimated:
             size_bytes = min(size_of(last) + slack_bytes, size_bytes)
@@ -233,7 +233,7 @@ class BaselinePlacement:
         """Return how much stays free for the next steps, and for baselines in RAM to return or get a snapshot."""
         if self._upkeep is None:
             return 0
-        size_bytes, recent = current.layout.size, self._context.driver.swarm.gossip.routes(current.stream)[-4:]
+        size_bytes, recent = current.layout.size, self._context.driver.view.records.routes(current.stream)[-4:]
         step_bytes = min((size_of(each) for each in recent if each.kind is Route.STEP), default=0)
         journal_bytes = 0 if self._is_volatile else min(DECODED_PER_PATCH_BYTE * step_bytes, size_bytes)
         journal_bytes = max(max(journal_bytes, int(JOURNAL_SHARE * size_bytes)) - self._upkeep.margin_bytes, 0)

@@ -97,7 +97,7 @@ class Bases:
                 write_back(Files(), directory, self._layouts[manifest])
 
     def _routes(self) -> list[Transition]:
-        return self._context.driver.swarm.gossip.routes(self._replica.stream)
+        return self._context.driver.view.records.routes(self._replica.stream)
 
     def directory(self, manifest: bytes) -> Path | None:
         """Return where a base was published from or, if that is gone, where the configuration has it."""
@@ -156,16 +156,15 @@ class Bases:
 
     async def _needed(self) -> _Files | None:
         """Return the base from which a replica without a version should start."""
-        replica, swarm = self._replica, self._context.driver.swarm
-        planner = swarm.downloader.planner
+        replica, view = self._replica, self._context.driver.view
         has_version = replica.slots.slots() if self._lent else replica.versions.held()
-        if has_version or replica.stream in planner.seeding:
+        if has_version or view.is_seeding(replica.stream):
             return None
         usable, _ = await self.check()
-        latest = swarm.gossip.head_digest(replica.stream)
-        if not usable or latest is None or replica.stream not in planner.following:
+        latest = view.records.head_digest(replica.stream)
+        if not usable or latest is None or view.plan(replica.stream) is None:
             return None
-        route = self._context.driver.view.obtainable_chain(replica.stream, frozenset(usable), latest)
+        route = view.obtainable_chain(replica.stream, frozenset(usable), latest)
         if route is None or (start := route[0].source if route else latest) not in usable:
             return None
         return start, usable[start], await asyncio.to_thread(_stamp, usable[start], self._layouts[start])

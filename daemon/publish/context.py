@@ -48,8 +48,7 @@ class PublishContext:
         """Return the options for a patch of about `patch_share` of the model. Call it on the event loop."""
         bands = self.config().stream.get(stream, Stream()).bands
         if bands == "auto":
-            swarm = self.driver.swarm
-            is_needed = needs_one_band(swarm.gossip, swarm.presence, stream)
+            is_needed = needs_one_band(self.driver.view, stream)
             bands = 1 if is_needed or self._is_cpu_bound(stream, model_bytes, patch_share) else self.codec.bands
         return replace(self.codec, bands=bands)
 
@@ -66,7 +65,7 @@ class PublishContext:
         return plan_sizes(model_bytes, patch_share, wanted, incremental=True, fast_links=fast)
 
     def _is_cpu_bound(self, stream: str, model_bytes: int, patch_share: float) -> bool:
-        rate = link_rate(self.driver.swarm, self.driver.peers.by_number, stream)
+        rate = link_rate(self.driver.view, self.driver.peers.by_number, stream)
         return is_cpu_bound(model_bytes, patch_share, min(rate, self.config().limits.upload or rate), self.threads)
 
     def announce(self, objects: list[Signed]) -> None:
@@ -85,7 +84,7 @@ class PublishContext:
     def mark(self, stream: str) -> Mark | None:
         """Return the latest version that this node committed, with or without a slot."""
         signing, committed = (self._stored_mark(f"{stage}/{stream}") for stage in ("signing", "signed"))
-        if signing is not None and signing.manifest in self.driver.swarm.gossip.manifests:
+        if signing is not None and signing.manifest in self.driver.view.records.manifests:
             committed = max(signing, committed or signing)
         return max(filter(None, (self.catalog.mark(stream), committed)), default=None)
 

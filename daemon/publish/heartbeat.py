@@ -40,9 +40,9 @@ class Heartbeat:
 
     def say(self, unix_s: int) -> None:
         """Send one heartbeat per stream."""
-        if self._driver.renewal.is_copied or self._driver.swarm.unconfirmed() or self._driver.term.replaced.is_set():
+        if self._driver.renewal.is_copied or self._driver.view.unconfirmed() or self._driver.term.replaced.is_set():
             return
-        gossip = self._driver.swarm.gossip
+        gossip = self._driver.view.records
         for stream, record in list(gossip.streams.items()):
             head = gossip.head_header(stream)
             if head is None or head.epoch != record.epoch or not self._publisher.owns(stream):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from ...protocol.gossip.membership import said_at_s
-from ...protocol.gossip.presence import Presence, downloads
-from ...protocol.gossip.state import Gossip
+from ...protocol.gossip.presence import downloads
+from ..net.view import View
 
 SLOW_RATE: Final = 250e6 / 8
 """Links of fewer bytes per second always get the smallest patch. Their bytes are often metered or shared."""
@@ -25,12 +25,12 @@ ABSENCE_S: Final = 3600
 """How long after its last record an offline host is expected back. One step with several bands costs it a rebuild."""
 
 
-def needs_one_band(gossip: Gossip, presence: Presence, stream: str) -> bool:
+def needs_one_band(view: View, stream: str) -> bool:
     """Return whether a host that rebuilds on demand follows the stream, and is online or only briefly absent."""
-    since_s = gossip.members.unix_s - ABSENCE_S
+    since_s = view.records.members.unix_s - ABSENCE_S
     return any(
-        downloads(record, stream) and not record.unlisted and (said_at_s(record) > since_s or presence.is_online(node))
-        for node, record in gossip.nodes.items()
+        downloads(record, stream) and not record.unlisted and (said_at_s(record) > since_s or view.is_online(node))
+        for node, record in view.records.nodes.items()
         if record.on_demand
     )
 

@@ -50,7 +50,7 @@ class LostMetadata:
         return await finish(asyncio.to_thread(self._recreate, slot, self._records(slot)[0]))
 
     def _records(self, slot: Slot) -> list[Transition]:
-        return [each for each in self._context.driver.swarm.gossip.routes(slot.stream) if each.target == slot.manifest]
+        return [each for each in self._context.driver.view.records.routes(slot.stream) if each.target == slot.manifest]
 
     def _recreate(self, slot: Slot, record: Transition) -> Transition:
         with self._slots.hold(slot) as files:

@@ -39,7 +39,7 @@ class RestoreEvidence:
     """Answers `Swarm.unconfirmed`. `run` is its task."""
 
     def __init__(self, driver: SwarmDriver) -> None:
-        self._driver, self._swarm, self._gossip = driver, driver.swarm, driver.swarm.gossip
+        self._driver, self._view, self._gossip = driver, driver.view, driver.view.records
         self._marker = driver.identity.keys.with_name(RESTORED)
         self._started_s, self._started_at = time.monotonic(), time.time()
         self._backup = restore_guard.Backup.of(driver.catalog) or restore_guard.Backup(0, {})
@@ -49,7 +49,7 @@ class RestoreEvidence:
         self._has_member = self._has_survivor = False
         is_restored = driver.identity.publisher_key is not None and self._marker.exists()
         self._reason = "it has just started" if is_restored and self._marker.read_bytes() != _CONFIRMED else ""
-        driver.swarm.unconfirmed = self._unconfirmed
+        driver.doubt_while(self._unconfirmed)
 
     def _unconfirmed(self) -> str:
         return self._reason if self._reason and self._marker.exists() else ""
@@ -66,11 +66,12 @@ class RestoreEvidence:
         while self._unconfirmed():
             await asyncio.sleep(_POLL_S)
             self._reason = self._missing() or await self._confirm()
-            self._swarm.dialer.needs_seeds = not self._has_survivor  # new nodes must not stand in for the backup's
+            self._driver.dial_seeds(always=not self._has_survivor)  # new nodes must not stand in for the backup's
         _log.info("this restored head signs from now on", forced=bool(self._reason))
         if not (self._reason or self._driver.locator):  # any later term is a successor's now, whatever the clocks say
             self._driver.term.store(is_new=False)
-        self._reason, self._swarm.dialer.needs_seeds = "", False
+        self._reason = ""
+        self._driver.dial_seeds(always=False)
         self._driver.announce_evidence()
         while self._driver.fence.knows_all and self._check_claims():  # noqa: ASYNC110
             await asyncio.sleep(_LATE_POLL_S)
@@ -86,16 +87,16 @@ class RestoreEvidence:
 
     def _missing(self) -> str:
         """Return what is missing, or ""."""
-        swarm, gossip, waited_s = self._swarm, self._gossip, time.monotonic() - self._started_s
-        is_early, followed = waited_s < restore_guard.WAIT_S, swarm.downloader.planner.following
+        view, gossip, waited_s = self._view, self._gossip, time.monotonic() - self._started_s
+        is_early = waited_s < restore_guard.WAIT_S
         self._listen()
         if url := self._inherit_fence():
             return f"the head that it replaces has a fence at {url}, so start it with that mirror.url"
         absent = self._absent()
         has_peers = self._has_survivor or (self._has_member and not absent and not self._unknown())
-        if (unread := swarm.downloader.mirror_fallback.unread()) and (is_early or not has_peers):
+        if (unread := self._driver.mirror_fallback.unread()) and (is_early or not has_peers):
             return f"its mirror may hold later versions ({unread})"
-        if any(map(swarm.is_receiving_history, followed)) or (is_early and any(map(gossip.lacks_records, followed))):
+        if view.is_receiving_any_history() or (is_early and view.lacks_any_records()):
             return "it is still receiving records"
         if self._driver.fence.knows_all and self._check_claims():
             return "a host may have a version that the mirror lacks" if is_early and not self._has_survivor else ""
@@ -148,7 +149,7 @@ class RestoreEvidence:
 
     def _listen(self) -> None:
         """Note the peers that have passed on what they know."""
-        for peer in self._swarm.connected():
+        for peer in self._view.connected():
             record = peer.record
             if record is None or record is self._heard.get(peer.node) or peer.node not in self._gossip.nodes:
                 continue
@@ -157,7 +158,7 @@ class RestoreEvidence:
                 self._heard[peer.node] = record
                 self._has_member |= is_member
                 if record.revision >= COUNTING_REVISION and self._driver.identity.issuing:
-                    self._has_survivor |= self._swarm.node in record.survived
+                    self._has_survivor |= self._view.node in record.survived
                 else:  # earlier releases do not say whom they have met
                     self._has_survivor |= is_member and record.started_ms < 1000 * self._restored_at
 
@@ -176,7 +177,7 @@ class RestoreEvidence:
 
     def _unknown(self) -> int:
         """Return how many of the backup's nodes are not among the known ones. It holds only their number."""
-        others = self._gossip.nodes.keys() - {self._swarm.node}
+        others = self._gossip.nodes.keys() - {self._view.node}
         return max(self._backup.peers - sum(self._issued_at(node) <= self._backup.made_at for node in others), 0)
 
     def _absent(self) -> dict[bytes, NodeRecord]:
@@ -184,13 +185,13 @@ class RestoreEvidence:
         return {
             node: each
             for node, each in self._gossip.nodes.items()
-            if not (node == self._swarm.node or node in self._heard or each.unlisted)
+            if not (node == self._view.node or node in self._heard or each.unlisted)
             and (said_at_s(each) < self._started_at + _SKEW_S or node in self._gossip.connected)
         }
 
     def _has_mirror(self) -> bool:
         """Whether this head has a mirror that was in use. An empty one is evidence only if no stream is known."""
-        has_versions = any(self._swarm.downloader.planner.mirrored.values()) or self._driver.signed_before
+        has_versions = self._view.is_any_mirrored() or self._driver.signed_before
         return bool(self._driver.locator and (has_versions or not self._gossip.streams))
 
     def _has_header(self, version: Head | Beacon) -> bool:

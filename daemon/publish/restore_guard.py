@@ -11,17 +11,15 @@ from typing import Final
 import msgspec
 import structlog
 
-from ...protocol.chain.bootstrap_chain import hosted_versions, needed_chain
 from ...protocol.gossip.dialer import LAST_RETRY_S
 from ...protocol.swarm.availability import DOUBT_S
-from ...protocol.swarm.core import Swarm
-from ...protocol.swarm.holdings import Holdings
 from ...storage.catalog.database import Catalog
 from ...storage.files import Files
 from ...storage.slots.manager import Slot
 from ..config.home import RESTORED
 from ..errors import UnreachableError
 from ..net.driver import SwarmDriver
+from ..net.view import View
 from ..replica.patch_supply import STALL_S
 from ..replica.replica import Replica
 
@@ -70,16 +68,16 @@ def refusal(reason: str) -> UnreachableError:
     )
 
 
-async def wait_for_evidence(swarm: Swarm) -> None:
+async def wait_for_evidence(view: View) -> None:
     """Wait a while until a restored head knows the latest versions; see `restore_evidence`. Raises UnreachableError."""
     until_s = time.monotonic() + WAIT_S + SYNC_S + _SLACK_S
-    while reason := swarm.unconfirmed():
-        if time.monotonic() >= until_s and not any(map(swarm.is_receiving_history, swarm.downloader.planner.following)):
+    while reason := view.unconfirmed():
+        if time.monotonic() >= until_s and not view.is_receiving_any_history():
             raise refusal(reason)
         await asyncio.sleep(_POLL_S)
 
 
-async def wait_for_peers(swarm: Swarm, home: Path) -> bool:
+async def wait_for_peers(swarm: View, home: Path) -> bool:
     """Do as `wait_for_evidence` before a publish, and return whether that ends a home's time as a restored one."""
     await wait_for_evidence(swarm)
     if is_restored := (marker := home / RESTORED).exists():
@@ -87,13 +85,12 @@ async def wait_for_peers(swarm: Swarm, home: Path) -> bool:
     return is_restored
 
 
-async def wait_for_metadata(swarm: Swarm, stream: str, *, is_restored: bool = False) -> None:
+async def wait_for_metadata(view: View, stream: str, *, is_restored: bool = False) -> None:
     """Delay a publish while a seeding head gets back metadata that new hosts need. Its loss would cost a snapshot."""
-    planner, patches = swarm.downloader.planner, swarm.downloader.inventory.patches
-    if stream not in planner.seeding or not any(state.stream == stream for state in planner.wanted_metadata()):
+    if not view.is_seeding(stream) or not any(state.stream == stream for state in view.wanted_metadata()):
         return
-    chain = needed_chain(swarm.gossip, swarm.presence, stream)
-    states = [patches[each.attempt] for each in chain if each.parts[1:] and each.attempt in patches]
+    chain = view.needed_chain(stream)
+    states = [view.patches[each.attempt] for each in chain if each.parts[1:] and each.attempt in view.patches]
     least, deadline_s = math.inf, math.inf
     while time.monotonic() < deadline_s:
         unloaded = sum(not state.is_evicted and state.named != state.expected() for state in states)
@@ -102,7 +99,7 @@ async def wait_for_metadata(swarm: Swarm, stream: str, *, is_restored: bool = Fa
         if left < least:
             deadline_s = time.monotonic() + _METADATA_STALL_S
             if is_restored and least == math.inf:  # it has been asking each peer since that connected
-                asked_s = max((peer.since_s for peer in swarm.connected()), default=math.inf)
+                asked_s = max((peer.since_s for peer in view.connected()), default=math.inf)
                 deadline_s = min(deadline_s, max(asked_s + _METADATA_STALL_S, time.monotonic() + SYNC_S))
             least = left
         await asyncio.sleep(_POLL_S)
@@ -110,18 +107,18 @@ async def wait_for_metadata(swarm: Swarm, stream: str, *, is_restored: bool = Fa
 
 async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalog, *, has_base: bool) -> None:
     """Delay an ordinary publish while a head gets the latest version: after a restore, a reboot or only seeding."""
-    swarm, stream = driver.swarm, replica.stream
-    latest = swarm.gossip.head(stream)
-    if latest is None or replica.slots.find(swarm.gossip.head_digest(stream) or b"") is not None:
+    view, stream = driver.view, replica.stream
+    latest = view.records.head(stream)
+    if latest is None or replica.slots.find(view.records.head_digest(stream) or b"") is not None:
         return
-    if stream not in swarm.downloader.planner.seeding:
+    if not view.is_seeding(stream):
         backup = Backup.of(catalog)
         had_version = replica.slots.mark.saved or (backup and stream in backup.latest)
         if (replica.slots.prefers_one or has_base) and had_version and not replica.slots.slots():
             await _download_parent(driver, replica, for_absent_hosts=True)  # as after a reboot
         elif backup is not None:
-            is_unread = driver.fence.is_on and swarm.downloader.mirror_fallback.unread()
-            is_mirrored = bool(driver.term.number and (is_unread or swarm.downloader.planner.mirrored.get(stream)))
+            is_unread = driver.fence.is_on and driver.mirror_fallback.unread()
+            is_mirrored = bool(driver.term.number and (is_unread or view.mirrored(stream)))
             await _download_parent(driver, replica, for_absent_hosts=is_mirrored)  # the hosts may not have dialed yet
     elif await asyncio.to_thread(Files().free_bytes, replica.slots.directory.parent) >= _COPIES * latest.size:
         driver.set_seeding(stream, seeding=False)
@@ -137,15 +134,15 @@ def surviving_parent(driver: SwarmDriver, replica: Replica) -> Slot | None:
     slot = replica.current()
     if slot is None or Backup.of(driver.catalog) is None:
         return None
-    recipe = Holdings.of(driver.swarm, replica.stream, driver.swarm.presence.online()).newest()
+    recipe = driver.view.holdings(replica.stream, driver.view.online()).newest()
     return slot if recipe is not None and recipe.target == slot.manifest else None
 
 
 async def _download_parent(driver: SwarmDriver, replica: Replica, *, for_absent_hosts: bool = False) -> None:
-    swarm, stream = driver.swarm, replica.stream
+    view, stream = driver.view, replica.stream
     seen, deadline_s, earlier = (0, 0), time.monotonic() + STALL_S, replica.failures.last
-    while (latest := swarm.gossip.head_digest(stream)) and replica.slots.find(latest) is None:
-        if not (for_absent_hosts or hosted_versions(swarm.presence, stream)):  # nobody would gain from a step
+    while (latest := view.records.head_digest(stream)) and replica.slots.find(latest) is None:
+        if not (for_absent_hosts or view.hosted_versions(stream)):  # nobody would gain from a step
             return
         if surviving_parent(driver, replica) is not None:
             return

@@ -11,11 +11,9 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from ...protocol.chain.bootstrap_chain import hosted_versions
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.dtypes import BITS
 from ...protocol.scheduler.relay_assignment import assign_relays, newcomers
-from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import (
     Manifest,
@@ -53,7 +51,7 @@ class RollbackStep:
         self._reserved = reserved
         self._reader = reader
         self._target = target
-        self._latest = context.driver.swarm.gossip.head_digest(reserved.stream) or b""
+        self._latest = context.driver.view.records.head_digest(reserved.stream) or b""
         self._copies = copies
         self._encoder = WindowEncoder(context, reader.window_blocks, context.store.add)
         self._announcer = Announcer(context, reserved.key)
@@ -65,10 +63,10 @@ class RollbackStep:
         Raises NotRetainedError if there is none or either version cannot be read, and StorageError.
         """
         began_s, reader, stream = time.monotonic(), self._reader, self._reserved.stream
-        if (source := Holdings.of(self._context.driver.swarm, stream).newest()) is None:
+        if (source := self._context.driver.view.holdings(stream).newest()) is None:
             raise NotRetainedError("no connected node has a version from which a step could lead")
         parent = await reader.patches.patch_to(source.target)
-        epoch, hosted = self._reserved.open_stream(), hosted_versions(self._context.driver.swarm.presence, stream)
+        epoch, hosted = self._reserved.open_stream(), self._context.driver.view.hosted_versions(stream)
         if parent.epoch != epoch and parent.target not in hosted:
             raise NotRetainedError("the latest version is of an earlier epoch, and no host has it")
         try:
@@ -102,7 +100,7 @@ class RollbackStep:
         driver, stream, blob = self._context.driver, parent.stream, parent.parts[0].layout
         if blob.root != layout.root():
             blob = await finish(asyncio.to_thread(self._announcer.keep_blob, layout.encode()))
-        nodes = driver.swarm.presence.assignable(stream)
+        nodes = driver.view.assignable(stream)
         roster = assign_relays(nodes, driver.node, None, newcomers(nodes, stream, driver.node))
         part, version = OpeningPart(driver.node, secrets.token_bytes(32), 0, blob), self._reserved.version
         return Opening(stream, epoch, version, parent.target, secrets.token_bytes(16), layout.size, (part,), roster)

@@ -228,7 +228,7 @@ class Snapshots:
         """Say if the disk is too small, or a lost base puts one of the last `retained_versions` beyond a rollback."""
         if self._shortage or not self._lost_bases:
             return self._shortage or None
-        manifests = self._context.driver.swarm.gossip.manifests
+        manifests = self._context.driver.view.records.manifests
         own = [(each.epoch, each.version, name) for name, each in manifests.items() if each.stream == self._stream]
         retained = (name for *_, name in sorted(own, reverse=True)[:retained_versions])
         if (name := self._bases.stranded(self._lost_bases, retained)) is None:
@@ -259,9 +259,9 @@ class Snapshots:
             if into := await self._metadata.recreate(current):
                 await self._make(Anchor(Route.FULL, b""), current, into)
             return False
-        swarm = self._context.driver.swarm
-        by_number = swarm.has_old_followers(replica.stream)
-        for base in due_renewals(current.order, swarm.gossip.routes(replica.stream), by_number=by_number):
+        view = self._context.driver.view
+        by_number = view.has_old_followers(replica.stream)
+        for base in due_renewals(current.order, view.records.routes(replica.stream), by_number=by_number):
             self._renew(base, current)
         await self._replace_lost_base()
         due = self._due(current, current.layout.size)
@@ -289,7 +289,7 @@ class Snapshots:
             spare_bytes=0 if has_users else int(STEPS_SHARE * size_bytes),
             anchor_every=self._options.anchor_every,
             full_every=self._options.full_every,
-            by_number=driver.swarm.has_old_followers(latest.stream),
+            by_number=driver.view.has_old_followers(latest.stream),
         )
 
     async def _why_files(self, tip: PendingVersion, old: Slot) -> str:
@@ -298,9 +298,9 @@ class Snapshots:
             return "no snapshot could restore them"
         if await self.baseline.is_short(old):
             return "the disk is tight"
-        swarm, due = self._context.driver.swarm, self._due(tip, tip.size_bytes)
-        by_number = swarm.has_old_followers(tip.stream)
-        renewals = due_renewals(tip.order, swarm.gossip.routes(tip.stream), by_number=by_number)
+        view, due = self._context.driver.view, self._due(tip, tip.size_bytes)
+        by_number = view.has_old_followers(tip.stream)
+        renewals = due_renewals(tip.order, view.records.routes(tip.stream), by_number=by_number)
         if renewals or any(each.source for each in due):
             return "hosts with the base need a shorter chain"
         return "a snapshot lacks room" if due and await self.baseline.lacks(old, tip.size_bytes) else ""
@@ -334,7 +334,7 @@ class Snapshots:
 
     async def _chain_start(self, current: Slot) -> Anchor:
         """Return what begins a new chain: a snapshot, unless the stream has done without one thanks to a base."""
-        routes = self._context.driver.swarm.gossip.routes(current.stream)
+        routes = self._context.driver.view.records.routes(current.stream)
         if any(each.kind is Route.FULL for each in routes) or not (intact := (await self._bases.check())[0]):
             return Anchor(Route.FULL, b"")
         bases = registered_bases(routes)
@@ -347,18 +347,18 @@ class Snapshots:
         """
         if self._options.always_anchors:
             return None
-        swarm, stream, held = self._context.driver.swarm, self._replica.stream, set()
-        for node, record in swarm.gossip.nodes.items():
+        view, stream, held = self._context.driver.view, self._replica.stream, set()
+        for node, record in view.records.nodes.items():
             if node != self._context.driver.node and not (record.on_demand or record.unlisted):
                 held |= {head.manifest for head in record.all_heads if head.stream == stream}
-        others = (each for node, each in swarm.presence.assignable(stream).items() if node != self._context.driver.node)
+        others = (each for node, each in view.assignable(stream).items() if node != self._context.driver.node)
         is_joining = any(all(head.stream != stream for head in each.all_heads) for each in others)
         return held | {b""} if is_joining else held
 
     def _next_start(self, current: Slot, held: set[bytes] | None) -> tuple[bytes, int] | None:
         """Return the manifest and the version from which the next cumulative patch starts, apart from the bases."""
         view, every = self._context.driver.view, self._options.anchor_every
-        since = partial(self._context.driver.swarm.gossip.versions_since, current.stream)
+        since = partial(self._context.driver.view.records.versions_since, current.stream)
         if self._replica.slots.count == 1 or since(self._tried) < every:
             return None
         if held is not None:  # at most steps, this spares a look at all patches
@@ -455,13 +455,13 @@ class Snapshots:
         known = self._checks | {target.manifest: bytes(found.checks)}
         if parent is not None and parent.new_checks and not found.distrusted_blocks:
             known[anchor.source] = bytes(parent.new_checks)
-        bases = registered_bases(self._context.driver.swarm.gossip.routes(self._replica.stream))
+        bases = registered_bases(self._context.driver.view.records.routes(self._replica.stream))
         sources = {*bases, target.manifest}
         self._checks = {manifest: checks for manifest, checks in known.items() if manifest in sources}
 
     def _most_bytes(self, anchor: Anchor, target: Slot) -> int:
         """What an anchor may come to: a skip no more than the steps that it takes the place of, if they are known."""
-        routes = self._context.driver.swarm.gossip.routes(self._replica.stream)
+        routes = self._context.driver.view.records.routes(self._replica.stream)
         steps = [each for each in routes if each.kind is Route.STEP]
         way = plan_route(frozenset((anchor.source,)), target.manifest, steps, size_of) if anchor.source else None
         return target.layout.size if way is None else min(sum(map(size_of, way)), target.layout.size)
@@ -472,7 +472,7 @@ class Snapshots:
         """The bytes that the anchor starts from, held as long as the stack; None when they are not here."""
         digests = await asyncio.to_thread(read_digests, self._context.store, source)
         checks = self._checks.get(anchor.source, b"")
-        if anchor.source in registered_bases(self._context.driver.swarm.gossip.routes(target.stream)):
+        if anchor.source in registered_bases(self._context.driver.view.records.routes(target.stream)):
             base = await asyncio.to_thread(self._open_base, anchor, source)
             if base is None:
                 return None

@@ -157,7 +157,7 @@ class VersionEncoder:
         self._done_bytes = 0
         self._layout: BlobRef | None = None
         self._seconds: dict[str, float] = {}
-        gossip, view = context.driver.swarm.gossip, context.driver.view
+        gossip, view = context.driver.view.records, context.driver.view
         # Asked here, on the event loop: what the fleet knows must not be read from a thread.
         self._head = gossip.head_digest(draft.stream) or b""
         self._known = None if draft.parent is None else view.transition_to(draft.stream, draft.parent.manifest)
@@ -321,7 +321,7 @@ class VersionEncoder:
 
     def _opening(self) -> Opening:
         draft, node = self._draft, self._context.driver.node
-        nodes = self._context.driver.swarm.presence.assignable(draft.stream)
+        nodes = self._context.driver.view.assignable(draft.stream)
         assert self._layout is not None
         return Opening(
             draft.stream,

@@ -10,7 +10,7 @@ import asyncio
 import re
 from typing import Final
 
-from ...protocol.gossip.state import Gossip
+from ...protocol.gossip.records import Records
 from ...protocol.ids import digest
 from ...protocol.wire.control import RouterKey
 from ...protocol.wire.manifest import MAX_CONTROLLERS
@@ -25,7 +25,7 @@ from ..pki.issuers import is_issuer
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 
 
-def controllers(gossip: Gossip) -> dict[bytes, Controller]:
+def controllers(gossip: Records) -> dict[bytes, Controller]:
     """Return the members that have the right, by node ID."""
     nodes = gossip.nodes
     issuers = {node for node, record in nodes.items() if is_issuer(record.issuer_proof, node, gossip.members)}
@@ -60,7 +60,7 @@ class ControlRights:
 
     def __init__(self, driver: SwarmDriver, identity: Identity) -> None:
         self._driver = driver
-        self._gossip = driver.swarm.gossip
+        self._gossip = driver.view.records
         self._identity = identity
         self._changing = asyncio.Lock()
         self.cluster = digest(identity.ca_public_key).hex()[:32]

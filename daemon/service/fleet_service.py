@@ -68,8 +68,8 @@ class FleetService:
         owns: Callable[[str], bool],
     ) -> None:
         self._driver = driver
-        self._gossip = driver.swarm.gossip
-        self._tree = driver.swarm.reports
+        self._gossip = driver.view.records
+        self._tree = driver.reports
         self._replicas = replicas
         self._timelines = timelines
         self._owns = owns
@@ -166,7 +166,7 @@ class FleetService:
             aside = tuple(GatewayReport("", None, "no gateway", held_at=each) for each in sorted(held)[:MAX_GATEWAYS])
         if self._owns(stream) or (self._is_head and stream not in self._gossip.streams):
             role = Role.PUBLISHER
-        elif not (local or self._driver.swarm.follows(stream)):
+        elif not (local or self._driver.view.follows(stream)):
             return StreamReport(stream, Role.NONE)
         else:
             role = Role.ROLLOUT if gateways or (not aside and self._expects_gateway(stream)) else Role.WORKER
@@ -282,7 +282,7 @@ class FleetService:
         """List a stream's engines from the node records. Every engine asks, which would be too many observers."""
         nodes = {
             node.hex(): [Turn(**msgspec.structs.asdict(each)) for each in record.engines if each.stream == stream]
-            for node, record in self._driver.swarm.presence.online().items()
+            for node, record in self._driver.view.online().items()
         }
         nodes = {node: each for node, each in nodes.items() if each}
         # A barrier makes all engines reload at once, which takes the same right as pausing them.
@@ -308,7 +308,7 @@ class FleetService:
 
     def _routers(self, stream: str) -> list[RouterState]:
         """Return the routers that must reach a gateway: this node's, so that others cannot hold it up, or else all."""
-        routers = self._tree.routers(stream, self._driver.swarm.presence.online(), time.monotonic())
+        routers = self._tree.routers(stream, self._driver.view.online(), time.monotonic())
         return [each for each in routers if each.node == self._driver.node] or routers
 
     def _latest(self, stream: str) -> Order | None:
@@ -324,7 +324,7 @@ class FleetService:
             self._subscribed_s = now_s
         self._tree.observe(stream, now_s)
         self._driver.flush()
-        return self._tree.hosts(stream, self._driver.swarm.presence.online(), now_s)
+        return self._tree.hosts(stream, self._driver.view.online(), now_s)
 
     def _is_first_round(self, hosts: list[HostState]) -> bool:
         is_new = time.monotonic() < self._subscribed_s + _FIRST_ROUND_S

@@ -161,7 +161,7 @@ class StreamHolds:
             return
         if all(each.version is None for each in self._records.values()):
             if self._began_syncing:
-                slots.is_only_copy, self._began_syncing = is_sharded(self._driver.swarm.gossip, self._stream), False
+                slots.is_only_copy, self._began_syncing = is_sharded(self._driver.view.records, self._stream), False
         elif not slots.is_only_copy:
             async with replica.building_lock:
                 self._began_syncing = True
@@ -172,7 +172,7 @@ class StreamHolds:
 
     async def _require_room(self, name: str, records: dict[str, _Record]) -> None:
         """Raise NoSpaceError unless a new hold's copy fits. An engine that crashes would need it at once."""
-        record, latest = records[name], self._driver.swarm.gossip.head(self._stream)
+        record, latest = records[name], self._driver.view.records.head(self._stream)
         if record.target and self.copies.path(record.target):
             return
         size_bytes = record.target.size_bytes if record.target else latest.size if latest else 0
@@ -238,7 +238,7 @@ class StreamHolds:
 
     @property
     def _deleted(self) -> int:
-        return self._driver.swarm.gossip.deleted.get(self._stream, 0)
+        return self._driver.view.records.deleted.get(self._stream, 0)
 
     async def _tend(self, coming: bytes = b"") -> None:
         """A failure is reported and tried again."""
@@ -285,7 +285,7 @@ class StreamHolds:
 
     def _is_left_behind(self, target: VersionId) -> bool:
         """Builds do not wait for a version that is lost, so its steps and records would pile up without end."""
-        base, since = self._replica.pending.base(), self._driver.swarm.gossip.versions_since
+        base, since = self._replica.pending.base(), self._driver.view.records.versions_since
         return base is not None and since(self._stream, target.order) - since(self._stream, base.order) > 3 * MAX_STEPS
 
     async def _secured(self, record: _Record, kept: contextlib.ExitStack, coming: bytes = b"") -> _Record:

@@ -165,7 +165,7 @@ class NodeService:
     def status(self, stream: str) -> StreamStatus:
         """One stream."""
         replica = self._replica(stream)
-        gossip = self._driver.swarm.gossip
+        gossip = self._driver.view.records
         current = replica.newest() or replica.slots.overwritten() or replica.newest()  # a commit may fall between
         head = gossip.head_header(stream)
         lag = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
@@ -188,11 +188,11 @@ class NodeService:
             files=stream_files(replica),
             holds=self.holds[stream].describe() if stream in self.holds else [],
             baseline=self.baseline_place(stream),
-            durability=durability(self._driver.swarm, stream) if self._publisher.owns(stream) else None,
+            durability=durability(self._driver.view, stream) if self._publisher.owns(stream) else None,
         )
 
     def _state(self, replica: Replica, current: Slot | PendingVersion | None) -> StreamState:
-        head = self._driver.swarm.gossip.head_header(replica.stream)
+        head = self._driver.view.records.head_header(replica.stream)
         if self._publisher.is_publishing(replica.stream):
             return StreamState.PUBLISHING
         if self._is_seeding(replica.stream):
@@ -238,7 +238,7 @@ class NodeService:
         return sorted([*known, *pins.values()], key=lambda info: (info.epoch, info.version), reverse=True)
 
     def _manifests(self, stream: str) -> list[tuple[bytes, Manifest]]:
-        return [(name, each) for name, each in self._driver.swarm.gossip.manifests.items() if each.stream == stream]
+        return [(name, each) for name, each in self._driver.view.records.manifests.items() if each.stream == stream]
 
     async def wait(
         self, stream: str, at_least: int, timeout_s: float, *, epoch: int | None = None
@@ -326,7 +326,7 @@ class NodeService:
 
     async def _latest_layout(self, stream: str) -> Layout | None:
         """Return the layout of the stream's latest version, even if no slot holds it."""
-        replica, latest = self._replicas.get(stream), self._driver.swarm.gossip.head_digest(stream)
+        replica, latest = self._replicas.get(stream), self._driver.view.records.head_digest(stream)
         if replica is None or latest is None:
             return None
         slot = replica.current() or replica.versions.unchecked()
@@ -360,7 +360,7 @@ class NodeService:
 
     def _check_host(self, prefix: str, lease: Lease) -> None:
         """Raise VersionNotReadyError unless the one node whose id begins so says that it has the lease's version."""
-        records = self._driver.swarm.gossip.nodes
+        records = self._driver.view.records.nodes
         found = [node for node in records if node.hex().startswith(prefix)]
         if len(found) != 1:
             what = f"names {len(found)} nodes" if found else "names no node that is known here"
@@ -592,20 +592,20 @@ class NodeService:
         self._deltas.close()
 
     def _is_seeding(self, stream: str) -> bool:
-        return stream in self._driver.swarm.downloader.planner.seeding
+        return self._driver.view.is_seeding(stream)
 
     def _refuse_if_announced(self, stream: str, error: type[UnknownStreamError | VersionNotReadyError]) -> None:
         """Raise `error` if a followed stream without a replica has versions, so that it is not called unpublished."""
-        if self._driver.swarm.gossip.head_header(stream) is not None:
+        if self._driver.view.records.head_header(stream) is not None:
             raise error(
                 f"this node has not opened its copy of stream {stream!r}", remedy="see 'patchswarm status'"
             ) from None
 
     def _live_streams(self) -> list[str]:
-        return sorted(stream for stream in self._replicas if not self._driver.swarm.gossip.is_deleted(stream))
+        return sorted(stream for stream in self._replicas if not self._driver.view.records.is_deleted(stream))
 
     def _replica(self, stream: str) -> Replica:
-        if self._driver.swarm.gossip.is_deleted(stream):
+        if self._driver.view.records.is_deleted(stream):
             raise UnknownStreamError(f"stream {stream!r} was deleted", remedy="see 'patchswarm stream list'")
         replica = self._replicas.get(stream)
         if replica is None and self._follows(stream):

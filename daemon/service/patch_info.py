@@ -8,6 +8,7 @@ from collections import Counter, OrderedDict
 from typing import Final
 
 from ...protocol.bitmap import to_ranges
+from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.codec.format.record import SPARSE, Reader, Record
 from ...protocol.dtypes import BITS
 from ...protocol.wire.layout import Layout, Role
@@ -31,26 +32,26 @@ class PatchInspector:
     """Describes the patches of this node's streams. Used on the event loop."""
 
     def __init__(self, driver: SwarmDriver, store: ChunkStore) -> None:
-        self._driver = driver
+        self._view = driver.view
         self._store = store
         self._read: OrderedDict[bytes, list[GroupChange]] = OrderedDict()
 
     def known(self, stream: str) -> list[PatchInfo]:
         """Every transition that is known, newest version first."""
-        here = {each.attempt for each in self._driver.view.complete(stream)}
-        found = [self._info(each, here=each.attempt in here) for each in self._driver.swarm.gossip.routes(stream)]
+        here = {each.attempt for each in self._view.complete(stream)}
+        found = [self._info(each, here=each.attempt in here) for each in self._view.records.routes(stream)]
         return sorted(found, key=lambda info: (info.epoch, info.version, info.kind), reverse=True)
 
     async def contents(self, stream: str, version: int) -> PatchContents:
         """What the patch to a version changes; of several, the one that is cheapest to read."""
-        found = [each for each in self._driver.view.complete(stream) if each.version == version]
+        found = [each for each in self._view.complete(stream) if each.version == version]
         if not found:
-            require_published(stream, version, self._driver.view.published(stream))
+            require_published(stream, version, self._view.published(stream))
             raise UnknownVersionError(
                 f"no patch to version {version} of {stream} is complete on this node", remedy=_FROM_DIRS
             )
-        transition = min(found, key=_size)
-        if _size(transition) > MAX_READ_BYTES:
+        transition = min(found, key=size_of)
+        if size_of(transition) > MAX_READ_BYTES:
             raise UnknownVersionError(
                 f"the patch to version {version} of {stream} is too large to inspect", remedy=_FROM_DIRS
             )
@@ -69,8 +70,8 @@ class PatchInspector:
 
     def fetching(self, stream: str) -> list[ChunkMap]:
         """What of the way to the newest version is not complete, oldest version first."""
-        series = self._driver.swarm.downloader.inventory.patches
-        legs = [series[attempt] for attempt in self._driver.view.planned(stream) if attempt in series]
+        series = self._view.patches
+        legs = [series[attempt] for attempt in self._view.planned(stream) if attempt in series]
         return [
             ChunkMap(
                 version=leg.version[1],
@@ -83,13 +84,13 @@ class PatchInspector:
         ]
 
     def _info(self, transition: Transition, *, here: bool) -> PatchInfo:
-        manifest = self._driver.view.manifest(transition.target)
+        manifest = self._view.manifest(transition.target)
         return PatchInfo(
             epoch=transition.epoch,
             version=transition.version,
             kind=Route(transition.kind).name.lower(),
             chunks=sum(part.count for part in transition.parts),
-            size_bytes=_size(transition),
+            size_bytes=size_of(transition),
             full_bytes=manifest.size if manifest else 0,
             here=here,
         )
@@ -104,10 +105,6 @@ class PatchInspector:
             while not reader.done:
                 _count(reader.record(tables), changed)
         return _by_group(layout, changed)
-
-
-def _size(transition: Transition) -> int:
-    return sum(part.size for part in transition.parts)
 
 
 def _count(record: Record, changed: Counter[int]) -> None:

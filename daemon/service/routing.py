@@ -35,7 +35,7 @@ class Routing:
         self._gateways = gateways
         self._changed = changed
         self._dialer = TunnelDialer(driver, gateways, self._rights)
-        self._acceptor = TunnelAcceptor(driver.swarm.gossip)
+        self._acceptor = TunnelAcceptor(driver.view.records)
         self._routers: dict[str, RouterRegistration] = {}
         self._expires_s: dict[str, float] = {}
         self._wanted: dict[str, dict[str, bytes]] = {}  # router -> gateway ID -> node
@@ -86,11 +86,11 @@ class Routing:
 
     def problems(self) -> list[str]:
         """Return why routers could not be dialed, if this node has no address or a gateway on loopback."""
-        own = self._driver.swarm.gossip.nodes.get(self._driver.node)
+        own = self._driver.view.own_record
         on_loopback = any(each.is_loopback_only for each in self._gateways().values())
         if own and own.addresses and not on_loopback:
             return []
-        failures = (each for each in self._dialer.failures.items() if self._driver.swarm.presence.is_online(each[0]))
+        failures = (each for each in self._dialer.failures.items() if self._driver.view.is_online(each[0]))
         return [f"no tunnel to the router on node {short(node)}: {why}" for node, why in failures]
 
     async def put(self, name: str, router: RouterRegistration) -> Tunnels:
@@ -133,7 +133,7 @@ class Routing:
         return b"".join(bytes.fromhex(gateway)[:REACHED_ID_BYTES] for gateway in sorted(set.intersection(*each)))
 
     def _rights(self) -> Rights:
-        return {node: each.controls for node, each in controllers(self._driver.swarm.gossip).items()}
+        return {node: each.controls for node, each in controllers(self._driver.view.records).items()}
 
     def _announce(self, streams: set[str]) -> None:
         self._driver.set_routing(tuple(sorted({each.stream for each in self._routers.values()})))

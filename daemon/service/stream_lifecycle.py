@@ -13,7 +13,6 @@ import structlog
 from ...protocol.chain.durability import MIRROR
 from ...protocol.gossip.carriers import streams_to_carry
 from ...protocol.gossip.state import MAX_STREAMS
-from ...protocol.swarm.holdings import Holdings
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
 from ...storage.slots.manager import StreamSlots
@@ -60,8 +59,8 @@ class StreamLifecycle:
     def __init__(self, host: StreamHost, context: PublishContext, pins: PinStore) -> None:
         self._host = host
         self._context = context
-        self._swarm = context.driver.swarm
-        self._gossip = context.driver.swarm.gossip
+        self._view = context.driver.view
+        self._gossip = context.driver.view.records
         self._pins = pins
         self._inventory = StateInventory(context.store.root.parent, host.config.storage.slot_dir)
         self._freed: dict[str, int] = {}  # stream -> epoch of the deletion that is carried out
@@ -84,17 +83,17 @@ class StreamLifecycle:
 
     async def follow_served(self, served: served_streams.ServedStreams) -> None:
         """Follow the streams that this host's engines use, until cancelled."""
-        saved, due_s, carried = self._swarm.settings.follow, 0.0, set[str]()
+        saved, due_s, carried = self._view.follow, 0.0, set[str]()
         while True:
             if due_s <= time.monotonic():
                 carried, due_s = await self._carried(served.live()), time.monotonic() + CARRY_S
             wanted = set(filter(self._host.config.streams.follows, served.live() | carried))
-            if new := wanted.difference(self._swarm.settings.follow):
+            if new := wanted.difference(self._view.follow):
                 _log.info("following streams", served=sorted(new - carried), for_earlier_releases=sorted(new & carried))
-                self._context.driver.set_follow(tuple(sorted(new.union(self._swarm.settings.follow))))
-            for stream in served.abandoned(set(self._swarm.settings.follow) - carried):
+                self._context.driver.set_follow(tuple(sorted(new.union(self._view.follow))))
+            for stream in served.abandoned(set(self._view.follow) - carried):
                 await self._unfollow(stream)
-            if (follow := self._swarm.settings.follow) != saved:
+            if (follow := self._view.follow) != saved:
                 with contextlib.suppress(HomeError, OSError):  # a full disk is reported elsewhere, and this is retried
                     await finish(asyncio.to_thread(served_streams.save, self._inventory.home, follow))
                     saved = follow
@@ -102,21 +101,21 @@ class StreamLifecycle:
 
     async def _carried(self, served: frozenset[str]) -> set[str]:
         """Return the further streams that peers of earlier releases can get only through this node."""
-        swarm, gossip = self._swarm, self._gossip
-        peers, online = [peer.node for peer in swarm.connected()], set(swarm.presence.online())
+        view, gossip = self._view, self._gossip
+        peers, online = [peer.node for peer in view.connected()], set(view.online())
         nodes, streams = dict(gossip.running()), gossip.streams.keys() - served
-        return await asyncio.to_thread(streams_to_carry, nodes, swarm.node, gossip.publishers(), peers, online, streams)
+        return await asyncio.to_thread(streams_to_carry, nodes, view.node, gossip.publishers(), peers, online, streams)
 
     async def _unfollow(self, stream: str) -> None:
         """Stop fetching a stream, unless a reader or a trainer still uses it. Its files stay."""
         replica = self._host.replicas.get(stream)
-        is_used = self._host.is_busy(stream) or stream in self._swarm.downloader.planner.seeding
+        is_used = self._host.is_busy(stream) or self._view.is_seeding(stream)
         if is_used or stream in self.freeing or (replica and replica.slots.leases.count()):
             return
         self.freeing.add(stream)
         try:
             await self._host.stop_replica(stream)
-            self._context.driver.set_follow(tuple(each for each in self._swarm.settings.follow if each != stream))
+            self._context.driver.set_follow(tuple(each for each in self._view.follow if each != stream))
         finally:
             self.freeing.discard(stream)
         if replica:
@@ -138,16 +137,16 @@ class StreamLifecycle:
     def cluster_streams(self) -> ClusterStreams:
         """Describe every stream of the cluster, and deleted ones that still have files here."""
         gossip, copies, streams = self._gossip, self._copies(), []
-        online = self._swarm.presence.online()
+        online = self._view.online()
         for name in sorted(gossip.streams.keys() | self._blocked.keys()):
             record, latest = gossip.streams.get(name), gossip.head_header(name)
-            others = Holdings.of(self._swarm, name, online).without({copies.node})
+            others = self._view.holdings(name, online).without({copies.node})
             streams.append(
                 ClusterStream(
                     stream=name,
                     epoch=record.epoch if record else gossip.deleted[name],
                     version=latest.version if latest else None,
-                    followed=self._swarm.follows(name),
+                    followed=self._view.follows(name),
                     stored=self._is_stored(name) or bool(self._inventory.of_stream(name)),
                     deleted=record is None,
                     only_copy=copies.only_here(name, others.newest_order()) if record else "",
@@ -155,7 +154,7 @@ class StreamLifecycle:
                 )
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
-        catching_up = bool(self._swarm.unconfirmed())
+        catching_up = bool(self._view.unconfirmed())
         return ClusterStreams(
             streams=streams, outdated_nodes=outdated, deletions=dict(gossip.deleted), catching_up=catching_up
         )
@@ -163,19 +162,19 @@ class StreamLifecycle:
     def _copies(self) -> Copies:
         marks = {stream: self._context.catalog.mark(stream) for stream in self._gossip.streams}
         committed = {stream: (mark.epoch, mark.version) for stream, mark in marks.items() if mark}
-        return Copies(self._gossip, self._swarm.node, self._inventory, committed)
+        return Copies(self._gossip, self._view.node, self._inventory, committed)
 
     async def _only_copy(self, stream: str) -> str:
         own = await asyncio.to_thread(Identity.load, Home.at(self._inventory.home))
-        elsewhere = Holdings.of(self._swarm, stream).without({own.node_id}).newest_order()
+        elsewhere = self._view.holdings(stream).without({own.node_id}).newest_order()
         return await self._copies().unconfirmed(own, self._host.config.node, {stream: elsewhere})
 
     async def free(self, stream: str, *, force: bool = False) -> None:
         """Delete this node's state of a stream that it does not follow; only with `force` if a version is lost."""
         if stream not in self._gossip.streams:
             raise UnknownStreamError(f"the cluster has no stream {stream!r}", remedy="see 'patchswarm stream list'")
-        only_copy = "" if force or self._swarm.follows(stream) else await self._only_copy(stream)
-        if self._swarm.follows(stream):
+        only_copy = "" if force or self._view.follows(stream) else await self._only_copy(stream)
+        if self._view.follows(stream):
             raise InvalidRequestError(
                 f"this node follows {stream} and would download it again",
                 remedy=f'add "!{stream}" to streams.follow in config.toml and restart the daemon first'
@@ -220,7 +219,7 @@ class StreamLifecycle:
                 _log.info("stream freed", stream=stream)
             await asyncio.to_thread(self._pins.remove_stream, stream)
             await asyncio.to_thread(lambda: delete(self._inventory.of_stream(stream)))
-            if not self._swarm.follows(stream):  # the swarm drops the chunks of a followed one
+            if not self._view.follows(stream):  # the swarm drops the chunks of a followed one
                 await asyncio.to_thread(delete_chunks, self._context.store, self._gossip.routes(stream), ())
             await asyncio.to_thread(self._context.store.free_spares)
         finally:

@@ -157,10 +157,10 @@ def slot_check(found: Checked) -> SlotCheck:
 
 def peer_statuses(driver: SwarmDriver) -> list[PeerStatus]:
     """The other nodes, the connected ones first, by site."""
-    swarm = driver.swarm
-    links = {link.node: link for link in swarm.connected()}
+    view = driver.view
+    links = {link.node: link for link in view.connected()}
     others = [
-        (node, record) for node, record in swarm.gossip.nodes.items() if node != swarm.node and not record.unlisted
+        (node, record) for node, record in view.records.nodes.items() if node != view.node and not record.unlisted
     ]
     return sorted(
         (_peer_status(driver, node, record, links.get(node)) for node, record in others),
@@ -175,11 +175,11 @@ def _peer_status(driver: SwarmDriver, node: bytes, record: NodeRecord, link: Pee
         site=record.site,
         addresses=list(record.addresses),
         connected=link is not None,
-        online=driver.swarm.presence.is_online(node),
+        online=driver.view.is_online(node),
         rtt_ms=link.path.srtt_s * 1e3 if link and link.path.srtt_s is not None else None,
         up_bytes_per_s=peer.upload.rate(time.monotonic()) if peer else 0.0,
         down_bytes_per_s=link.path.goodput if link else 0.0,
         lanes=len(peer.lanes) if peer else 0,
-        strikes=driver.swarm.scores.strikes(node),
+        strikes=driver.view.strikes(node),
         heads=[PeerHead(stream=head.stream, epoch=head.epoch, version=head.version) for head in record.all_heads],
     )

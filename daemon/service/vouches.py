@@ -59,7 +59,7 @@ class Vouching:
     """Answers this node's gateways, and vouches if the node is an issuer. Call its methods on the event loop."""
 
     def __init__(self, driver: SwarmDriver, catalog: Catalog) -> None:
-        self._driver, self._gossip, self._catalog = driver, driver.swarm.gossip, catalog
+        self._driver, self._gossip, self._catalog = driver, driver.view.records, catalog
         self._load()
         self._own: tuple[CheckResult, ...] = ()
         self._seen: set[_Entry] = set()

@@ -22,7 +22,7 @@ from typing import Final, TypeVar
 import structlog
 from msgspec.structs import replace
 
-from ...protocol.chain.bootstrap_chain import bootstrap_chain, hosted_versions
+from ...protocol.chain.bootstrap_chain import bootstrap_chain
 from ...protocol.chain.durability import MIRROR
 from ...protocol.chain.snapshot_policy import due_anchors, size_of
 from ...protocol.errors import MessageError
@@ -30,7 +30,6 @@ from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
-from ...protocol.swarm.holdings import Holdings
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.encryption import INDEX_ENTRY, index_entries, open_trailer
 from ...protocol.wire.layout import Layout
@@ -89,7 +88,7 @@ class Assembly:
     ) -> None:
         self._context = context
         self._driver = context.driver
-        self._gossip = context.driver.swarm.gossip
+        self._gossip = context.driver.view.records
         self._reserved = reserved
         self._announcer = Announcer(context, reserved.key)
         self._label = label
@@ -97,11 +96,11 @@ class Assembly:
         self._nodes = tuple(nodes)
         self._check_nodes()
         stream = reserved.stream
-        epoch, source = reserved.open_stream(), step_source(self._driver.swarm, stream, self._nodes)
+        epoch, source = reserved.open_stream(), step_source(self._driver.view, stream, self._nodes)
         self._latest = self._gossip.head_digest(stream) or b""
         parent, start = (b"", b""), self._gossip.manifests.get(source)
         # The last version of an earlier epoch may have been lost with its head.
-        if start and (start.epoch == epoch or source in hosted_versions(self._driver.swarm.presence, stream)):
+        if start and (start.epoch == epoch or source in self._driver.view.hosted_versions(stream)):
             parent = source, start.attempt
             if source != self._latest:
                 _log.warning("skipping versions that left with a trainer node", stream=stream, after=start.version)
@@ -140,12 +139,12 @@ class Assembly:
         if grant.stream in self._driver.wants_snapshot:
             return True
         chain = bootstrap_chain(self._gossip.routes(grant.stream), grant.parent)
-        online = self._driver.swarm.presence.online()
+        online = self._driver.view.online()
         hosts = (node for node, record in online.items() if grant.stream not in record.seeding)
-        holdings = Holdings.of(self._driver.swarm, grant.stream, (*self._nodes, *hosts))
+        holdings = self._driver.view.holdings(grant.stream, (*self._nodes, *hosts))
         if not chain or holdings.without({MIRROR}).recipe(grant.parent) is None:  # not every host reads the mirror
             return True
-        by_number = self._driver.swarm.has_old_followers(grant.stream)
+        by_number = self._driver.view.has_old_followers(grant.stream)
         due = due_anchors(
             grant.parent, grant.version, chain, frozen=None, anchor_every=0, full_every=full_every, by_number=by_number
         )
@@ -166,12 +165,12 @@ class Assembly:
         chunks = int((self._patch_share if source else 1) * self._layout.size / MIN_CHUNK_BYTES)
         self._streamed = self._opening(source, attempt, parts, chunks)
         self._numberings, self._unlisted = numberings, [each.first for each in numberings]
-        self._driver.swarm.assembling[attempt] = self._list
+        self._driver.assembling[attempt] = self._list
         self._announcer.announce(self._streamed)
 
     async def close(self) -> None:
         """Leave nothing of a publish that was not committed. Peers drop what they have of it with the next one."""
-        self._driver.swarm.assembling.pop(self.grant.streamed_attempt, None)
+        self._driver.assembling.pop(self.grant.streamed_attempt, None)
         if not self._committed:
             await self._give_up()
 
@@ -180,7 +179,7 @@ class Assembly:
 
         Raises RefusedError for a part that was not authorised, and ProtocolError for parts that do not fit together.
         """
-        self._driver.swarm.assembling.pop(self.grant.streamed_attempt, None)
+        self._driver.assembling.pop(self.grant.streamed_attempt, None)
         self._check_nodes()
         if len(parts) != len(self._nodes):
             raise RefusedError(
@@ -208,7 +207,7 @@ class Assembly:
             )
         if self._nodes[:1] != (self._driver.node,) or len(set(self._nodes)) != len(self._nodes):
             raise MessageError("the trainer nodes must be distinct and begin with the head")
-        online = self._driver.swarm.presence.is_online
+        online = self._driver.view.is_online
         if absent := [short(node) for node in self._nodes if not (self._gossip.is_member(node) and online(node))]:
             may_return = all(map(self._gossip.is_member, self._nodes))  # as after the head's own restart
             raise (UnavailableError if may_return else RefusedError)(
@@ -245,7 +244,7 @@ class Assembly:
 
     def _roster(self, chunks: int | None, *, incremental: bool) -> tuple[RosterSite, ...]:
         head, stream = self._driver.node, self._reserved.stream
-        assignable = self._driver.swarm.presence.assignable(stream)
+        assignable = self._driver.view.assignable(stream)
         nodes = {node: record for node, record in assignable.items() if node not in self._nodes[1:]}
         if head in nodes and (trainer := self._gossip.nodes.get(self._nodes[-1])):  # a head without a rank may be far
             nodes[head] = replace(nodes[head], site=trainer.site)

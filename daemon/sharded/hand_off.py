@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.holdings import Holdings, encoded_by
 from ...protocol.wire.manifest import Route
+from ..net.view import View
 
 
 def stranded_version(lasting: Holdings, node: bytes) -> int | None:
@@ -16,7 +16,7 @@ def stranded_version(lasting: Holdings, node: bytes) -> int | None:
     return min(stranded)[1] if stranded else None
 
 
-def step_source(swarm: Swarm, stream: str, trainers: Collection[bytes]) -> bytes:
+def step_source(view: View, stream: str, trainers: Collection[bytes]) -> bytes:
     """On the head, return the manifest digest of the version from which the next step of these `trainers` should lead.
 
     That is the latest one, unless its trainer, or a destroyed head, has gone with steps that no host took.
@@ -25,12 +25,12 @@ def step_source(swarm: Swarm, stream: str, trainers: Collection[bytes]) -> bytes
     A node has gone unless it is connected or one of the `trainers`, because a head that has just started takes a
     killed node for online. A host that is counted wrongly costs only a later snapshot.
     """
-    latest, present = swarm.gossip.head_digest(stream) or b"", {*trainers, *(peer.node for peer in swarm.connected())}
-    steps = [each for each in swarm.gossip.routes(stream) if each.target == latest and each.kind is Route.STEP]
-    states = (swarm.downloader.inventory.patches.get(each.attempt) for each in swarm.gossip.patches_to(stream, latest))
+    latest, present = view.records.head_digest(stream) or b"", {*trainers, *(peer.node for peer in view.connected())}
+    steps = [each for each in view.records.routes(stream) if each.target == latest and each.kind is Route.STEP]
+    states = (view.patches.get(each.attempt) for each in view.records.patches_to(stream, latest))
     has_metadata = any(state and not state.missing_meta() for state in states)
     if has_metadata and all(part.node in present for step in steps for part in step.parts[1:] if part.count):
         return latest
-    hosts = (node for node, record in swarm.presence.online().items() if stream not in record.seeding)
-    newest = Holdings.of(swarm, stream, (*sorted(present), *hosts)).newest()
+    hosts = (node for node, record in view.online().items() if stream not in record.seeding)
+    newest = view.holdings(stream, (*sorted(present), *hosts)).newest()
     return newest.target if newest else latest

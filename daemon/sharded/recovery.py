@@ -82,7 +82,7 @@ class ShareRecovery:
         self.patience_s = math.inf
         """How much longer the encoder may wait for batches that it finds damaged."""
         self._context = context
-        self._swarm = context.driver.swarm
+        self._view = context.driver.view
         self._grant = grant
         self._layout = layout
         self._baseline = baseline
@@ -112,7 +112,7 @@ class ShareRecovery:
         if not self._whole_bytes:
             return ""
         return (
-            f"trainer node {short(self._swarm.node)} sent {self._whole_bytes} bytes whole, because it has no intact "
+            f"trainer node {short(self._view.node)} sent {self._whole_bytes} bytes whole, because it has no intact "
             f"share of the previous version for them, and {self._cause or _UNSUPPLIED}"
         )
 
@@ -204,7 +204,7 @@ class ShareRecovery:
         batches = [batch for rank in self.ranks for batch in rank]
         if self._draft is None and not self._cause:
             await within(_GOSSIP_S if self._source else 0, self._hear_of_parent())
-            while self._swarm.is_receiving_history(self._grant.stream):  # noqa: ASYNC110 - the swarm has no event for it
+            while self._view.is_receiving_history(self._grant.stream):  # noqa: ASYNC110 - the swarm has no event for it
                 await asyncio.sleep(_POLL_S)
             with self._passing_over("that version's metadata is unavailable"):
                 parent, _ = await self._reader.metadata(self._grant.parent)
@@ -215,7 +215,7 @@ class ShareRecovery:
         return self._draft
 
     async def _hear_of_parent(self) -> None:
-        stream, parent, gossip = self._grant.stream, self._grant.parent, self._swarm.gossip
+        stream, parent, gossip = self._grant.stream, self._grant.parent, self._view.records
         while self._context.driver.view.transition_to(stream, parent) is None or gossip.lacks_records(stream):
             with contextlib.suppress(StorageError):
                 await self._reader.patches.patch_to(parent)
@@ -223,11 +223,11 @@ class ShareRecovery:
 
     async def _meet_neighbors(self) -> None:
         """Wait for a new daemon's connections, because the head can only pass on whole blocks."""
-        swarm = self._swarm
-        wanted = wanted_links(swarm.presence.online(), swarm.node, swarm.gossip.publishers())
-        while wanted := wanted - {peer.node for peer in swarm.connected()}:
+        view = self._view
+        wanted = wanted_links(view.online(), view.node, view.records.publishers())
+        while wanted := wanted - {peer.node for peer in view.connected()}:
             await asyncio.sleep(_POLL_S)
-            wanted = set(filter(swarm.presence.is_online, wanted))
+            wanted = set(filter(view.is_online, wanted))
 
     def _give_up(self, batches: Iterable[PlacedBatch]) -> None:
         new = [batch for batch in batches if batch.key not in self._given_up]
@@ -247,7 +247,7 @@ class ShareRecovery:
         if draft.missing() or not baseline.is_checked:
             batches = (batch for rank in self.ranks for batch in rank)
             await _in_thread(for_each, lambda each: baseline.check(each.key, each.size), batches, self._context.threads)
-        held = next((name for name, each in self._swarm.gossip.manifests.items() if each.attempt == attempt), None)
+        held = next((name for name, each in self._view.records.manifests.items() if each.attempt == attempt), None)
         if held is None or not (missing_bytes := self.left()[0]):
             return
         is_near = self._reader.paths_to(self._grant.parent).costs.get(held, math.inf) <= missing_bytes

@@ -18,7 +18,7 @@ class ShareRoom:
         self._driver = driver
         self._upkeep = upkeep
         self._stream = grant.stream
-        gossip = driver.swarm.gossip
+        gossip = driver.view.records
         chain = bootstrap_chain(gossip.routes(grant.stream), gossip.head_digest(grant.stream) or b"")
         own = [sum(part.size for part in patch.parts if part.node == driver.node) for patch in chain]
         whole_bytes = max(size_of(chain[0]) if chain else model_bytes, 1)

@@ -10,7 +10,6 @@ from itertools import accumulate
 from typing import Final
 
 from ...protocol.chain.snapshot_policy import size_of
-from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.files import Files
 from ..publish.context import PublishContext
@@ -23,8 +22,7 @@ _SLACK: Final = 1 / 8
 async def keep_step(context: PublishContext, patch: Transition, model_bytes: int) -> None:
     """Begin to download a step that was just committed, and delete the copies that no longer fit."""
     driver, storage, stream = context.driver, context.config().storage, patch.stream
-    planner, states = driver.swarm.downloader.planner, driver.swarm.downloader.inventory.patches
-    if patch.kind is not Route.STEP or stream not in planner.seeding:
+    if patch.kind is not Route.STEP or not driver.view.is_seeding(stream):
         return
     free_bytes = await asyncio.to_thread(Files().free_bytes, context.store.root)
     stored = [each for each in driver.view.complete(stream) if each.kind is Route.STEP and each.order < patch.order]
@@ -37,13 +35,13 @@ async def keep_step(context: PublishContext, patch: Transition, model_bytes: int
     count = sum(total <= limit for total in accumulate(sizes))
     if not storage.retains_by_bytes:
         count = min(count, storage.retain_versions)
-    following = planner.following.get(stream)
-    if following and not following.relayed_for and sum(sizes[count:]) > _SLACK * sum(sizes[:count]):
+    plan = driver.view.plan(stream)
+    if plan and not plan.relayed_for and sum(sizes[count:]) > _SLACK * sum(sizes[:count]):
         # A trainer node may have left because its steps were here.
-        safe = Holdings.of(driver.swarm, stream).without_trainers().without({driver.node}).newest_order() or (0, 0)
+        safe = driver.view.holdings(stream).without_trainers().without({driver.node}).newest_order() or (0, 0)
         seeding = {part.node for part in patch.parts}
         old = (each for each in steps[max(count, 1) :] if each.order <= safe or seeding >= {p.node for p in each.parts})
-        parts = ((states[each.attempt], part) for each in old for part in each.parts[1:])
+        parts = ((driver.view.patches[each.attempt], part) for each in old for part in each.parts[1:])
         names = [state.entry(part.first + number)[0] for state, part in parts for number in range(part.count)]
         if names:
             await asyncio.to_thread(delete_chunks, context.store, (), (), names)

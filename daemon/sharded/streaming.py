@@ -85,12 +85,10 @@ class ChunkStream:
 
     def _tell(self) -> None:
         self._timer = None
-        swarm = self._driver.swarm
-        link = next((peer.number for peer in swarm.connected() if peer.node == self._head), None)
+        view = self._driver.view
+        link = next((peer.number for peer in view.connected() if peer.node == self._head), None)
         # The head takes no chunks before it has announced the patch.
-        is_ready = self._attempt in swarm.downloader.inventory.patches and (
-            link is not None or swarm.node == self._head
-        )
+        is_ready = self._attempt in view.patches and (link is not None or view.node == self._head)
         for _ in range(_MOST_PAGES if is_ready else 0):
             first, entries = self._untold, b""
             while self._untold in self._stored and self._untold < first + PAGE_ENTRIES:
@@ -100,6 +98,6 @@ class ChunkStream:
                 return
             if link is not None:
                 self._driver.peers.tell(link, NewChunks(self._attempt, first, entries))
-            elif self._attempt in swarm.assembling:
-                swarm.assembling[self._attempt](swarm.node, NewChunks(self._attempt, first, entries))
+            elif self._attempt in self._driver.assembling:
+                self._driver.assembling[self._attempt](view.node, NewChunks(self._attempt, first, entries))
         self._tell_soon()

@@ -12,11 +12,10 @@ from typing import Final
 
 import structlog
 
-from ...protocol.chain.bootstrap_chain import is_sharded, needed_chain
+from ...protocol.chain.bootstrap_chain import is_sharded
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
 from ...protocol.sharding.records import Grant
-from ...protocol.swarm.holdings import Holdings
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.manifest import Transition
 from ...protocol.wire.messages import ObjectKind
@@ -65,7 +64,7 @@ class TrainerNode:
     ) -> None:
         self._context = context
         self._driver = context.driver
-        self._gossip = context.driver.swarm.gossip
+        self._gossip = context.driver.view.records
         self._config = config
         self.may_use_ram = False
         self.upkeep: Maintenance | None = None
@@ -86,7 +85,7 @@ class TrainerNode:
     def seed_only(self, stream: str) -> None:
         """Download no copy of a stream, unless the configuration asks for one. Call it before the swarm runs."""
         if not self._config.keeps_replica(stream):
-            self._driver.swarm.downloader.planner.seeding.add(stream)
+            self._driver.seed_from_start(stream)
 
     def resume_role(self, replica: Replica, *, is_restored: bool) -> None:
         """Keep the head of a sharded stream from downloading a copy, although no share records its role.
@@ -160,14 +159,16 @@ class TrainerNode:
 
     def _made_by(self, attempt: bytes) -> bytes | None:
         """Return the manifest digest of the version that a publish made."""
-        return next((name for name, each in reversed(self._gossip.manifests.items()) if each.attempt == attempt), None)
+        return next(
+            (name for name, each in reversed([*self._gossip.manifests.items()]) if each.attempt == attempt), None
+        )
 
     def lost_chunks(self, stream: str, parent: bytes = b"") -> bool:
         """Return whether this node has lost chunks that it made and that a new host would need.
 
         The next step leads from the manifest `parent`, so no host will need the steps after that one.
         """
-        chain = needed_chain(self._gossip, self._driver.swarm.presence, stream)
+        chain = self._driver.view.needed_chain(stream)
         if start := self._gossip.manifests.get(parent):
             chain = tuple(each for each in chain if each.order <= (start.epoch, start.version) or not each.source)
         if all(self._context.store.has(name) for patch in chain for name in self._own_chunks(patch)):
@@ -177,7 +178,7 @@ class TrainerNode:
 
     def _own_chunks(self, patch: Transition) -> Iterator[bytes]:
         """Yield the known names of this node's chunks of a patch. The head also makes all metadata."""
-        state = self._driver.swarm.downloader.inventory.patches.get(patch.attempt)
+        state = self._driver.view.patches.get(patch.attempt)
         for part in patch.parts:
             if patch.parts[0].node == self._driver.node:
                 yield from (name for blob in part.blobs for name, _ in blob.chunks)
@@ -204,7 +205,7 @@ class TrainerNode:
             raise RefusedError(
                 f"stream {grant.stream} already has version {latest.version}", remedy="run one trainer per stream"
             )
-        if not self._driver.swarm.follows(grant.stream):
+        if not self._driver.view.follows(grant.stream):
             raise RefusedError(f"node {node} does not follow stream {grant.stream}: add it to streams.follow")
         return grant
 
@@ -290,9 +291,9 @@ class TrainerNode:
 
     async def _free_unnamed(self) -> None:
         """Delete this node's chunks of a deleted stream. The swarm knows them only once it has their patch's index."""
-        store, inventory = self._context.store, self._driver.swarm.downloader.inventory
+        store, view = self._context.store, self._driver.view
         for (stream, epoch), names in list(self._unnamed.items()):
-            names.difference_update([name for name in names if inventory.is_named(name) or not store.has(name)])
+            names.difference_update([name for name in names if view.is_named(name) or not store.has(name)])
             if names and epoch <= self._gossip.deleted.get(stream, 0):
                 with going_on("chunks not deleted"):
                     await finish(asyncio.to_thread(delete_chunks, store, (), (), list(names)))
@@ -308,7 +309,7 @@ class TrainerNode:
     async def _free_unused(self, stream: str) -> None:
         baseline, latest = self._baselines[stream], self._gossip.head(stream)
         baseline.drop_cache()
-        if self._is_deleted(stream) or not self._driver.swarm.follows(stream) or self._is_whole_again(stream):
+        if self._is_deleted(stream) or not self._driver.view.follows(stream) or self._is_whole_again(stream):
             self._driver.set_seeding(stream, seeding=False)
             self._layouts.pop(stream, None)
             self._context.ram.remove(baseline.place)
@@ -318,7 +319,7 @@ class TrainerNode:
                 await finish(asyncio.to_thread(baseline.confirm, baseline.pending.attempt))
             elif baseline.is_abandoned:  # the next job may run elsewhere, and read this share
                 await finish(asyncio.to_thread(baseline.rewind, baseline.committed.attempt))
-            if stream in self._driver.swarm.downloader.planner.seeding:
+            if self._driver.view.is_seeding(stream):
                 await self._drop_old_slots(self._replica(stream))
 
     def _is_deleted(self, stream: str) -> bool:
@@ -330,7 +331,7 @@ class TrainerNode:
 
     def _is_whole_again(self, stream: str) -> bool:
         """Return whether a seeding node holds the whole latest version, as the head does after an ordinary publish."""
-        if stream not in self._driver.swarm.downloader.planner.seeding:
+        if not self._driver.view.is_seeding(stream):
             return False
         latest, current = self._gossip.head(stream), self._replica(stream).current()
         if latest is None or current is None or current.manifest != self._gossip.head_digest(stream):
@@ -346,7 +347,7 @@ class TrainerNode:
         if self._gossip.head_digest(replica.stream) in manifests:
             return
         is_head = self._driver.identity.publisher_key is not None
-        if is_head and Holdings.of(self._driver.swarm, replica.stream).needs_copies(self._driver.node, manifests):
+        if is_head and self._driver.view.holdings(replica.stream).needs_copies(self._driver.node, manifests):
             return
         async with replica.exclusive():
             while await self._make_way(replica.stream):

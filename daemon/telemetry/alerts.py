@@ -20,7 +20,7 @@ class Alerts:
 
     def __init__(self, driver: SwarmDriver, publisher: Publisher, backup: Backup | None = None) -> None:
         self._backup = backup
-        self._driver = driver
+        self._view = driver.view
         self._publisher = publisher
         self._since_s: dict[str, float] = {}
 
@@ -30,7 +30,7 @@ class Alerts:
 
     def head_age_s(self, stream: str) -> float | None:
         """Seconds since the publisher said which version is the newest, by its clock and ours; None before any word."""
-        beacon = self._driver.swarm.gossip.beacons.get(stream)
+        beacon = self._view.records.beacons.get(stream)
         return None if beacon is None else max(0.0, time.time() - beacon[0].at)
 
     def problems(self, streams: Iterable[str]) -> Iterator[str]:
@@ -40,7 +40,7 @@ class Alerts:
                 yield f"stream {stream}: {problem}"
 
     def _of(self, stream: str) -> Iterator[str]:
-        gossip = self._driver.swarm.gossip
+        gossip = self._view.records
         record, header = gossip.streams.get(stream), gossip.head_header(stream)
         age_s = self.head_age_s(stream)
         silent_s = time.monotonic() - self._since_s.setdefault(stream, time.monotonic())
@@ -70,8 +70,8 @@ class Alerts:
         backup_had = backup.latest.get(stream, (0, 0)) if backup else (0, 0)
         yield from alarms(gossip.headers(stream), record.epoch, str(backup or ""), backup_had)
         mark = self._publisher.newest_made(stream)
-        seeding = stream in self._driver.swarm.downloader.planner.seeding
-        if mark is not None and not seeding and self._driver.view.chain_bytes_left(stream) is None:
+        seeding = self._view.is_seeding(stream)
+        if mark is not None and not seeding and self._view.chain_bytes_left(stream) is None:
             yield "no connected peer offers patches to its latest version, which this head lacks; publish it again"
         if mark is None or header is None or (header.epoch, header.version) <= mark:
             return

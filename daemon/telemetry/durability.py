@@ -9,17 +9,16 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from ...protocol.chain.durability import MIRROR
-from ...protocol.swarm.core import Swarm
-from ...protocol.swarm.holdings import Holdings
 from ..client.schemas import Durability
+from ..net.view import View
 
 
-def durability(swarm: Swarm, stream: str) -> Durability | None:
+def durability(view: View, stream: str) -> Durability | None:
     """Return what survives of a stream that this node publishes, or None before its first version."""
-    if swarm.gossip.head_header(stream) is None:
+    if view.records.head_header(stream) is None:
         return None
-    holdings = Holdings.of(swarm, stream)
-    orders = holdings.newest_order(), holdings.newest_after_one_loss(), holdings.only(swarm.node, MIRROR).newest_order()
+    holdings = view.holdings(stream)
+    orders = holdings.newest_order(), holdings.newest_after_one_loss(), holdings.only(view.node, MIRROR).newest_order()
     now, one, hosts = (order[1] if order else None for order in orders)
     return Durability(available=now, after_one_loss=one, after_hosts_lost=hosts)
 
@@ -27,16 +26,16 @@ def durability(swarm: Swarm, stream: str) -> Durability | None:
 class DurabilityCollector(Collector):
     """Exports `durability` for the streams that `owns` selects."""
 
-    def __init__(self, swarm: Swarm, owns: Callable[[str], bool]) -> None:
-        self._swarm = swarm
+    def __init__(self, view: View, owns: Callable[[str], bool]) -> None:
+        self._view = view
         self._owns = owns
 
     def collect(self) -> Iterable[Metric]:
         """Return the current values."""
         text = "Newest version that would survive a loss of machines; -1 for none"
         gauge = GaugeMetricFamily("patchswarm_durable_version", text, labels=["stream", "loss"])
-        for stream in filter(self._owns, self._swarm.gossip.streams):
-            if state := durability(self._swarm, stream):
+        for stream in filter(self._owns, self._view.records.streams):
+            if state := durability(self._view, stream):
                 losses = {"none": state.available, "one_machine": state.after_one_loss, "hosts": state.after_hosts_lost}
                 for loss, version in losses.items():
                     gauge.add_metric([stream, loss], -1 if version is None else version)

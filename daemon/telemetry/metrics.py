@@ -70,7 +70,7 @@ class Metrics:
             for scope, size in by_scope.items():
                 counter.add_metric([scope], size)
             yield counter
-        duplicates = self._driver.swarm.downloader.duplicate_bytes
+        duplicates = self._driver.view.duplicate_bytes
         yield CounterMetricFamily("patchswarm_duplicate_bytes", "Duplicate bytes fetched", duplicates)
         failures = CounterMetricFamily(
             "patchswarm_chunk_failures", "Chunks that failed verification or could not be stored", labels=["why"]
@@ -80,11 +80,11 @@ class Metrics:
         yield failures
 
     def _peers(self) -> Iterable[Metric]:
-        swarm = self._driver.swarm
+        view = self._driver.view
         gauge = GaugeMetricFamily("patchswarm_peers", "Other nodes that this one knows", labels=["state"])
-        connected = sum(1 for _ in swarm.connected())
+        connected = sum(1 for _ in view.connected())
         gauge.add_metric(["connected"], connected)
-        gauge.add_metric(["known"], max(len(swarm.presence.online()) - 1, connected))
+        gauge.add_metric(["known"], max(len(view.online()) - 1, connected))
         yield gauge
 
     def _versions(self) -> Iterable[Metric]:
@@ -96,7 +96,7 @@ class Metrics:
         failed = _gauge("failed_timestamp_seconds", "When something last went wrong with the stream; 0 for never")
         for stream, replica in self._replicas.items():
             current = replica.newest() or replica.slots.overwritten()
-            header = self._driver.swarm.gossip.head_header(stream)
+            header = self._driver.view.records.head_header(stream)
             behind = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
             version.add_metric([stream], current.version if current else 0)
             head.add_metric([stream], header.version if header else 0)

@@ -20,22 +20,22 @@ class TimelineRecorder:
     """Feeds `Timelines`. Used on the event loop."""
 
     def __init__(self, driver: SwarmDriver, lives: Timelines) -> None:
-        self._driver = driver
+        self._view = driver.view
         self._lives = lives
         self._begun: OrderedDict[bytes, None] = OrderedDict()
 
     def saw(self, effect: LocalEffect) -> None:
         """Something came from the fleet."""
-        gossip = self._driver.swarm.gossip
+        gossip = self._view.records
         match effect:
             case ChunkStored(name):
                 # All versions can share a metadata chunk, which then counts only for the newest one.
-                patches = (patch for patch, _ in self._driver.swarm.downloader.inventory.places(name))
+                patches = (patch for patch, _ in self._view.places(name))
                 newest = max(patches, key=lambda patch: patch.version, default=None)
                 if newest is not None and newest.attempt not in self._begun:
                     self._begin(newest.attempt)
             case HeadMoved(stream):
-                self._note(gossip.manifests.get(gossip.head_digest(stream) or b""), TimelineEvent.ANNOUNCED)
+                self._note(gossip.head(stream), TimelineEvent.ANNOUNCED)
             case RouteReady(_, route) if route:
                 self._note(gossip.manifests.get(route[-1].target), TimelineEvent.COMPLETE)
             case _:
@@ -43,7 +43,7 @@ class TimelineRecorder:
 
     async def follow(self, replica: Replica) -> None:
         """Note what becomes of one stream's versions until cancelled. What an earlier run committed is no news."""
-        manifests = self._driver.swarm.gossip.manifests
+        manifests = self._view.records.manifests
         replica.rebuilt = lambda manifest: self._note(manifests.get(manifest), TimelineEvent.REBUILT)
         before = current.manifest if (current := replica.newest()) else None
         while True:
@@ -59,9 +59,9 @@ class TimelineRecorder:
         self._begun[attempt] = None
         if len(self._begun) > _KEPT:
             self._begun.popitem(last=False)
-        series = self._driver.swarm.downloader.inventory.patches[attempt]
+        series = self._view.patches[attempt]
         target = series.transition.target if series.transition else b""
-        manifest = self._driver.swarm.gossip.manifests.get(target)
+        manifest = self._view.records.manifests.get(target)
         trace = manifest.attempt if manifest is not None else attempt
         epoch, version = series.version
         self._lives.note(series.stream, epoch, version, trace.hex(), TimelineEvent.FIRST_BYTE)

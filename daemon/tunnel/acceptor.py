@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from ...protocol.gossip.state import Gossip
+from ...protocol.gossip.records import Records
 from ...protocol.ids import digest, short
 from ..pki.tls import Streams
 from ..runtime.threads import cancellable
@@ -47,7 +47,7 @@ class _Port:
 class TunnelAcceptor:
     """The router's ends of the tunnels, one per host. Closing a port does not cut the connections in a tunnel."""
 
-    def __init__(self, gossip: Gossip) -> None:
+    def __init__(self, gossip: Records) -> None:
         self._gossip = gossip
         self._ports: dict[str, _Port] = {}
         self._opening = asyncio.Lock()

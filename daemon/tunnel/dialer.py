@@ -51,7 +51,7 @@ class TunnelDialer:
         rights: Callable[[], Rights],
     ) -> None:
         self._driver = driver
-        self._gossip = driver.swarm.gossip
+        self._gossip = driver.view.records
         self._registered = gateways
         self._addresses_of: dict[str, tuple[str, int]] = {}
         """The addresses of the gateways that tunnels have led to, for as long as they have connections."""
@@ -147,7 +147,7 @@ class TunnelDialer:
     async def _dial(self, node: bytes) -> tls.Streams:
         """Connect to a router's daemon and check its key. Raises ConnectionError with the cause for each address."""
         reasons = []
-        for address in self._addresses(node):
+        for address in self._driver.addresses_of(node):
             try:
                 reader, writer = await self._driver.handshaker.dial_policy.dial(address, self._driver.tunnel_tls)
             except (OSError, ValueError) as error:
@@ -160,14 +160,6 @@ class TunnelDialer:
             writer.transport.abort()
             reasons.append(f"{address}: another node answers there")
         raise ConnectionError("; ".join(reasons) or "it advertises no address")
-
-    def _addresses(self, node: bytes) -> list[str]:
-        """The address of a working control connection comes first: it may be a seed that the record does not list."""
-        links = (self._driver.peers.by_number.get(each.number) for each in self._driver.swarm.connected())
-        peers = self._driver.swarm.peers
-        dialed = [each.address for each in links if each and each.address and peers[each.number].node == node]
-        record = self._gossip.nodes.get(node)
-        return list(dict.fromkeys([*dialed, *(record.addresses if record else ())]))
 
     def _locate(self, node: bytes, gateway: str) -> tuple[str, int] | None:
         local, record = self._gateways().get(gateway), self._gossip.nodes.get(node)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..gossip.presence import Presence
 from ..gossip.records import Records
 from ..wire.manifest import Route, Transition
 from .shortest_path import plan_route
@@ -19,19 +18,6 @@ def bootstrap_chain(patches: Sequence[Transition], latest: bytes) -> tuple[Trans
     newest = max(((each.epoch, each.version) for each in patches if each.kind is Route.FULL), default=(0, 0))
     recent = [each for each in patches if (each.epoch, each.version) >= newest]
     return (plan_route(frozenset(), latest, recent, size_of) if latest else None) or ()
-
-
-def hosted_versions(presence: Presence, stream: str) -> frozenset[bytes]:
-    """Return the manifest digests of the versions that online hosts have reached."""
-    heads = (head for record in presence.online().values() for head in record.all_heads)
-    return frozenset(head.manifest for head in heads if head.stream == stream)
-
-
-def needed_chain(gossip: Records, presence: Presence, stream: str) -> tuple[Transition, ...]:
-    """Return the end of the bootstrap chain that no online host has reached. A new host gets the rest from hosts."""
-    chain = bootstrap_chain(gossip.routes(stream), gossip.head_digest(stream) or b"")
-    hosted = hosted_versions(presence, stream)
-    return chain[max((number for number, patch in enumerate(chain, 1) if patch.target in hosted), default=0) :]
 
 
 def is_sharded(gossip: Records, stream: str) -> bool:

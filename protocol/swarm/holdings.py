@@ -11,14 +11,14 @@ from functools import cache
 
 from ..chain.bootstrap_chain import bootstrap_chain
 from ..chain.durability import MIRROR, Holding, Recipe, find_recipe
-from ..gossip.state import Gossip
+from ..gossip.records import Records
 from ..ids import matches_stream
 from ..wire.manifest import NodeRecord, Subject, Transition
 from ..wire.reports import Order
 from .core import Swarm
 
 
-def encoded_by(gossip: Gossip, stream: str, node: bytes) -> list[Order]:
+def encoded_by(gossip: Records, stream: str, node: bytes) -> list[Order]:
     """Return the versions of whose patches a node has encoded a part, which may be empty."""
     return [each.order for each in gossip.routes(stream) if any(part.node == node for part in each.parts)]
 
@@ -41,12 +41,12 @@ class _Where:
 class Holdings:
     """What some `places` store of a stream."""
 
-    gossip: Gossip
+    gossip: Records
     stream: str
     places: Mapping[bytes, Holding]
 
     @classmethod
-    def advertised(cls, gossip: Gossip, stream: str, nodes: Iterable[bytes], *, strict: bool = True) -> Holdings:
+    def advertised(cls, gossip: Records, stream: str, nodes: Iterable[bytes], *, strict: bool = True) -> Holdings:
         """Return what these nodes have by their records. A trainer node keeps its parts of the bootstrap chain.
 
         A restored head has the same ID and no chunks. So a head's own data counts only if it has a version or, without

@@ -187,7 +187,7 @@ class PinMirror:
 
     async def _register(self) -> None:
         """Drop the pins of deleted streams. With `mirror.fence`, add those that are older than the mirror's list."""
-        gossip = self._driver.swarm.gossip
+        gossip = self._driver.view.records
         async with self.barrier.lock:
             streams = sorted(gossip.streams) if self.barrier.is_required() else []
             local = await asyncio.to_thread(lambda: [pin for stream in streams for pin in self._store.list(stream)])

@@ -236,7 +236,7 @@ class StateWriter:
 
     async def _note_members(self) -> None:
         """Add the nodes from gossip and from this head's enrollments to the roster."""
-        gossip, answered = self._driver.swarm.gossip, self._driver.enrolled.copy()
+        gossip, answered = self._driver.view.records, self._driver.enrolled.copy()
         ca_key, seen = gossip.members.ca_key, {(each.membership, each.issuer_proof) for each in gossip.nodes.values()}
         new = sorted(seen - self._noted)
 
@@ -254,12 +254,12 @@ class StateWriter:
 
     async def _collect(self) -> State:
         await self._note_members()
-        swarm = self._driver.swarm
-        revocations = [data for _, data in swarm.gossip.words_for("", set())]
-        online, nodes = swarm.presence.online(), swarm.gossip.nodes
+        view = self._driver.view
+        revocations = [data for _, data in view.records.words_for("", set())]
+        online, nodes = view.online(), view.records.nodes
         others = sorted(nodes.keys() - {self._own.node_id}, key=lambda node: (node not in online, node))
         peers = [address for node in others if not nodes[node].unlisted for address in nodes[node].addresses[:2]]
-        deletions = swarm.gossip.deletions()
+        deletions = view.records.deletions()
         state = await finish(asyncio.to_thread(collect, self._home, self._catalog, revocations, peers, deletions))
         return replace(state, roster=self.roster.data)
 

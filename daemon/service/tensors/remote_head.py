@@ -8,13 +8,13 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering
-from ....protocol.swarm.holdings import Holdings
 from ...client.errors import ConnectionLostError, LocalError, NotPublisherError, PublishBusyError, UnavailableError
 from ...client.job import ATTEMPT, PROCESS
 from ...net.driver import SwarmDriver
@@ -50,7 +50,7 @@ class RemoteHead:
     def __init__(self, driver: SwarmDriver, right: PublishRight) -> None:
         self.stream = right.stream
         self._driver = driver
-        self._gossip = driver.swarm.gossip
+        self._gossip = driver.view.records
         self._right = right
         self._entered: str | None = None
         self._entering = asyncio.Lock()
@@ -117,7 +117,7 @@ class RemoteHead:
         with contextlib.suppress(LocalError):
             async with self._connected("") as (link, _):
                 return await link.call(messages.HandOff(), messages.Stranded)
-        lasting = Holdings.of(self._driver.swarm, self.stream).without_trainers()
+        lasting = self._driver.view.holdings(self.stream).without_trainers()
         return messages.Stranded(stranded_version(lasting, self._driver.node))
 
     @contextlib.asynccontextmanager
@@ -202,22 +202,12 @@ class RemoteHead:
         if len(self._numbers) > _REMEMBERED_JOBS:
             del self._numbers[next(iter(self._numbers))]
 
-    def _addresses(self) -> list[str]:
-        """Return where the head may be: at the end of a working link, in its record, or where this node joined."""
-        head, driver = self._right.head, self._driver
-        links = (driver.peers.by_number.get(each.number) for each in driver.swarm.connected() if each.node == head)
-        advertised = self._gossip.nodes[head].addresses if head in self._gossip.nodes else ()
-        return [
-            *(each.address for each in links if each and each.address),
-            *advertised,
-            *driver.swarm.settings.seeds[:1],
-        ]
-
     async def _dial(self) -> HeadLink:
         head, driver, why = self._right.head, self._driver, "its address is unknown"
         await until(lambda: head in self._gossip.nodes, _GOSSIP_S)
         deadline_s, timeouts, failed = time.monotonic() + _ANSWER_S, Counter[str](), set[str]()
-        while addresses := [each for each in self._addresses() if each not in failed]:  # the head may move meanwhile
+        known = partial(self._driver.addresses_of, self._right.head, or_seed=True)
+        while addresses := [each for each in known() if each not in failed]:  # the head may move meanwhile
             failed.add(address := min(addresses, key=timeouts.__getitem__))
             try:
                 reader, writer = await driver.handshaker.dial_policy.dial(address, driver.publish_tls)

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from ....protocol.errors import MessageError
 from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering, PartReport
-from ....protocol.swarm.holdings import Holdings
 from ....protocol.wire.manifest import MAX_CONTROLLERS
 from ...client.errors import NotPublisherError, PublishBusyError, UnavailableError
 from ...errors import DaemonError
@@ -63,7 +62,7 @@ class RemoteTrainers:
     def __init__(self, sessions: ShardedSessions, folder: Path) -> None:
         self._sessions = sessions
         self._driver = sessions.context.driver
-        self._gossip = self._driver.swarm.gossip
+        self._gossip = self._driver.view.records
         self._folder = folder
         self._orders: dict[str, JobOrder] = {}
         self._barrier = self._driver.state_barrier
@@ -100,7 +99,7 @@ class RemoteTrainers:
         stream = enter.stream
         await self._barrier.read_for_publish()
         entitled = await self._require_right(stream, [node])
-        await wait_for_evidence(self._driver.swarm)  # the jobs' order follows from the signed patches too
+        await wait_for_evidence(self._driver.view)  # the jobs' order follows from the signed patches too
         number = await self._number(enter, [node], publishes=False) if enter.job else 0
         self._advertise(entitled)
         root, layout = self._layouts.get(stream, (b"", b""))
@@ -110,11 +109,11 @@ class RemoteTrainers:
                 return await self._sessions.describe(stream, with_rule=request.with_rule)
             case messages.HandOff():
                 await until(lambda: stream not in self._running or node not in self._running[stream].nodes, _ENTER_S)
-                lasting = Holdings.of(self._driver.swarm, stream).without_trainers()
+                lasting = self._driver.view.holdings(stream).without_trainers()
                 if (stranded := stranded_version(lasting, node)) is None and (newest := lasting.newest()):
                     # A head with a copy does not sync that, but relies on its chain from a snapshot.
                     for recipe in newest, self._driver.view.stored_recipe(stream, newest.target):
-                        await sync_recipe(self._driver.swarm, self._sessions.context.store, recipe)
+                        await sync_recipe(self._driver.view, self._sessions.context.store, recipe)
                 return messages.Stranded(stranded)
             case messages.Begin() if request.nodes[:1] == [node]:
                 await self._require_right(stream, request.nodes)
@@ -248,7 +247,7 @@ class RemoteTrainers:
 
     def _advertise(self, entitled: dict[bytes, str]) -> None:
         """A router stays listed while it is down, because the head may be down when it returns."""
-        nodes, online = self._gossip.nodes, self._driver.swarm.presence.online() if entitled else {}
+        nodes, online = self._gossip.nodes, self._driver.view.online() if entitled else {}
         listed = [
             node
             for node, stream in entitled.items()

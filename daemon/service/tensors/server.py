@@ -139,7 +139,7 @@ class TensorServer:
                 raise MessageError(f"unexpected {type(request).__name__}")
 
     def _welcome(self, stream: str) -> messages.Welcome:
-        latest = self._driver.swarm.gossip.head(stream)
+        latest = self._driver.view.records.head(stream)
         layout, parts = (latest.parts[0].layout, len(latest.parts)) if latest else (b"", 0)
         by_token = self._sessions.remote_head(stream) is not None
         is_head = by_token or self._publisher.is_head_of(stream)

@@ -88,7 +88,7 @@ class ShardedSessions:
         driver, head = self.context.driver, self.remote_head(stream)
         if head and with_rule and (answer := await head.describe(with_rule=True)).scale_rule is not None:
             return answer
-        replica, latest = self.replicas.get(stream), driver.swarm.gossip.head_digest(stream)
+        replica, latest = self.replicas.get(stream), driver.view.records.head_digest(stream)
         if not (replica and latest and (layout := await replica.metadata.layout_of(latest))):
             return await head.describe() if head else messages.Described(None, None if latest else NoRule.NEW)
         answer = describe(layout)
@@ -148,16 +148,16 @@ class ShardedSessions:
     @contextlib.asynccontextmanager
     async def assembling(self, stream: str, begin: messages.Begin) -> AsyncIterator[tuple[Assembly, messages.Granted]]:
         """On the head, authorise a publish for as long as the context lasts."""
-        swarm = self.context.driver.swarm
+        view = self.context.driver.view
         async with (
             self.publisher.reserve(stream, begin.version, begin.engine_settings) as reserved,
             contextlib.AsyncExitStack() as stack,
         ):
             layout = await self.trainer.layout(stream, begin.layout)
-            await until(lambda: all(map(swarm.presence.is_online, begin.nodes)), _SETTLE_S)
+            await until(lambda: all(map(view.is_online, begin.nodes)), _SETTLE_S)
             assembly = Assembly(self.context, reserved, begin.label, layout, begin.nodes)
             stack.push_async_callback(assembly.close)
-            records = [data for kind, data in swarm.gossip.words_for(stream, set()) if kind is ObjectKind.STREAM]
+            records = [data for kind, data in view.records.words_for(stream, set()) if kind is ObjectKind.STREAM]
             due = assembly.snapshot_due(self.config.stream.get(stream, Stream()).full_every)
             yield assembly, messages.Granted(assembly.signed_grant, records, due)
 
@@ -209,7 +209,7 @@ class ShardedSessions:
 
     async def outcome(self, request: messages.Await) -> PublishResult:
         """Return the result of a publish whose answer was lost. Raises UnknownVersionError if it made no version."""
-        grant, gossip = peek(request.grant, Grant), self.context.driver.swarm.gossip
+        grant, gossip = peek(request.grant, Grant), self.context.driver.view.records
 
         def find() -> Assembled | None:
             attempts = grant.attempt, grant.streamed_attempt

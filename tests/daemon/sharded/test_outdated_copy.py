@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, MagicMock, Mock
 import pytest
 from support.protocol.swarm_world import World
 
+from patchswarm.daemon.net.view import View
 from patchswarm.daemon.sharded.trainer_node import TrainerNode
 
 
@@ -24,7 +25,7 @@ async def test_the_heads_copy_is_freed_only_if_patches_can_replace_it(has_chunks
 
     replica = MagicMock(stream="qwen", building_lock=asyncio.Lock())
     replica.slots.slots.return_value = [Mock(manifest=first.digest)]
-    driver = Mock(swarm=head.swarm, node=head.node, identity=Mock(publisher_key=key))
+    driver = Mock(view=View(head.swarm), node=head.node, identity=Mock(publisher_key=key))
     node = Mock(_driver=driver, _gossip=head.swarm.gossip, _make_way=AsyncMock(return_value=False))
     await TrainerNode._drop_old_slots(node, replica)
     assert replica.slots.inventory.drop.called == (has_chunks or key is None)
