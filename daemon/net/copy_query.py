@@ -18,6 +18,7 @@ import msgspec
 from ...protocol.chain.durability import Recipe
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import LIVELY_S, said_at_s
+from ...protocol.gossip.records import Records
 from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.ids import StreamName, digest
 from ...protocol.swarm.holdings import Holdings
