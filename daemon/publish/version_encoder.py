@@ -212,14 +212,10 @@ class VersionEncoder:
     def _copy(self) -> tuple[SlotWriter, DiffResult]:
         """Take the bytes into a slot and send nothing: the hosts have them."""
         draft = self._draft
-        building = self._replica.slots.begin(draft.source.layout, draft.source)
-        try:
+        with self._replica.slots.begin(draft.source.layout, draft.source).abort_on_error() as building:
             digests, sums = digests_and_sums(building.mapped, self._context.threads)
             found = DiffResult(bytearray(digests), sums=sums)
             draft.source.check_unchanged()
-        except BaseException:
-            building.abort()
-            raise
         return building, found
 
     async def _encode(self) -> tuple[SlotWriter | None, DiffResult]:

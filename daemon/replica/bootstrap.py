@@ -287,9 +287,5 @@ class Bootstrap:
 
     def _commit(self, manifest: Manifest) -> Slot:
         self._copy.close()
-        writer = self._replica.slots.adopt(self._copy.layout, self._copy.directory)
-        try:
+        with self._replica.slots.adopt(self._copy.layout, self._copy.directory).abort_on_error() as writer:
             return writer.commit(manifest.epoch, manifest.version, self._copy.manifest, manifest.label, proven=True)
-        except BaseException:
-            writer.abort()
-            raise

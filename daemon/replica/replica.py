@@ -34,7 +34,7 @@ import structlog
 
 from ...protocol.bitmap import iterate
 from ...protocol.chain.bootstrap_chain import is_sharded
-from ...protocol.errors import BaseMismatchError, ProtocolError
+from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
 from ...protocol.wire.manifest import Transition
 from ...storage.chunk_store import ChunkStore
@@ -42,17 +42,15 @@ from ...storage.errors import (
     ChunkCorruptError,
     ChunkMissingError,
     NoSpaceError,
-    ProofFailedError,
     SlotDamagedError,
     SlotsBusyError,
     StorageError,
 )
-from ...storage.slots.doubts import IN_WEIGHTS
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
 from .building.builder import AT_A_TIME, VersionBuilder
-from .building.fault_check import FaultCheck
+from .building.fault_check import FaultCheck, WrongBytesError
 from .building.local_base import LocalBase
 from .building.patch_reader import MetadataReader, chunk_names
 from .building.relative_steps import RelativeSteps
@@ -342,10 +340,9 @@ class Replica:
         except NoSpaceError:
             self.rebuilds.lacked_space(len(route))
             raise
-        except (BaseMismatchError, ProofFailedError) as error:
-            damage = self.builder.damage if isinstance(error, ProofFailedError) else IN_WEIGHTS
-            self.deltas.doubt_failed(route, manifest.version, damage)
-            await self._fault_check.judge(route[0].source, self.builder.applying)
+        except WrongBytesError as error:
+            self.deltas.doubt_failed(route, manifest.version, error.damage)
+            await self._fault_check.judge(route[0].source, error.patch)
             raise
         except SlotDamagedError:
             await self._fault_check.judge(route[0].source, None)

@@ -308,12 +308,8 @@ class StreamSlots(SlotTable):
 
         They must be fully allocated and on the slots' file system. The caller verifies them. Raises as `begin` does.
         """
-        building = self.begin(Layout(()), None)
-        try:
+        with self.begin(Layout(()), None).abort_on_error() as building:
             building.adopt(layout, directory)
-        except BaseException:
-            building.abort()
-            raise
         return building
 
     def destroy(self) -> None:

@@ -395,6 +395,15 @@ class SlotWriter:
             self._slots.abort_building(self)
             self._end()
 
+    @contextmanager
+    def abort_on_error(self) -> Iterator[SlotWriter]:
+        """Yield this writer, and abort it if the block raises."""
+        try:
+            yield self
+        except BaseException:
+            self.abort()
+            raise
+
     def _end(self) -> None:
         self._ended = True
         self.journal.close()

@@ -1,7 +1,16 @@
 """Build versions by applying patch chains to a stream's slots. All calls block.
 
-`EarlyBuild` applies chunks while the rest are still arriving. `VersionBuilder` completes, verifies and commits the
-version, and then updates the standby slot. An abandoned build is rolled back.
+Every build is a source, then any patches that are already decoded, then a chain. `VersionBuilder._build` writes it:
+
+| Build | Source | Change logs | Chain |
+|---|---|---|---|
+| A new version | A slot, a local base or nothing | | Any |
+| A staged step | A slot | The step's | |
+| The rest of an `EarlyBuild` | Its writer | | Without the chunks that it has applied |
+| The standby slot | The previous version's slot | The commit's, if they were kept | Otherwise, the commit's |
+| A copy | A slot or a local base | | |
+
+A build that fails or is abandoned is rolled back.
 
 Locking: callers hold the replica's build lock, and call from one thread at a time.
 """
@@ -11,10 +20,8 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import nullcontext, suppress
-from dataclasses import dataclass
-from functools import partial
-from typing import Final
+from contextlib import ExitStack, suppress
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -30,7 +37,6 @@ from ....storage.errors import (
     ChunkCorruptError,
     ChunkMissingError,
     LoadInFullError,
-    ProofFailedError,
     SlotGoneError,
     SlotsBusyError,
     StorageError,
@@ -45,7 +51,7 @@ from ....storage.slots.manager import Slot, StreamSlots
 from ....storage.slots.write_buffer import BufferBudget
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
-from .fault_check import find_damage
+from .fault_check import WrongBytesError, find_damage
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 from .signed_checksums import cheapest_hash, confirms
 from .single_pass import Pass, SinglePass, wanted_buffer_bytes, window_bytes
@@ -78,8 +84,7 @@ _CACHED_PATCHES: Final = 4
 _log: Final = structlog.get_logger(__name__)
 
 
-@dataclass(slots=True)
-class _Started:
+class _Started(NamedTuple):
     attempt: bytes
     writer: SlotWriter
     hashing: bool
@@ -88,18 +93,27 @@ class _Started:
 
 
 class EarlyBuild:
-    """Applies the chunks of one incomplete patch. One call at a time."""
+    """Begins the build of an incomplete patch, with the chunks that have arrived. One call at a time.
 
-    def __init__(self, slots: StreamSlots, store: ChunkStore, threads: int) -> None:
+    `hash_for` chooses the hash that will verify a patch's result. `hashes` says whether a version that is built from a
+    slot, or from nothing, is hashed while it is written.
+    """
+
+    def __init__(
+        self,
+        slots: StreamSlots,
+        store: ChunkStore,
+        threads: int,
+        hash_for: Callable[[Opening | Transition], BlockHash] = lambda _of: block_digest,
+        hashes: Callable[[Slot | None], bool] = lambda _source: True,
+    ) -> None:
         self._slots = slots
         self._store = store
         self._threads = threads
         self._started: _Started | None = None
         self._refused: bytes = b""
-        self.hash_for: Callable[[Opening | Transition], BlockHash] = lambda _of: block_digest
-        """Chooses the hash that will verify a patch's result."""
-        self.hashes: Callable[[Slot | None], bool] = lambda _source: True
-        """Says whether a version that is built from a slot, or from nothing, is hashed while it is written."""
+        self._hash_for = hash_for
+        self._hashes = hashes
 
     @property
     def attempt(self) -> bytes:
@@ -123,8 +137,15 @@ class EarlyBuild:
         if self.attempt != of.attempt:
             self.roll_back()
         try:
-            self._started = self._started or self._begin(of, source)
-            self._apply(self._started, of, list(new))
+            if self._started is None:
+                writer = self._slots.begin(read_layout(self._store, of), source)
+                self._started = _Started(of.attempt, writer, self._hashes(source))
+                writer.hash_with(self._hash_for(of))
+            _, writer, hashing, applied = self._started
+            new = list(new)
+            chunks, threads = chunk_openers(self._store, of, new), 1 if len(new) <= AT_A_TIME else self._threads
+            for_each(lambda read: writer.apply(read(), hashing=hashing or writer.scanned), chunks, threads)
+            self._started = self._started._replace(applied=applied | bits_of(ordinal for ordinal, _ in new))
         except SlotsBusyError:
             raise
         except BaseException:
@@ -149,20 +170,6 @@ class EarlyBuild:
             started.writer.revert()
             started.writer.abort()
 
-    def _begin(self, of: Opening | Transition, source: Slot | None) -> _Started:
-        writer = self._slots.begin(read_layout(self._store, of), source)
-        writer.hash_with(self.hash_for(of))
-        return _Started(of.attempt, writer, self.hashes(source))
-
-    def _apply(self, started: _Started, of: Opening | Transition, new: list[tuple[int, bytes]]) -> None:
-        chunks, threads = chunk_openers(self._store, of, new), 1 if len(new) <= AT_A_TIME else self._threads
-        for_each(
-            lambda read: started.writer.apply(read(), hashing=started.hashing or started.writer.scanned),
-            chunks,
-            threads,
-        )
-        started.applied |= bits_of(ordinal for ordinal, _ in new)
-
 
 class VersionBuilder:
     """Builds one stream's versions from the chunk store. One call at a time.
@@ -177,9 +184,7 @@ class VersionBuilder:
         self._store = store
         self._threads = threads
         self._verify_first = verify_first
-        self.early = EarlyBuild(slots, store, threads)
-        self.early.hash_for = self._hash_for
-        self.early.hashes = self._hashes
+        self.early = EarlyBuild(slots, store, threads, self._hash_for, self._hashes)
         self.window_bytes = window_bytes(threads)
         """A chain is applied to this much of a larger model at a time."""
         self.buffers = BufferBudget()
@@ -189,10 +194,6 @@ class VersionBuilder:
         self._hashed_s = time.monotonic()
         self._hashes_owed = 0
         self._step_hash: BlockHash = block_checksum
-        self.applying: Transition | None = None
-        """The patch that was applied last. After a BaseMismatchError, it is the one that failed."""
-        self.damage: Damage = ANYWHERE
-        """After a ProofFailedError, what differed from the signed version."""
 
     def rebuild(
         self,
@@ -207,28 +208,21 @@ class VersionBuilder:
         `staged` has the first patch already decoded. `rebuilt` is called when all its bytes are in the slot,
         before they are verified and committed.
 
-        Raises BaseMismatchError or ProofFailedError if the bytes differ from the trainer's, and SlotsBusyError,
+        Raises WrongBytesError if the bytes differ from the trainer's, and SlotsBusyError,
         ChunkMissingError, ChunkCorruptError or StorageError. Nothing is committed then.
         """
         hashing = self._hashes(self._slots.find(route[0].source)) or not all(patch.source for patch in route)
         hashing = hashing or any(self._slots.doubts.covering(patch.order) for patch in route)
-        started = self.early.take(route[0])
-        if started is not None:
-            writer = self._continue(route, *started, hashing=hashing)
-        elif staged is not None and (staged.source.manifest, staged.target) == _ends(route[0]):
-            self.applying = route[0]
-            writer = self._slots.begin(staged.logs[0].layout, self._source(route[0].source, base))
-            self._continue(route[1:], self._replay(staged.logs, writer), 0, hashing=hashing)
-        else:
-            writer = self._build(route, self._source(route[0].source, base), hashing=hashing)
-        try:
+        source, applied = self.early.take(route[0]) or (self._source(route[0].source, base), 0)
+        logs: Sequence[ChangeLog] = ()
+        if staged and not applied and (staged.source.manifest, staged.target) == (route[0].source, route[0].target):
+            logs = staged.logs
+        writer = self._build(route[len(logs) :], source, logs, applied, hashing=hashing)
+        with writer.abort_on_error():
             rebuilt()
             if proven := hashing or writer.scanned:
                 self._verify(writer, route[-1])
             slot = writer.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=proven)
-        except BaseException:
-            writer.abort()
-            raise
         self._hashes_owed = max(self._hashes_owed - proven, 0)
         return slot
 
@@ -249,31 +243,21 @@ class VersionBuilder:
         return self._slots.verifier.prove(slot, matches)
 
     def damage_in(self, slot: Slot, patch: Transition | None, bad: Sequence[int] = ()) -> Damage:
-        """Do `find_damage` in a slot. It may run beside any other call. Raises SlotGoneError."""
+        """Return where a slot differs from its version. It may run beside any other call. Raises SlotGoneError."""
         with self._slots.hold(slot) as files:
             return find_damage(self._store, patch, files, self._threads, bad) if patch else ANYWHERE
 
     def copy(self, base: BaseSource, manifest: Manifest) -> Slot:
         """Commit a copy of the local base, which is the version of `manifest`."""
         self.early.roll_back()
-        writer = self._slots.begin(base.layout, base)
-        try:
+        with self._build((), base).abort_on_error() as writer:
             return writer.commit(manifest.epoch, manifest.version, base.manifest, manifest.label, proven=False)
-        except BaseException:
-            writer.abort()
-            raise
 
     def update_standby(self, route: Sequence[Transition], current: Slot) -> None:
         """Update the standby slot to the committed version: from the change log, by decoding, or by copying."""
         self.early.roll_back()
-        writer = self._advanced(route)
-        if writer is None:
-            writer = self._slots.begin(current.layout, current)
-        try:
+        with (self._advanced(route) or self._build((), current)).abort_on_error() as writer:
             writer.commit_twin(current.epoch, current.version, current.manifest, current.label, proven=False)
-        except BaseException:
-            writer.abort()
-            raise
 
     def _source(self, manifest: bytes, base: BaseSource | None) -> Slot | ByteSource | None:
         if not manifest:
@@ -285,17 +269,47 @@ class VersionBuilder:
             return base
         raise StorageError(f"version {short(manifest)}, the base of the patch chain, is no longer on this host")
 
-    def _build(self, route: Sequence[Transition], source: Slot | ByteSource | None, *, hashing: bool) -> SlotWriter:
-        """Begin a version, and apply a chain."""
-        passes = self._passes(route, source.layout if source else Layout(()), is_begun=False)
-        layout = read_layout(self._store, passes[0].patches[-1])
-        is_lone = len(passes[0].patches) == 1 and isinstance(source, Slot)
-        if source is None or is_lone or not passes[0].is_traced:
-            return self._apply(passes, self._slots.begin(layout, source), 0, hashing=hashing)
+    def _build(
+        self,
+        route: Sequence[Transition],
+        source: SlotWriter | Slot | ByteSource | None,
+        logs: Sequence[ChangeLog] = (),
+        applied: int = 0,
+        *,
+        hashing: bool = False,
+    ) -> SlotWriter:
+        """Return an uncommitted writer that holds `source` with `logs` and then `route` applied.
+
+        A writer as the `source` is continued. It has the chunks of the first patch that are in the bitmap `applied`.
+        """
+        with ExitStack() as stack:
+            writer = stack.enter_context(source.abort_on_error()) if isinstance(source, SlotWriter) else None
+            layout = logs[-1].layout if logs else source.layout if source else Layout(())
+            passes, origin = self._passes(route, layout, is_begun=bool(applied)), None
+            if writer is None:
+                if passes and not logs:
+                    layout, origin = self._first_files(route, passes[0], source, stack)
+                writer = self._slots.begin(layout, source, blank=origin is not None)
+                stack.enter_context(writer.abort_on_error())
+            if not self._is_logged(route):
+                writer.recorder.discard()
+            for log in logs:
+                self._replay(log, writer)
+            for each in passes:
+                self._apply(each, writer, applied, origin, hashing=hashing and each is passes[-1])
+                applied, origin = 0, None
+        return writer
+
+    def _first_files(
+        self, route: Sequence[Transition], first: Pass, source: Slot | ByteSource | None, held: ExitStack
+    ) -> tuple[Layout, ByteSource | None]:
+        """Return the layout in which a chain's files begin and, if they begin blank, the bytes to fill them from."""
+        layout = read_layout(self._store, first.patches[-1])
+        if source is None or not first.is_traced or (len(first.patches) == 1 and isinstance(source, Slot)):
+            return layout, None
         if not self._is_rewritten(route, source, layout):
-            return self._apply(passes, self._slots.begin(source.layout, source), 0, hashing=hashing)
-        with self._slots.hold(source) if isinstance(source, Slot) else nullcontext(source) as origin:
-            return self._apply(passes, self._slots.begin(layout, source, blank=True), 0, origin, hashing=hashing)
+            return source.layout, None
+        return layout, held.enter_context(self._slots.hold(source)) if isinstance(source, Slot) else source
 
     def _is_rewritten(self, route: Sequence[Transition], source: Slot | ByteSource, layout: Layout) -> bool:
         """Whether a chain's first pass, which leads to `layout`, fills new files from `source` as it goes.
@@ -308,43 +322,32 @@ class VersionBuilder:
         is_long = DECODED_PER_PATCH_BYTE * sum(map(size_of, route)) > _JOURNAL_SHARE * layout.size
         return is_long and not self._is_logged(route) and self._slots.has_room_for(layout)
 
-    def _continue(self, route: Sequence[Transition], writer: SlotWriter, applied: int, *, hashing: bool) -> SlotWriter:
-        """Apply a chain to a version that was begun."""
-        try:
-            passes = self._passes(route, writer.layout, is_begun=bool(applied))
-        except BaseException:
-            writer.abort()
-            raise
-        return self._apply(passes, writer, applied, hashing=hashing)
+    def _replay(self, log: ChangeLog, writer: SlotWriter) -> None:
+        writer.advance(log.layout)
+        writer.recorder.adopt(log)
+        for_each(lambda number: writer.replay(log.batch(number), logged=True), range(len(log)), self._threads)
+        log.check()
 
     def _apply(
-        self, passes: list[Pass], writer: SlotWriter, applied: int, origin: ByteSource | None = None, *, hashing: bool
-    ) -> SlotWriter:
-        """Apply all chunks but those of the first patch in the bitmap `applied`. `SinglePass` explains `origin`."""
+        self, chain: Pass, writer: SlotWriter, applied: int, origin: ByteSource | None, *, hashing: bool
+    ) -> None:
+        """Make one pass over the files. A lone patch to files that hold its source needs no windows."""
+        last = chain.patches[-1]
+        writer.hash_with(self._hash_for(last))
+        if len(chain.patches) > 1 or origin is not None:
+            wanted_bytes = wanted_buffer_bytes(self.window_bytes, chain.lineage.layouts[-1])
+            with self.buffers.borrow(0 if Files().is_in_memory(writer.directory) else wanted_bytes) as buffer_bytes:
+                single = SinglePass(writer, self._store, chain, self.window_bytes, self._threads, origin, buffer_bytes)
+                single.run(hashing=hashing)
+            return
+        if not applied:
+            writer.advance(read_layout(self._store, last))
         try:
-            if not self._is_logged([patch for each in passes for patch in each.patches]):
-                writer.recorder.discard()
-            for each in passes:
-                last, is_hashed = each.patches[-1], hashing and each is passes[-1]
-                writer.hash_with(self._hash_for(last))
-                if len(each.patches) > 1 or origin is not None:
-                    self._apply_in_windows(each, writer, origin, hashing=is_hashed)
-                else:
-                    if not applied:
-                        writer.advance(read_layout(self._store, last))
-                    self._apply_patch(last, writer, applied, hashing=is_hashed)
-                    writer.recorder.end_patch(last)
-                applied, origin = 0, None
-        except BaseException:
-            writer.abort()
-            raise
-        return writer
-
-    def _apply_in_windows(self, chain: Pass, writer: SlotWriter, origin: ByteSource | None, *, hashing: bool) -> None:
-        wanted_bytes = wanted_buffer_bytes(self.window_bytes, chain.lineage.layouts[-1])
-        with self.buffers.borrow(0 if Files().is_in_memory(writer.directory) else wanted_bytes) as buffer_bytes:
-            single = SinglePass(writer, self._store, chain, self.window_bytes, self._threads, origin, buffer_bytes)
-            single.run(partial(setattr, self, "applying"), hashing=hashing)
+            chunks = chunk_readers(self._store, last, applied)
+            for_each(lambda read: writer.apply(read(), hashing=hashing), chunks, self._threads)
+        except BaseMismatchError as error:
+            raise WrongBytesError(str(error), last) from None
+        writer.recorder.end_patch(last)
 
     def _is_logged(self, route: Sequence[Transition]) -> bool:
         """Whether a chain's changes are logged. A host that rebuilds on demand does not try if they cannot fit."""
@@ -384,11 +387,6 @@ class VersionBuilder:
         is_brief = len(route) <= _CACHED_PATCHES and not self._is_join(route)
         return (is_small and is_brief) or files.is_in_memory(self._slots.directory)
 
-    def _apply_patch(self, patch: Transition, writer: SlotWriter, applied: int, *, hashing: bool) -> None:
-        self.applying = patch
-        chunks = chunk_readers(self._store, patch, applied)
-        for_each(lambda read: writer.apply(read(), hashing=hashing), chunks, self._threads)
-
     def _hash_for(self, of: Opening | Transition) -> BlockHash:
         return block_digest if self._verify_first else cheapest_hash(of, self._step_hash)
 
@@ -397,11 +395,10 @@ class VersionBuilder:
         if patch.kind is Route.STEP:
             self._step_hash = cheapest_hash(patch, self._step_hash)
         if not self._matches(patch, writer.hashes):
-            self.damage = find_damage(self._store, patch, writer.mapped, self._threads)
-            writer.note_mismatch(self.damage)
-            raise ProofFailedError(
-                f"{patch.stream} version {patch.version} does not match its signed hashes after patching: not committed"
-            )
+            damage = find_damage(self._store, patch, writer.mapped, self._threads)
+            writer.note_mismatch(damage)
+            problem = "does not match its signed hashes after patching: not committed"
+            raise WrongBytesError(f"{patch.stream} version {patch.version} {problem}", patch, damage)
 
     def _matches(self, patch: Transition, hashes: Callable[[BlockHash], bytes]) -> bool:
         if (cheapest := self._hash_for(patch)) is not block_digest and confirms(patch, hashes(cheapest)):
@@ -421,7 +418,7 @@ class VersionBuilder:
             logs = changes.logs if changes and changes.source.manifest == behind.manifest else ()
             writer = self._slots.begin(logs[0].layout if logs else read_layout(self._store, route[0]), behind)
             writer.recorder.discard()
-            return self._replay(logs, writer) if logs else self._continue(route, writer, 0, hashing=False)
+            return self._build(() if logs else route, writer, logs)
         except BaseMismatchError as error:
             _log.warning("standby slot is damaged", stream=behind.stream, version=behind.version, reason=str(error))
             with suppress(SlotGoneError):  # the abort may have dropped it
@@ -429,22 +426,3 @@ class VersionBuilder:
         except (ChunkMissingError, ChunkCorruptError, SlotGoneError, LoadInFullError) as error:
             _log.info("copying the standby slot", stream=behind.stream, reason=str(error))
         return None
-
-    def _replay(self, logs: Sequence[ChangeLog], writer: SlotWriter) -> SlotWriter:
-        def replay(log: ChangeLog, number: int) -> None:
-            writer.replay(log.batch(number), logged=True)
-
-        try:
-            for log in logs:
-                writer.advance(log.layout)
-                writer.recorder.adopt(log)
-                for_each(partial(replay, log), range(len(log)), self._threads)
-                log.check()
-        except BaseException:
-            writer.abort()
-            raise
-        return writer
-
-
-def _ends(patch: Transition) -> tuple[bytes, bytes]:
-    return patch.source, patch.target

@@ -5,15 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from ....protocol.errors import ProtocolError
+from ....protocol.errors import BaseMismatchError, ProtocolError
 from ....protocol.wire.manifest import Transition
 from ....storage.checkpoint.mapped_files import MappedFiles
 from ....storage.chunk_store import ChunkStore
-from ....storage.errors import SlotDamagedError, StorageError
+from ....storage.errors import ProofFailedError, SlotDamagedError, StorageError
 from ....storage.patch.damage import locate, wrong_blocks
-from ....storage.slots.doubts import ANYWHERE, Damage
+from ....storage.slots.doubts import ANYWHERE, IN_WEIGHTS, Damage
 from ....storage.slots.manager import Slot, StreamSlots
 from .patch_reader import MetadataReader, read_digests, read_sums
+
+
+class WrongBytesError(BaseMismatchError, ProofFailedError):
+    """The bytes before or after `patch` differ from the publisher's. `damage` says where."""
+
+    def __init__(self, message: str, patch: Transition, damage: Damage = IN_WEIGHTS) -> None:
+        super().__init__(message)
+        self.patch = patch
+        self.damage = damage
 
 
 def find_damage(

@@ -11,7 +11,6 @@ The files have the last patch's layout from the start, so no byte moves twice, h
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -38,6 +37,7 @@ from ....storage.slots.partial_copy import first_blocks
 from ....storage.slots.write_buffer import WriteBuffer
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import ByteSource
+from .fault_check import WrongBytesError
 from .patch_reader import Chunk, chunk_readers
 
 _THREAD_BYTES: Final = 256 << 20
@@ -74,6 +74,16 @@ class _Piece:
 
 
 @dataclass(frozen=True, slots=True)
+class _Planned:
+    """A patch, with the files under its region numbers, its change log, and its records by window."""
+
+    patch: Transition
+    memory: Renumbered
+    recorder: ChangeRecorder
+    pieces: dict[int, list[_Piece]]
+
+
+@dataclass(frozen=True, slots=True)
 class Pass:
     """Consecutive patches. The lineage has the layout before them, and then that of each."""
 
@@ -105,69 +115,62 @@ class SinglePass:
     ) -> None:
         self._writer = writer
         self._store = store
-        self._patches, self._layouts = chain.patches, chain.lineage.layouts[1:]
+        self._patches, self._lineage = chain.patches, chain.lineage
         self._threads = threads
         self._origin = origin
-        dropped = Dropped(chain.lineage, origin or writer, store.root.parent)
-        writer.advance(self._layouts[-1])
+        self._dropped = Dropped(chain.lineage, origin or writer, store.root.parent)
+        writer.advance(chain.lineage.layouts[-1])
         if 0 < buffer_bytes < wanted_buffer_bytes(window_bytes, writer.layout):
             window_bytes = min(window_bytes, buffer_bytes // 2)
         is_blank = origin is not None or not (chain.lineage.layouts[0].files or writer.keep_old)
         self._buffer = WriteBuffer(writer.mapped, buffer_bytes, threads, is_blank=is_blank)
-        self._memories = [Renumbered(self._buffer, ids, dropped) for ids in chain.lineage.ids[1:]]
         self._firsts = np.array(first_blocks(writer.layout), np.int64)
         # By block: the last window that writes to it, as far as the patches have been planned. Each dropped region
         # counts as one more block, at its negative number.
         windows = np.arange(self._firsts[-1], dtype=np.int64) // max(window_bytes // BLOCK_BYTES, 1)
-        self._windows: Numbers = np.pad(windows, (0, len(dropped)))
+        self._windows: Numbers = np.pad(windows, (0, len(self._dropped)))
         self._copies = self._plan_copies()
-        self._pieces: dict[tuple[int, int], list[_Piece]] = defaultdict(list)  # by window and number of the patch
-        self._recorders: list[ChangeRecorder] = []
         self._log_bytes_left = budget_bytes(writer.layout)
 
-    def run(self, applying: Callable[[Transition], None], *, hashing: bool) -> None:
-        """Apply the patches, and call `applying` whenever another one has its turn. Raises as `SlotWriter.apply` does.
+    def run(self, *, hashing: bool) -> None:
+        """Apply the patches. Raises WrongBytesError, and what `SlotWriter.apply` raises.
 
         The writer's recorder gets a change log of each patch, unless it has given up.
         """
-        for number, patch in enumerate(self._patches):
-            applying(patch)
-            self._plan(number, patch)
-        kept = self._writer.recorder
+        kept, plans = self._writer.recorder, list[_Planned]()
         earlier = [log for log in kept.finish() if log.target]
-        self._recorders = [
-            ChangeRecorder(self._store.root.parent if kept.is_recording else None) for _ in self._patches
-        ]
         try:
-            for recorder, layout, patch in zip(self._recorders, self._layouts, self._patches, strict=True):
+            for patch, layout, ids in zip(self._patches, self._lineage.layouts[1:], self._lineage.ids[1:], strict=True):
+                memory = Renumbered(self._buffer, ids, self._dropped)
+                recorder = ChangeRecorder(self._store.root.parent if kept.is_recording else None)
+                plans.append(_Planned(patch, memory, recorder, self._plan(patch, memory)))
                 recorder.begin_patch(layout)
                 recorder.end_patch(patch)
             for window in range(int(self._windows.max(initial=0)) + 1):
-                self._finish_window(window, applying)
+                self._finish_window(window, plans)
                 finished = np.flatnonzero(self._windows[: self._firsts[-1]] == window)
                 self._buffer.flush(finished)
                 if hashing:
                     self._writer.hash_finished(finished)
         finally:
             self._buffer.close()
-            logs = [log for recorder in self._recorders for log in recorder.finish()]
+            logs = [log for plan in plans for log in plan.recorder.finish()]
         if len(logs) != len(self._patches):
             kept.discard()
         for log in earlier + logs:
             kept.begin_patch(log.layout)
             kept.adopt(log)
 
-    def _finish_window(self, window: int, applying: Callable[[Transition], None]) -> None:
+    def _finish_window(self, window: int, plans: list[_Planned]) -> None:
         if self._origin is not None:
             places = np.array(self._copies[window], np.int64).reshape(-1, 5)[:, (0, 1, 4)]
             self._buffer.hold(runs(*self._blocks_at(places)))
             for_each(partial(self._copy, self._origin), self._copies[window], self._threads)
-        for number, patch in enumerate(self._patches):
-            if pieces := self._pieces.pop((window, number), None):
-                applying(patch)
+        for plan in plans:
+            if pieces := plan.pieces.pop(window, None):
                 firsts, ends = np.array([n for piece in pieces for n in piece.blocks], np.int64).reshape(-1, 2).T
                 self._buffer.hold(runs(firsts, ends - firsts))
-                for_each(partial(self._apply, number), pieces, self._threads)
+                for_each(partial(self._apply, plan), pieces, self._threads)
 
     def _copy(self, origin: ByteSource, piece: _Copy) -> None:
         """Copy through the mapping. The slot's watch would take a system call for another process's write."""
@@ -177,14 +180,14 @@ class SinglePass:
         for at in range(0, size, BLOCK_BYTES):
             target[at : at + BLOCK_BYTES] = origin.read(old_file, old_offset + at, min(BLOCK_BYTES, size - at))
 
-    def _apply(self, number: int, piece: _Piece) -> None:
+    def _apply(self, plan: _Planned, piece: _Piece) -> None:
         try:
-            for batch in decode_chunk(piece.read(), self._memories[number]):
-                self._writer.replay(self._memories[number].divide(batch), logged=True, buffer=self._buffer)
-                self._log(self._recorders[number], batch)
-        except BaseMismatchError:
+            for batch in decode_chunk(piece.read(), plan.memory):
+                self._writer.replay(plan.memory.divide(batch), logged=True, buffer=self._buffer)
+                self._log(plan.recorder, batch)
+        except BaseMismatchError as error:
             self._writer.note_mismatch(IN_WEIGHTS)
-            raise
+            raise WrongBytesError(str(error), plan.patch) from None
 
     def _log(self, recorder: ChangeRecorder, batch: Batch) -> None:
         # Threads may lose an update of this count, but `ChangeHistory` checks the exact sizes.
@@ -200,8 +203,9 @@ class SinglePass:
             copies[int(self._windows[self._firsts[piece[0]] + piece[1] // BLOCK_BYTES])].append(piece)
         return copies
 
-    def _plan(self, number: int, patch: Transition) -> None:
+    def _plan(self, patch: Transition, memory: Renumbered) -> dict[int, list[_Piece]]:
         """Assign each record of a patch to a window. The records of one patch do not depend on each other."""
+        pieces: dict[int, list[_Piece]] = defaultdict(list)
         moved: list[tuple[Numbers, Numbers]] = []
 
         def plan(chunk: Chunk) -> None:
@@ -209,7 +213,7 @@ class SinglePass:
             if not len(index.records):
                 return
             owners = np.repeat(np.arange(len(index.records)), index.records[:, END] - index.records[:, FIRST])
-            segments, blocks = self._blocks_of(self._memories[number].translate(index.segments))
+            segments, blocks = self._blocks_of(memory.translate(index.segments))
             windows = np.zeros(len(index.records), np.int64)
             np.maximum.at(windows, owners[segments], self._windows[blocks])
             moved.append((blocks, windows[owners[segments]]))
@@ -222,11 +226,12 @@ class SinglePass:
                 bounds = [0, *edges[changes].tolist()]
                 spans = tuple(zip(bounds[::2], bounds[1::2], strict=True))
                 used = merged(blocks[(used_in == window) & (blocks >= 0), None] + (0, 1))
-                self._pieces[window, number].append(_Piece(chunk, spans, tuple(used.ravel().tolist())))
+                pieces[window].append(_Piece(chunk, spans, tuple(used.ravel().tolist())))
 
         for_each(plan, chunk_readers(self._store, patch), self._threads)
         for blocks, windows in moved:
             np.maximum.at(self._windows, blocks, windows)
+        return pieces
 
     def _blocks_of(self, segments: Numbers) -> tuple[Numbers, Numbers]:
         """Return each pair of a segment and a block that it touches, as two arrays of numbers."""

@@ -105,8 +105,8 @@ async def test_a_join_recovers_from_a_fault_between_two_patches_with_any_buffer(
     monkeypatch.setattr(builder, "wanted_buffer_bytes", lambda *_: blocks * BLOCK_BYTES)
     apply, passes = SinglePass._apply, []
 
-    def failing(self, number, piece):
-        if number == 2 and not passes:
+    def failing(self, plan, piece):
+        if self._patches.index(plan.patch) == 2 and not passes:
             passes.append(self)
             if fault == "full disk":
                 raise NoSpaceError("the disk is full")
@@ -115,7 +115,7 @@ async def test_a_join_recovers_from_a_fault_between_two_patches_with_any_buffer(
             path.write_bytes(bytes(path.stat().st_size))
         elif passes:
             passes.append(self)
-        apply(self, number, piece)
+        apply(self, plan, piece)
 
     monkeypatch.setattr(SinglePass, "_apply", failing)
     async with member_of(pair.head, pair.root, rebuild="on_demand") as pair.host:

@@ -107,8 +107,9 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root)
         await until(lambda: len(of.schedule.route or ()) == steps)
     await twin_made(member, steps + 1)
     assert [read_tree(slot.path) for slot in slots_of(member, steps + 1)] == [model(1, steps)] * 2
-    assert (apply.call_count, replay.call_count) == (1, 0)
-    assert [leg.version for each in apply.call_args.args[0] for leg in each.patches] == list(range(2, steps + 2))
+    assert not replay.called
+    applied = [patch.version for call in apply.call_args_list for patch in call.args[0].patches]
+    assert applied == list(range(2, steps + 2))
 
 
 async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member, root):
