@@ -430,10 +430,10 @@ class Node:
             verify_first=storage.verify == "full",
             min_interval_s=pause_s if storage.min_interval_s == "auto" else storage.min_interval_s,
             threads=self._threads,
+            pending_share=storage.explicit_pending_share,
         )
         made.steps.memory_bytes, made.steps.grows_with_model = storage.memory_limit, not storage.limits_memory
         made.builder.buffers = self._context.buffers
-        made.rebuilds.pending_share = storage.explicit_pending_share
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         holds = StreamHolds(made, self.driver, self._catalog, self._history, self._held_copies)
         self.replicas[stream], self.service.holds[stream] = made, holds
@@ -442,6 +442,7 @@ class Node:
         made.start()
         jobs = [
             made.run(),
+            made.rebuilds.run(),
             made.ahead.run(),
             upkeep.run(),
             holds.run(),
@@ -449,8 +450,6 @@ class Node:
             self._witness.follow(made),
             Bootstrap(made, self.driver).run(),
         ]
-        if made.on_demand or slots.prefers_one:
-            jobs.append(made.rebuilds.run())
         if self._key is not None:
             anchors = Snapshots(
                 made,

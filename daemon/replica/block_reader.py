@@ -76,8 +76,7 @@ class BlockReader:
             reading.undo = None
             return None
         finally:
-            if slots.on_demand:
-                slots.note_read()
+            slots.note_read()
 
     async def _begin(self, manifest: bytes) -> _Reading | None:
         for replica in self._replicas.values():

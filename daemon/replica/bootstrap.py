@@ -185,7 +185,7 @@ class Bootstrap:
     def _goes_back(self) -> bool:
         """Whether the copy would be older than a version that this node has committed and lost, and so be refused."""
         mark = self._replica.slots.mark
-        if self._replica.on_demand or not mark.is_above(self._served()):
+        if self._replica.slots.lags or not mark.is_above(self._served()):
             return False
         target = self._copier.target()
         return bool(target) and mark.is_above(self._copier.order(target))

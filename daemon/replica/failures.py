@@ -23,14 +23,20 @@ class Failure:
     detail: str
 
 
+class _Busy(Failure):
+    """An update waits for a slot's readers."""
+
+
+class _NoRoom(Failure):
+    """A publish has lacked room."""
+
+
 class Failures:
     """One stream's last error. A problem that repeats is logged once."""
 
     def __init__(self, stream: str) -> None:
         self._stream = stream
         self._lease_problem = ""
-        self._busy: Failure | None = None
-        self._no_room: Failure | None = None
         self.last: Failure | None = None
 
     def report(self, detail: str) -> None:
@@ -46,29 +52,28 @@ class Failures:
     @contextmanager
     def publishing(self) -> Iterator[None]:
         """Record that a publish has lacked room, until a later one succeeds."""
-        earlier = self._no_room
+        earlier = self.last
         try:
             yield
         except NoSpaceError as error:
-            self.report(detail := f"the disk is too small for the new version: {error}")
-            self._no_room = self.last
-            raise NoSpaceError(detail) from None
-        if self.last is earlier:
+            self.last = _NoRoom(time.time(), f"the disk is too small for the new version: {error}")
+            raise NoSpaceError(self.last.detail) from None
+        if self.last is earlier and isinstance(earlier, _NoRoom):
             self.last = None
 
     def report_busy(self, detail: str) -> None:
         """Record that an update waits for a slot's readers."""
         self.report_postponed(detail)
-        self._busy = self.last
+        self.last = _Busy(time.time(), detail)
 
     @property
     def is_busy(self) -> bool:
         """Whether that is the last report."""
-        return self.last is not None and self.last is self._busy
+        return isinstance(self.last, _Busy)
 
     def forget_busy(self) -> None:
         """Take that report back, because no update is due any more."""
-        if self.last is self._busy:
+        if self.is_busy:
             self.last = None
 
     def report_lease_problem(self, problem: str) -> None:

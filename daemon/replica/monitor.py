@@ -54,7 +54,7 @@ class SlotMonitor:
         gone = self._slots.auditor.forget_vanished()
         if time.monotonic() >= self._next_audit_s:
             self._audit()
-        if self._slots.on_demand:
+        if self._slots.lags:
             with suppress(OSError):  # a verification finds a file that cannot be read
                 self._slots.evict()
         return gone
@@ -66,7 +66,7 @@ class SlotMonitor:
             _log.error("slots vanished", stream=self._slots.stream, paths=[str(slot.path) for slot in gone])
             self._failures.report(f"{', '.join(str(slot.path) for slot in gone)} was removed: rebuilding it")
             self._versions.lost()
-        if self._schedule.standby_chain or self._schedule.route:
+        if self._schedule.standby_chain or self._schedule.has_work:
             self._schedule.wake()
 
     async def audit(self) -> None:

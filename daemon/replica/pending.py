@@ -10,7 +10,6 @@ Locking: every method runs on the event loop. One task calls `commit`, and it do
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +23,6 @@ from ...storage.errors import NotNewerError
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
-from . import schedule
 from .building.patch_reader import chunk_names
 
 
@@ -56,13 +54,8 @@ def steps_to_mark(routes: Iterable[Transition], held: Iterable[bytes], mark: Mar
     return (plan_route(set(held), mark.manifest, steps, size_of) if mark else None) or ()
 
 
-def _has_metadata(store: ChunkStore, patch: Transition) -> bool:
-    """Return whether a patch's metadata is stored. Unlike the swarm, the store knows that from the start."""
-    return all(store.has(name) for part in patch.parts for ref in part.blobs for name, _ in ref.chunks)
-
-
 class PendingChain:
-    """One stream's pending steps. There are none unless its slots are rebuilt on demand."""
+    """One stream's pending steps, of which readers are told."""
 
     def __init__(self, slots: StreamSlots, store: ChunkStore, driver: SwarmDriver) -> None:
         self._slots = slots
@@ -70,7 +63,6 @@ class PendingChain:
         self._driver = driver
         self.steps: tuple[Transition, ...] = ()
         self._wanted: set[bytes] = set()
-        self._looked_s = 0.0
 
     @property
     def size_bytes(self) -> int:
@@ -102,57 +94,49 @@ class PendingChain:
         return PendingVersion(step.stream, step.epoch, step.version, step.target, manifest.label, manifest.size)
 
     def restore(self) -> None:
-        """Find the chain that an earlier process committed. Chunks that it has lost since are fetched again."""
-        if self._slots.on_demand:
-            self.steps = self._to_mark()
+        """Find the chain that an earlier process committed, unless this node promises files for every version."""
+        if self._slots.on_demand or self._slots.prefers_one:
+            self._set(self._find())
 
-    def stored_left_over(self) -> tuple[Transition, ...]:
-        """Return the left-over steps if all their metadata is stored. This works before the swarm has loaded it."""
-        steps = self.left_over()
-        return steps if all(_has_metadata(self._store, step) for step in steps) else ()
+    def to_mark(self) -> tuple[Transition, ...]:
+        """Return the steps that the files lack of the committed version, even if readers are not told of them.
 
-    def left_over(self) -> tuple[Transition, ...]:
-        """Return the steps that were pending when this host began to rebuild at each step.
-
-        A host that has lost its newest slot looks the same, unless retention has deleted one of the steps.
+        Under `each_step`, there are such steps after a change of that setting, or after the loss of the newest slot.
         """
-        steps = () if self._slots.on_demand else self._to_mark()
-        return steps if all(map(self._is_retained, steps)) else ()
+        return self.steps if self._slots.lags else self._find()
+
+    def _find(self) -> tuple[Transition, ...]:
+        mark, base = self._slots.mark.saved, self.base()  # in this order, since a build may commit between them
+        if base is None or mark is None or mark[:2] <= base.order:
+            return ()
+        steps = steps_to_mark(self._driver.view.records.routes(base.stream), [base.manifest], mark)
+        return steps if self._slots.on_demand or all(map(self._is_retained, steps)) else ()
 
     def _is_retained(self, step: Transition) -> bool:
         """Return whether any of a step's own metadata is stored. Patches share their layouts and empty blobs."""
         blobs = (step.parts[0].digests, *(part.index for part in step.parts if part.count))
         return any(self._store.has(name) for ref in blobs for name, _ in ref.chunks)
 
-    def retry_left_over(self) -> tuple[Transition, ...]:
-        """Return the left-over steps if they can be applied, and otherwise fetch the chunks that they have lost."""
-        if self.awaits_chunks and time.monotonic() < self._looked_s + schedule.FAILURE_RETRY_S:
-            return ()
-        steps, self._looked_s = self.left_over(), time.monotonic()
-        if steps and not self._driver.view.is_usable(self._slots.stream, steps):
-            steps = ()
-        wanted = {step.attempt for step in steps} if steps and not self.can_apply(steps) else set()
-        if wanted or self._wanted:
-            self._driver.want_patches(self._slots.stream, wanted, self._wanted - wanted)
-        self._wanted = wanted
-        return () if wanted else steps
+    def fetch(self, chain: Sequence[Transition]) -> None:
+        """Fetch what a chain has lost even if the planned one avoids it, and stop that for the previous chain."""
+        before, self._wanted = self._wanted, set() if self.can_apply(chain) else {step.attempt for step in chain}
+        if before or self._wanted:
+            self._driver.want_patches(self._slots.stream, self._wanted, before - self._wanted)
 
     @property
     def awaits_chunks(self) -> bool:
-        """Whether left-over steps lacked chunks when `retry_left_over` last looked."""
+        """Whether the chain lacked chunks at the last call of `fetch`."""
         return bool(self._wanted)
 
-    def _to_mark(self) -> tuple[Transition, ...]:
-        base, mark = self.base(), self._slots.mark
-        if base is None or not mark.is_above(base.order):
-            return ()
-        return steps_to_mark(self._driver.view.records.routes(base.stream), [base.manifest], mark.saved)
+    def _set(self, steps: Sequence[Transition]) -> None:
+        self.steps = tuple(steps)
+        self._slots.set_pending(has_pending=bool(steps))
 
     def trim(self) -> None:
         """Forget the steps that the newest slot has taken, or all if they no longer lead on from it."""
         if self.steps:
             base, sources = self.base(), [step.source for step in self.steps]
-            self.steps = self.steps[sources.index(base.manifest) :] if base and base.manifest in sources else ()
+            self._set(self.steps[sources.index(base.manifest) :] if base and base.manifest in sources else ())
 
     async def commit(self, steps: Sequence[Transition]) -> None:
         """Make `steps`, which lead on from the newest slot, the pending chain, unless they end below the mark.
@@ -166,10 +150,12 @@ class PendingChain:
         await self._driver.persist()
         with suppress(NotNewerError):  # a rebuild has overtaken it
             await finish(asyncio.to_thread(self._save, new, mark))
+            self._set(steps)  # first, so that a running build may commit below the mark
             self._slots.mark.note(mark)
-            self.steps = tuple(steps)
             self.trim()
 
     def _save(self, new: Sequence[Transition], mark: Mark) -> None:
+        if self._slots.prefers_one:  # a head keeps a standby only while its files are wanted
+            self._slots.drop_standby()
         self._store.sync({name for step in new for name in chunk_names(self._store, step)})
         self._slots.mark.save(mark)

@@ -25,7 +25,7 @@ from .building.builder import VersionBuilder
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
-from .on_demand import VERIFY_BYTES_PER_S, OnDemand
+from .rebuilds import VERIFY_BYTES_PER_S, Rebuilds
 from .schedule import BuildSchedule, wait_briefly
 from .versions import HeldVersions
 
@@ -50,7 +50,7 @@ class ReadGate:
         versions: HeldVersions,
         monitor: SlotMonitor,
         failures: Failures,
-        rebuilds: OnDemand,
+        rebuilds: Rebuilds,
     ) -> None:
         self._rebuilds = rebuilds
         self._slots = slots
@@ -148,8 +148,8 @@ class ReadGate:
         if self._slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in slots):
             return True
         # The steps that were pending before this host began to rebuild at each step are about to be applied.
-        is_coming = self._schedule.route or self._schedule.rebuilding or self._view.planned(self._slots.stream)
-        return bool(slots) and not self._slots.on_demand and bool(is_coming)
+        is_coming = self._schedule.has_work or self._view.planned(self._slots.stream)
+        return bool(slots and not self._slots.lags and (is_coming or self._versions.pending.to_mark()))
 
     async def _take_hashed(self, take: Callable[[], Awaitable[Lease]], version: int | None) -> Lease:
         """Return `take()`, after hashing `version` (None for the current one) if it is refused as unhashed."""

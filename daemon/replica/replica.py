@@ -6,7 +6,7 @@ becomes the standby, so that the next step has only one patch to apply. `scrubbe
 Invariant: one build at a time writes to the slots, and only a version that is newer than the current one is committed.
 A build that fails commits nothing, and is retried or planned again.
 
-If the slots are rebuilt on demand, `OnDemand` commits steps without them, and chooses the chains that are built.
+`Rebuilds` chooses the chains that are built, and commits the steps whose files nobody wants yet.
 
 `Replica` runs the builds. Each other job has a part, which callers use directly. A part uses only those that are
 declared before it.
@@ -59,10 +59,10 @@ from .decode_ahead import DecodeAhead
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
-from .on_demand import OnDemand
 from .pending import PendingChain, PendingVersion
 from .read_gate import ReadGate
 from .readers import Readers
+from .rebuilds import Rebuilds
 from .schedule import BuildSchedule
 from .version_reader import VersionReader
 from .versions import HeldVersions
@@ -78,7 +78,7 @@ class Replica:
     deltas: DeltaFeed
     pending: PendingChain
     versions: HeldVersions
-    rebuilds: OnDemand
+    rebuilds: Rebuilds
     monitor: SlotMonitor
     gate: ReadGate
 
@@ -93,6 +93,7 @@ class Replica:
         verify_first: bool,
         min_interval_s: float | None,
         threads: int,
+        pending_share: float | None = None,
     ) -> None:
         self.stream = stream
         self.slots = slots
@@ -127,7 +128,9 @@ class Replica:
         self.versions = versions = HeldVersions(slots, self.base, driver, schedule, deltas, self.readers, pending)
         self.steps = RelativeSteps(store, threads)
         self.ahead = DecodeAhead(self.steps, driver)
-        self.rebuilds = rebuilds = OnDemand(slots, store, driver, schedule, versions, failures, self.steps)
+        self.rebuilds = rebuilds = Rebuilds(
+            slots, store, driver, schedule, versions, failures, self.steps, pending_share
+        )
         self.monitor = SlotMonitor(slots, versions, schedule, failures)
         self.gate = ReadGate(
             slots,
@@ -162,7 +165,7 @@ class Replica:
     @property
     def on_demand(self) -> bool:
         """Whether steps are committed without rebuilding the files."""
-        return self.slots.on_demand
+        return self.rebuilds.may_lag
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
@@ -191,27 +194,15 @@ class Replica:
 
     def start(self) -> None:
         """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
-        if self.slots.prefers_one and self.pending.stored_left_over():
-            self.slots.on_demand = True
-            self.schedule.wake()
         self.pending.restore()
-        if steps := self.pending.stored_left_over():  # the planned chain may avoid them, and lead to a lost version
-            self.route_ready(steps)
-        elif self.pending.left_over():
-            self.schedule.wake()  # the task fetches what they have lost
+        self.schedule.wake()
         if self.versions.held():
             self.deltas.resume(list(self._driver.view.records.routes(self.stream)))
         self.versions.advertise_with_head()
 
     def route_ready(self, route: tuple[Transition, ...]) -> None:
-        """Schedule the build of a patch chain whose chunks are all stored."""
-        if self.on_demand:
-            self.rebuilds.offer(route)
-            return
-        if route and self.slots.mark.is_above(route[-1].order):
-            return  # its commit would be refused
-        self.schedule.route = route or None  # an empty chain means that the latest version is here
-        self.schedule.wake()
+        """Take a patch chain whose chunks are all stored. It is empty if the latest version is here."""
+        self.rebuilds.offer(route)
 
     def metadata_arrived(self) -> None:
         """Compare the local base and look at waiting steps again, now that the metadata of another patch is stored."""
@@ -229,7 +220,7 @@ class Replica:
         self._chunks_stored += 1
         self.deltas.chunk_stored()
         self.ahead.wake()
-        if self.pending.steps:
+        if self.pending.steps or self.pending.awaits_chunks:
             return  # no early build can follow a pending step
         if self._chunks_stored % AT_A_TIME == 0 or not self.builder.early.attempt:
             self.schedule.wake()
@@ -250,53 +241,33 @@ class Replica:
             await self.schedule.woken()
             await self._try(self._compare_base)
             await self._try(self._serve_base)
-            if self.rebuilds.is_switch_due:
-                await self._try(self._switch)
-            if self.on_demand:
-                self.schedule.route = self.rebuilds.next_chain()
-                if not (self.schedule.route or self.rebuilds.is_awaited):
-                    self.failures.forget_busy()
-            elif self.schedule.route is None:
-                self.schedule.route = self.pending.retry_left_over() or self.schedule.route
-                if self.pending.awaits_chunks:
-                    self.schedule.retry_later()
-            route = self.schedule.route
-            if route and self._may_follow(route) and (portion := self.deltas.portion(route)):
-                self.schedule.route = None
-                if not await self._try(partial(self._follow, portion)) and self.schedule.route is None:
-                    self.schedule.route = route if self._can_follow(route) else None
-            if self.schedule.standby_chain and self.schedule.route is None:
+            chain = self.rebuilds.next_chain()
+            self.schedule.has_work = bool(chain)
+            if chain:
+                if self._may_follow(chain) and (portion := self.deltas.portion(chain)):
+                    await self._try(partial(self._follow, portion))
+                continue
+            if not self.rebuilds.is_awaited:
+                self.failures.forget_busy()
+            if self.schedule.standby_chain:
                 await self._try(self._update_standby)
-            if not (self.schedule.route or self.schedule.standby_chain or (self.on_demand and self.pending.base())):
+            stays_behind = self.on_demand and self.pending.base() and not self.builder.early.attempt
+            if not (self.schedule.route or self.schedule.standby_chain or stays_behind):
                 await self._apply_early()
 
-    async def _try(self, work: Callable[[], Awaitable[None]]) -> bool:
-        """Run `work` under the build lock. Returns False if it failed and a retry is scheduled."""
+    async def _try(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` under the build lock, and schedule a retry if it fails."""
         try:
             async with self.building_lock:
                 await work()
         except SlotsBusyError as error:
             self.failures.report_busy(str(error))
             self.schedule.retry_later(busy=True)
-            return False
-        except (ChunkMissingError, ChunkCorruptError) as error:
-            # The store has lost chunks. Planning again fetches them.
-            self.failures.report_postponed(str(error))
-            self.schedule.retry_later()
-            self._driver.rescan(self.stream)
-            return True
         except (StorageError, ProtocolError, OSError) as error:
             self.failures.report_postponed(str(error))
             self.schedule.retry_later()
-            return False
-        return True
-
-    async def _switch(self) -> None:
-        await finish(asyncio.to_thread(self.builder.early.roll_back))
-        if not self.on_demand:
-            await finish(asyncio.to_thread(self.slots.drop_standby))
-        self.rebuilds.switch()
-        self.versions.advertise()
+            if isinstance(error, ChunkMissingError | ChunkCorruptError):
+                self._driver.rescan(self.stream)  # planning again fetches the lost chunks
 
     def _may_follow(self, route: Sequence[Transition]) -> bool:
         """Whether a chain may be built now. If not, a wakeup follows when it may."""
@@ -308,11 +279,6 @@ class Replica:
             self._loop.call_later(wait_s, self.schedule.wake)  # newer patches are then applied in the same build
             return False
         return True
-
-    def _can_follow(self, route: Sequence[Transition]) -> bool:
-        """Whether a chain that failed to build is worth retrying. If its start is gone, another one is planned."""
-        start = route[0].source
-        return (not start or start in self.versions.held()) and self._driver.view.is_usable(self.stream, route)
 
     async def _follow(self, route: Sequence[Transition]) -> None:
         """Rebuild and commit the version that `route` leads to."""
@@ -354,20 +320,20 @@ class Replica:
             self.versions.advertise()  # the slot that was used no longer holds its previous version
         self.failures.last = None
         _log.info(event, stream=self.stream, version=slot.version, manifest=short(slot.manifest))
-        self.schedule.standby_chain = () if self.on_demand else tuple(route)
+        self.schedule.standby_chain = () if self.slots.keeps_one else tuple(route)
         self.deltas.confirm(route)
         self.versions.committed(slot)
         self.rebuilds.built()
 
     def sync_if_sharded(self) -> None:
         """Have a host sync its slots from now on if the stream is sharded, because the head then has no copy."""
-        if not (self.on_demand or self.is_on_head or self.slots.is_only_copy):
+        if not (self.is_on_head or self.slots.is_durable):
             self.slots.is_only_copy = is_sharded(self._driver.view.records, self.stream)
 
     async def sync_metadata(self, manifest: bytes) -> None:
         """Sync what verifies a version after a power cut, if its slot will be synced."""
         self.sync_if_sharded()  # after a rollback, only earlier records tell, and those may have arrived later
-        if self.on_demand or self.slots.is_only_copy:
+        if self.slots.is_durable:
             patches = self._driver.view.records.patches_to(self.stream, manifest)
             names = {name for patch in patches for part in patch.parts for ref in part.blobs for name, _ in ref.chunks}
             await finish(asyncio.to_thread(self.store.sync, sorted(filter(self.store.has, names))))

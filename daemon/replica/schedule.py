@@ -34,8 +34,10 @@ class BuildSchedule:
     """
 
     def __init__(self, min_interval_s: float | None, *, single_slot: bool) -> None:
-        self.route: tuple[Transition, ...] | None = None
-        """The patch chain to build next."""
+        self.route: tuple[Transition, ...] = ()
+        """The planned chain, as far as it is stored."""
+        self.has_work = False
+        """Whether a build is due or running."""
         self.standby_chain: tuple[Transition, ...] = ()
         """The patches that the standby slot lacks."""
         self.rebuilding: int | None = None
@@ -51,7 +53,7 @@ class BuildSchedule:
 
     def needed(self) -> frozenset[bytes]:
         """Return the publish IDs of the patches that are about to be applied."""
-        return frozenset(patch.attempt for patch in (*(self.route or ()), *self.standby_chain))
+        return frozenset(patch.attempt for patch in (*self.route, *self.standby_chain))
 
     def update_standby(self, route: Sequence[Transition]) -> None:
         """Schedule an update of the standby slot to a version that the publisher has committed."""
@@ -98,7 +100,7 @@ class BuildSchedule:
 
     def is_due(self) -> bool:
         """Whether a build is running or pending, and no pause holds it back."""
-        return bool(self.route or self.rebuilding) and self.pause_left_s() <= 0
+        return self.has_work and self.pause_left_s() <= 0
 
     def in_use(self) -> None:
         """Note that a reader wants this stream, so that the next version is not delayed to spare the disk."""

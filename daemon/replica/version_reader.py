@@ -201,8 +201,7 @@ class VersionReader:
 
     def note_read(self) -> None:
         """Have the pages of slots that are rebuilt on demand dropped again."""
-        if self._slots.on_demand:
-            self._slots.note_read()
+        self._slots.note_read()
 
 
 class Reading:

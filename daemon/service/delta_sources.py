@@ -23,7 +23,7 @@ from ...storage.verify import block_checksum, block_digest, block_digests
 from ..replica.building.fault_check import find_damage
 from ..replica.building.patch_reader import read_digests
 from ..replica.building.signed_checksums import cheapest_hash, confirms
-from ..replica.on_demand import VERIFY_BYTES_PER_S
+from ..replica.rebuilds import VERIFY_BYTES_PER_S
 from ..replica.replica import Replica
 
 _FRESH_S: Final = 30.0

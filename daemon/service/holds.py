@@ -40,7 +40,7 @@ from ..history.service import History
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_names, chunk_readers
 from ..replica.catch_up import MAX_PENDING_STEPS, HeldVersion
-from ..replica.on_demand import MIN_PENDING_BYTES
+from ..replica.policy import MIN_PENDING_BYTES
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import going_on
 from ..runtime.threads import finish, within

@@ -103,7 +103,7 @@ class HighWaterMark:
 
     def highest(self) -> Order:
         """Return the highest version that was built into a slot here, ignoring pending versions. Takes the lock."""
-        if not self._directories.on_demand:
+        if not self._directories.lags:
             return self.committed()
         with self._lock:
             newest = self._directories.newest()
@@ -126,7 +126,7 @@ class HighWaterMark:
         """Save a directory's version as the mark. Raises StorageError."""
         mark = Mark(*found.order, found.state.manifest)
         self._built = max(self._built, found.order)
-        if not (self._directories.on_demand and self.is_above(found.order)):
+        if not self.is_above(found.order):
             self.save(mark)
             self.note(mark)
 
@@ -151,7 +151,7 @@ class HighWaterMark:
         newest = self._directories.newest()
         mark = self._mark
         highest, order = self.committed(), (epoch, version)
-        if self._directories.on_demand and order < highest and (newest is None or newest.order < order):
+        if self._directories.lags and order < highest and (newest is None or newest.order < order):
             return
         again = mark is not None and mark == (epoch, version, manifest) and (newest is None or newest.order < highest)
         if order <= highest and not again:
@@ -205,7 +205,7 @@ class SlotInventory:
         """
         if not (found.is_ready and found.is_whole) or self._is_deleted(found):
             return False
-        if by_number and self.directories.on_demand:
+        if by_number and self.directories.lags:
             return True
         return found is not self.directories.newest() or not self._mark.is_above(found.order)
 

@@ -77,7 +77,7 @@ class SlotTable:
 
     @property
     def on_demand(self) -> bool:
-        """Whether the newest slot may lag behind the committed version. Never set it during a build.
+        """Whether the slots are rebuilt on demand. Set it before `open`.
 
         Only one slot is then kept. It is updated in place unless it is being read and `count` allows another.
         """
@@ -86,6 +86,20 @@ class SlotTable:
     @on_demand.setter
     def on_demand(self, value: bool) -> None:
         self._directories.on_demand = value
+
+    @property
+    def lags(self) -> bool:
+        """Whether the newest slot may be older than the committed version."""
+        return self._directories.lags
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether every update is synced."""
+        return self._directories.is_durable
+
+    def set_pending(self, *, has_pending: bool) -> None:
+        """Note whether committed steps lead on from the newest slot. It then lags as with `on_demand`."""
+        self._directories.has_pending = has_pending
 
     def open(self) -> None:
         """Load the slots from disk, and finish, undo or drop any update that a crash interrupted.

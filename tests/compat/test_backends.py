@@ -65,7 +65,7 @@ def test_a_protected_patch_is_in_use_until_its_last_context_ends():
         stream="s",
         schedule=SimpleNamespace(needed=set),
         reader=SimpleNamespace(patches=SimpleNamespace(kept={})),
-        pending=SimpleNamespace(steps=[], left_over=list),
+        pending=SimpleNamespace(to_mark=list),
         rebuilds=SimpleNamespace(catch_up=SimpleNamespace(held=[])),
     )
     patches = [SimpleNamespace(attempt=b"protected")]

@@ -231,7 +231,7 @@ class VersionBuilder:
         if time.monotonic() - self._hashed_s >= self.hash_every_s:
             # A scrub cannot finish between two fast steps. Versions take the slots in turn, so this covers each.
             self._hashed_s, self._hashes_owed = time.monotonic(), self._slots.count
-        is_deferred = self._slots.leases.hash_on_read and not self._slots.on_demand
+        is_deferred = self._slots.leases.hash_on_read and not self._slots.lags
         return not is_deferred or source is None or self._hashes_owed > 0
 
     def prove(self, slot: Slot, patch: Transition) -> bool:
@@ -351,7 +351,7 @@ class VersionBuilder:
 
     def _is_logged(self, route: Sequence[Transition]) -> bool:
         """Whether a chain's changes are logged. A host that rebuilds on demand does not try if they cannot fit."""
-        if not self._slots.on_demand or len(route) <= MAX_STEPS:
+        if not self._slots.lags or len(route) <= MAX_STEPS:
             return True
         fits = DECODED_PER_PATCH_BYTE * sum(map(size_of, route)) <= budget_bytes(read_layout(self._store, route[-1]))
         return fits and len(route) <= _MAX_OPEN_LOGS
@@ -380,7 +380,7 @@ class VersionBuilder:
 
     def _is_cached(self, route: Sequence[Transition]) -> bool:
         """Whether the files stay in memory during a chain. A host that rebuilds on demand drops their pages."""
-        if self._slots.on_demand:
+        if self._slots.lags:
             return False
         files = Files()
         is_small = read_layout(self._store, route[-1]).size <= _CACHED_SHARE * files.memory_bytes()

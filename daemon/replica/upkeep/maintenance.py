@@ -62,7 +62,7 @@ class Maintenance:
         self._maintaining_slots = asyncio.Lock()
 
     def set_limits(self, storage: Storage) -> None:
-        """Go on with other limits."""
+        """Apply a reloaded configuration."""
         self._storage = storage
         self._retention.set_limits(storage)
 
@@ -72,7 +72,7 @@ class Maintenance:
             pass
 
     async def expiring(self) -> None:
-        """Each second: end leases that ran out, notice slots that vanished, make room for what waits for it."""
+        """Each second, expire leases, look for removed slots and chunks, and free space for postponed work."""
         while True:
             await asyncio.sleep(LEASE_CHECK_S)
             async with self._maintaining_slots:
@@ -92,7 +92,7 @@ class Maintenance:
                 replica.chunks_lost(lost)
 
     async def _make_room(self) -> None:
-        """Where there is no room for what is wanted, delete what nobody needs; if there is none still, say so."""
+        """Delete unneeded chunks if a download or a build lacks space, and report a shortage that remains."""
         if not (self._room.short or any(replica.rebuilds.lacks_space for replica in self._replicas.values())):
             return
         for replica in list(self._replicas.values()):
@@ -134,7 +134,7 @@ class Maintenance:
         return sum(slot.layout.size for slot in slots if slot)
 
     async def retaining(self) -> None:
-        """Now and then: delete what is over the limits, and what belongs to nothing."""
+        """Periodically apply the retention limits and delete orphaned chunks."""
         while True:
             await asyncio.sleep(RETENTION_S)
             for replica in list(self._replicas.values()):
@@ -147,7 +147,7 @@ class Maintenance:
 
     def _pending(self) -> list[Transition]:
         steps = [step for replica in self._replicas.values() for step in replica.pending.steps]
-        others = [step for replica in self._replicas.values() for step in replica.pending.left_over()]
+        others = [step for each in self._replicas.values() if not each.pending.steps for step in each.pending.to_mark()]
         for stream in self._driver.view.records.streams.keys() - self._replicas.keys():
             others += self._pending_of_unfollowed(stream)
         return steps + [indexed_parts(self._store, patch) for patch in others]
@@ -161,7 +161,7 @@ class Maintenance:
         return [*to_slot, *steps]
 
     async def tending(self, replica: Replica) -> None:
-        """After each commit: delete what is over the limits."""
+        """Apply the retention limits after a stream's commits."""
         while True:
             for _ in range(1 + len(self._driver.view.records.routes(replica.stream)) // _RECORDS_PER_COMMIT):
                 await replica.versions.changes().wait()
@@ -169,7 +169,7 @@ class Maintenance:
                 await self._retention.run(replica)
 
     async def scrubbing(self) -> None:
-        """Hash every chunk again now and then; a damaged one is taken away, and fetched again where it is wanted."""
+        """Periodically verify all chunks. Damaged ones are deleted, and fetched again if they are needed."""
         while True:
             await asyncio.sleep(self._storage.verify_every_s or LEASE_CHECK_S)
             report = ChunkScrub()
@@ -182,9 +182,9 @@ class Maintenance:
 
 
 def _look_after_slots(replicas: list[Replica]) -> list[tuple[Replica, list[Slot]]]:
-    """Each replica whose slots could be looked after, and those that somebody removed.
+    """Maintain all slots. Return each replica for which that worked, with the slots that another process removed.
 
-    In one thread for all: a node with a hundred streams would change threads two hundred times a second.
+    One thread does it all, or a node with a hundred streams would change threads two hundred times a second.
     """
     looked_after = []
     for replica in replicas:
@@ -195,7 +195,7 @@ def _look_after_slots(replicas: list[Replica]) -> list[tuple[Replica, list[Slot]
 
 @contextlib.contextmanager
 def going_on(what: str) -> Iterator[None]:
-    """Work that is done again soon: a disk or catalog that fails now must not end the daemon, which still serves."""
+    """Log and suppress a disk or catalog error in work that will be repeated, so that the daemon keeps serving."""
     try:
         yield
     except (StorageError, OSError) as error:

@@ -232,9 +232,6 @@ class Retention:
     def set_limits(self, storage: Storage) -> None:
         """Set the limits on versions, bytes and age from the configuration."""
         self._storage = storage
-        self._limits = RetentionLimits(
-            storage.retain_versions, storage.retain_bytes or None, storage.retain_age_s or None
-        )
 
     async def run(self, replica: Replica) -> None:
         """Delete what is over the limits in one stream."""
@@ -320,11 +317,12 @@ class Retention:
         used |= replica.reader.patches.kept.keys()
         for held in replica.rebuilds.catch_up.held:
             used |= {each.attempt for each in self._driver.view.records.routes(replica.stream) if held.needs(each)}
-        return used | {step.attempt for step in replica.pending.steps or replica.pending.left_over()}
+        return used | {step.attempt for step in replica.pending.to_mark()}
 
     async def _trim(self, replica: Replica, head: bytes, free_bytes: int) -> None:
         gossip, view, now = self._driver.view.records, self._driver.view, time.time()
-        stream, limits, by_bytes = replica.stream, self._limits, self._storage.retains_by_bytes
+        stream, storage, by_bytes = replica.stream, self._storage, self._storage.retains_by_bytes
+        limits = RetentionLimits(storage.retain_versions, storage.retain_bytes or None, storage.retain_age_s or None)
         known = gossip.routes(stream)
         here = [each for each in known if view.has_chunks(each)]
         before = self._since.get(stream, {})

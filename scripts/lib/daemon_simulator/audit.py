@@ -217,6 +217,8 @@ class Auditor(Observer):
                 self._world.fail("order", f"the mark of {machine} went back from version {self._mark} to {mark}")
             if self._mark and not is_synced:
                 self._world.fail("durable", f"{machine} does not sync its mark of version {mark}")
+            if machine.promises_files and not (machine.home / "slots" / STREAM / f"v{mark}").is_dir():
+                self._world.fail("order", f"{machine} commits version {mark} before its files")
             if machine.role is Role.HOST:
                 self.owe(mark)
         self._mark = mark
@@ -229,7 +231,7 @@ class Auditor(Observer):
         machine = self._machine
         if not self.owed or self.is_damaged or self._world.scheduler.process.name == "leave":
             return
-        if machine.role is Role.HOST and not machine.is_on_demand and self._audit.head_has_copy:
+        if machine.promises_files and self._audit.head_has_copy:
             return
         self._world.outcome.counts["checked: a committed version is synced"] += 1
         self._used, self._uses_slots = set(), False

@@ -63,6 +63,8 @@ class History:
                 self.signed(each.version, each.manifest)
         if status.current is None:
             return 0
+        if machine.promises_files and not status.current.path:
+            self._world.fail("order", f"{machine} shows version {status.current.version} without files")
         self.commit(machine, status.current.version)
         return status.current.version
 

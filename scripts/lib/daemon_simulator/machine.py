@@ -103,6 +103,11 @@ class Machine:
             self.failure = str(process.error or ("it was killed" if has_ended else f"no answer in {timeout_s:g} s"))
         return process
 
+    @property
+    def promises_files(self) -> bool:
+        """Whether it is a host that rebuilds at each step."""
+        return self.role is Role.HOST and not self.is_on_demand
+
     def status(self) -> StreamStatus | None:
         """Return what its daemon says of the stream."""
         return self.ask(lambda client: client.status(STREAM))

@@ -189,8 +189,8 @@ def _thresholds(scenario: Scenario) -> dict[str, object]:
         values |= {
             "protocol.gossip.state.WINDOW": window,
             "protocol.chain.snapshot_policy._FAR": window * 3 // 4,
-            "daemon.replica.on_demand.AUTO_STEPS": window // 3,
-            "daemon.replica.on_demand.MIN_PENDING_BYTES": 0,
+            "daemon.replica.policy.AUTO_STEPS": window // 3,
+            "daemon.replica.policy.MIN_PENDING_BYTES": 0,
             "daemon.replica.catch_up.MAX_PENDING_STEPS": window // 2,
         }
     if window or scenario.retain_versions:

@@ -118,9 +118,11 @@ class Directories:
         self.all: list[Directory] = []
         self.pending: list[Directory] = []
         self.on_demand = False
-        """Whether the slots are rebuilt on demand. Pending steps depend on them, so every write is made durable."""
+        """Whether the slots are rebuilt on demand."""
+        self.has_pending = False
+        """Whether committed steps lead on from the newest slot, which a head also allows."""
         self.is_only_copy = False
-        """Whether nothing else would restore the newest slot, with the same effect."""
+        """Whether nothing else would restore the newest slot."""
         self.skips_standby = False
         """Whether the newest slot is updated in place although the slots are not rebuilt on demand."""
         self.folder = RamFolder(root)
@@ -131,14 +133,19 @@ class Directories:
         self._new_file: os.stat_result | None = None
 
     @property
+    def lags(self) -> bool:
+        """Whether the newest slot may be older than the committed version, which then depends on it."""
+        return self.on_demand or self.has_pending
+
+    @property
     def keeps_one(self) -> bool:
         """Whether a second slot exists only while the first is being read."""
-        return self.on_demand or self.skips_standby
+        return self.lags or self.skips_standby
 
     @property
     def is_durable(self) -> bool:
         """Whether a power cut during or after an update must leave a whole version."""
-        return self.on_demand or self.is_only_copy
+        return self.lags or self.is_only_copy
 
     def sync(self, found: Directory) -> None:
         """Make a directory and the path to it survive a power cut. Needs no lock while nobody writes to it."""

@@ -19,7 +19,7 @@ from daemon.gateway import host
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
 from patchswarm.daemon.gateway.proxy import hold_control
 from patchswarm.daemon.gateway.version_policy import Staleness
-from patchswarm.daemon.replica import catch_up, on_demand
+from patchswarm.daemon.replica import catch_up, policy
 from patchswarm.daemon.replica.delta_limit import DeltaLimit
 from patchswarm.daemon.service import gateway_registry, holds
 from patchswarm.protocol.chain import snapshot_policy
@@ -132,7 +132,7 @@ async def test_a_held_version_outlasts_its_records_and_every_restart(root, vllm,
     monkeypatch.setattr(state, "WINDOW", 6)
     monkeypatch.setattr(snapshot_policy, "_FAR", 3)
     monkeypatch.setattr(holds, "MAX_STEPS", 2)
-    monkeypatch.setattr(on_demand, "MAX_PENDING_STEPS", 3)
+    monkeypatch.setattr(policy, "MAX_PENDING_STEPS", 3)
     monkeypatch.setattr(catch_up, "MAX_PENDING_STEPS", 3)
     async with fleet_of(root, vllm, rebuild, retain_versions=1) as fleet:
         await fleet.commit(2)

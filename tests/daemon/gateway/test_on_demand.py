@@ -30,7 +30,7 @@ from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
-from patchswarm.daemon.replica import catch_up, on_demand
+from patchswarm.daemon.replica import catch_up, policy
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.relative_steps import RelativeSteps
 from patchswarm.daemon.replica.delta_limit import DeltaLimit
@@ -119,7 +119,7 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
     """Each takes so many steps that the chain is long, one delta would be too large, and retention would delete it."""
     monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
     monkeypatch.setattr(DeltaLimit, "_room_bytes", lambda *_: 0)
-    monkeypatch.setattr(on_demand, "MIN_PENDING_BYTES", 0)
+    monkeypatch.setattr(policy, "MIN_PENDING_BYTES", 0)
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
     node, loop = idle.member.node, asyncio.get_running_loop()
     node._chores._retention.set_limits(replace(idle.member.config.storage, retain_versions=1))

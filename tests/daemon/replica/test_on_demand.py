@@ -14,7 +14,7 @@ from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.config.schema import Stream
-from patchswarm.daemon.replica import bootstrap, on_demand, read_gate, schedule
+from patchswarm.daemon.replica import bootstrap, policy, read_gate, rebuilds, schedule
 from patchswarm.daemon.replica.building import builder
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
 from patchswarm.protocol.codec.decode.batches import Batch
@@ -43,12 +43,12 @@ async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_comm
     monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 1000 * MS)
     clock = iter(range(10**9))  # each look at the clock takes a second
     lengths, go = pair.hold_rebuilds()
-    monkeypatch.setattr(on_demand, "MIN_PENDING_BYTES", 0)
+    monkeypatch.setattr(policy, "MIN_PENDING_BYTES", 0)
     pair.replica.rebuilds.pending_share = 1e-9
     pair.replica.schedule.wake()
     await until(lambda: lengths)
     pair.replica.rebuilds.pending_share = 1
-    monkeypatch.setattr(on_demand, "time", type("Clock", (), {"monotonic": staticmethod(lambda: next(clock))}))
+    monkeypatch.setattr(rebuilds, "time", type("Clock", (), {"monotonic": staticmethod(lambda: next(clock))}))
     reading = asyncio.create_task(pair.read(3))
     await pair.step()
     await until(lambda: next(clock) > 100 or reading.done())
@@ -105,7 +105,7 @@ async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, mon
 
 
 async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
-    monkeypatch.setattr(on_demand, "MAX_PENDING_STEPS", 3)
+    monkeypatch.setattr(policy, "MAX_PENDING_STEPS", 3)
     await pair.step(4)
     await pair.host.committed(STREAM, 4)
     assert pair.service.status(STREAM).files.rebuild_reason == "the files were 3 versions behind"
@@ -134,7 +134,7 @@ async def test_a_new_epoch_causes_a_rebuild(pair):
 async def test_a_rebuild_begins_while_its_journal_still_fits(pair, monkeypatch):
     await pair.step(3)
     free_bytes = 5 * pair.replica.pending.size_bytes
-    monkeypatch.setattr(on_demand, "Files", lambda: SimpleNamespace(free_bytes=lambda _: free_bytes))
+    monkeypatch.setattr(rebuilds, "Files", lambda: SimpleNamespace(free_bytes=lambda _: free_bytes))
     await pair.step()
     await pair.host.committed(STREAM, 4)
     assert "no room" in pair.service.status(STREAM).files.rebuild_reason
@@ -151,7 +151,7 @@ async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
 async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(
     root, monkeypatch, is_behind
 ):
-    monkeypatch.setattr(on_demand, "_METADATA_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(rebuilds, "_METADATA_WAIT_S", PATIENCE_S)
     async with head_of(root, slots=1) as head:
         async with member_of(head, root) as host:
             pair = Pair(head, host, root)
@@ -344,7 +344,7 @@ async def test_a_host_that_rebuilds_at_each_step_makes_one_pass_if_its_slot_is_r
     await pair.step(4)
     build = pair.replica.builder
     build.window_bytes = 1
-    monkeypatch.setattr(pair.replica.slots, "on_demand", False)
+    monkeypatch.setattr(type(pair.replica.slots), "lags", False)
     monkeypatch.setattr(builder.Files, "memory_bytes", lambda _: 1 if is_large else 1 << 40)
     monkeypatch.setattr(builder.Files, "is_in_memory", lambda *_: on_tmpfs)
     assert len(build._passes(pair.replica.pending.steps, pair.replica.pending.base().layout, is_begun=False)) == passes

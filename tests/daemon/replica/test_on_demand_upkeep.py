@@ -46,7 +46,7 @@ async def lacking(root, monkeypatch, request):
             data = host.driver.swarm.downloader.inventory.patches[step.attempt].chunks[0]
             lost = data if request.param == "data" else getattr(step.parts[0], request.param).chunks[0]
         host.store.remove(lost[0])
-        monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 20 * MS)
+        monkeypatch.setattr(schedule, "BUSY_RETRY_S", 20 * MS)
         monkeypatch.setattr(Replica, "route_ready", lambda self, _: self.schedule.wake())
         monkeypatch.setattr(ChainPlanner, "plan", lambda *_: None)
         yield pair, Single(host.home, replace(host.config, storage=replace(host.config.storage, rebuild="each_step")))
@@ -74,7 +74,7 @@ async def test_left_over_steps_are_no_longer_fetched_once_the_host_has_passed_th
     async with lacking[1].running() as again:
         following = again.driver.swarm.downloader.planner.following[STREAM]
         await until(lambda: following.restore)
-        monkeypatch.setattr(again.node.replicas[STREAM].pending, "left_over", tuple)
+        monkeypatch.setattr(again.node.replicas[STREAM].pending, "to_mark", tuple)
         await until(lambda: not following.restore)
         assert not again.node.replicas[STREAM].pending.awaits_chunks
 
@@ -84,11 +84,11 @@ async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, mon
     monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])
     async with lacking[1].running() as again:
         pending = again.node.replicas[STREAM].pending
-        assert (len(pending.left_over()), pending.stored_left_over()) == (3, ())
-        _, step, other = pending.left_over()
+        assert (len(pending.to_mark()), pending.steps) == (3, ())
+        _, step, other = pending.to_mark()
         for name, _ in step.parts[0].digests.chunks:
             again.store.remove(name)
-        assert pending.left_over() == ()
+        assert pending.to_mark() == ()
         idle_part = replace(other.parts[0], count=0)  # as in a sharded step, its blobs are those of other patches too
         assert not pending._is_retained(replace(step, parts=(*step.parts, idle_part)))
 

@@ -1,27 +1,24 @@
 """What a host writes while nobody reads its files, and when."""
 
+import bisect
 from types import SimpleNamespace
 
 import pytest
 from daemon.replica.hosts import STREAM
 from support.timing import until
 
-from patchswarm.daemon.replica import on_demand
+from patchswarm.daemon.replica import policy
 from patchswarm.daemon.replica.building import builder
 from patchswarm.storage.slots.disk.undo import UndoLog
 
 
 def test_hosts_rebuild_at_different_steps_unless_a_share_is_set():
-    rebuilds = on_demand.OnDemand.__new__(on_demand.OnDemand)
     base = SimpleNamespace(manifest=bytes(32), layout=SimpleNamespace(size=10**12))
 
     def due(host, step_share, share=None):
-        rebuilds._driver, rebuilds.pending_share = SimpleNamespace(node=bytes([host]) * 32), share
-        for count in range(1, 513):
-            rebuilds._pending = SimpleNamespace(steps=range(count), size_bytes=count * step_share * base.layout.size)
-            if rebuilds._why_long(base):
-                return count
-        return None
+        step = SimpleNamespace(parts=[SimpleNamespace(size=step_share * base.layout.size)])
+        states = [policy.State(bytes([host]) * 32, base, (step,) * count, pending_share=share) for count in range(513)]
+        return bisect.bisect(states, 0, key=lambda state: bool(policy.why_long(state)))
 
     for step_share in 0.0012, 0.0065:  # the patches of steps that change 0.15% and 1%
         steps = [due(host, step_share) for host in range(200)]
@@ -33,7 +30,7 @@ def test_hosts_rebuild_at_different_steps_unless_a_share_is_set():
 
 @pytest.mark.parametrize("has_room", [True, False])
 async def test_a_long_chain_writes_no_undo_journal_if_a_second_copy_fits(pair, monkeypatch, has_room):
-    monkeypatch.setattr(on_demand, "AUTO_STEPS", 3)
+    monkeypatch.setattr(policy, "AUTO_STEPS", 3)
     for name in "MAX_STEPS", "_MAX_OPEN_LOGS", "_JOURNAL_SHARE":
         monkeypatch.setattr(builder, name, 0)
     saved, save = [], UndoLog.save

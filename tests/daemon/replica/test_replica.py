@@ -91,8 +91,8 @@ async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member, root):
     of = member.node.replicas[STREAM]
     await until(lambda: member.driver.swarm.downloader.planner.following[STREAM].held == {of.current().manifest})
     (step,) = [each for each in member.driver.swarm.gossip.routes(STREAM) if each.source]
-    assert of._can_follow((first,))
-    assert not of._can_follow((step,)), "the standby update overwrote its start"
+    assert of.rebuilds._can_follow((first,))
+    assert not of.rebuilds._can_follow((step,)), "the standby update overwrote its start"
 
 
 async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root):
@@ -104,7 +104,7 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root)
     async with of.exclusive():  # or it would build as much of the chain as has arrived
         for step in range(steps):
             await published(head, root, step + 1)
-        await until(lambda: len(of.schedule.route or ()) == steps)
+        await until(lambda: len(of.schedule.route) == steps)
     await twin_made(member, steps + 1)
     assert [read_tree(slot.path) for slot in slots_of(member, steps + 1)] == [model(1, steps)] * 2
     assert not replay.called

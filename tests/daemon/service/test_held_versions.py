@@ -17,7 +17,7 @@ from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.history.checkout import CheckoutBuilder
-from patchswarm.daemon.replica import catch_up, on_demand
+from patchswarm.daemon.replica import catch_up, policy
 from patchswarm.daemon.service import holds
 from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.gossip import state
@@ -37,7 +37,7 @@ def short_window(monkeypatch):
     monkeypatch.setattr(state, "WINDOW", 6)
     monkeypatch.setattr(snapshot_policy, "_FAR", 3)
     monkeypatch.setattr(holds, "MAX_STEPS", 2)
-    monkeypatch.setattr(on_demand, "MAX_PENDING_STEPS", 3)
+    monkeypatch.setattr(policy, "MAX_PENDING_STEPS", 3)
     monkeypatch.setattr(catch_up, "MAX_PENDING_STEPS", 3)
 
 

@@ -5,7 +5,7 @@ from patchswarm.daemon.mirror.contents import StreamContents
 from patchswarm.daemon.mirror.state import writer as state_writer
 from patchswarm.daemon.publish.restore_evidence import RestoreEvidence
 from patchswarm.daemon.replica.building.builder import VersionBuilder
-from patchswarm.daemon.replica.on_demand import OnDemand
+from patchswarm.daemon.replica.rebuilds import Rebuilds
 from patchswarm.daemon.replica.upkeep import retention
 from patchswarm.storage import files
 from patchswarm.storage.catalog.database import Catalog
@@ -49,7 +49,8 @@ BUGS = {
         "retention_keeps_the_only_chain_of_one_machine_and_bounds_its_disk-roomy",
         (retention, "surplus", everything),
     ),
-    "has no files": ("readers_on_one_machine_get_files", (OnDemand, "want_files", nothing)),
+    "has no files": ("readers_on_one_machine_get_files", (Rebuilds, "want_files", nothing)),
+    "before its files": (SHARDED, (Rebuilds, "_wanted", property(nothing, nothing), False)),
     "a verified slot": (
         "a_damaged_slot_is_withdrawn_doubted_and_repaired-on_demand",
         (VersionBuilder, "_verify", nothing),

@@ -7,7 +7,7 @@ from daemon_simulator.scenario import STREAM, Kind
 
 from patchswarm.daemon.client.client import Client
 
-from .stage import drill, fill_disk, slot_files
+from .stage import Reader, drill, fill_disk, slot_files
 
 
 @drill("on_demand", True, retain_versions=1)
@@ -113,7 +113,26 @@ def pending_steps_outlast_a_full_disk_and_a_change_of_settings(s):
     s.lose(s.head)
     s.excuse(host)
     s.reconfigure(host, 'rebuild = "on_demand"', 'rebuild = "each_step"')
+    host.is_on_demand = False
+    s.history.observe(host)
     assert s.read(host) == 8, host.failure
+
+
+@drill()
+def nobody_hears_of_a_stored_step_while_a_lease_blocks_its_files(s):
+    s.publish()
+    host = s.host(on_demand=False, settings="slots = 1\n")
+    reader = Reader(s, host)
+    s.publish()
+    for _ in range(2):
+        s.until(lambda: host.status().last_error, 10)
+        assert s.history.observe(host) == s.read(host) == 1
+        assert [each.version for each in s.call(host, "versions", STREAM) if each.path or each.on_demand] == [1]
+        assert not s.head.ask(lambda client: client.wait_fleet(STREAM, 2, hosts=1, until="committed", timeout_s=2))
+        s.restart(host)
+    reader.release()
+    assert s.call(s.head, "wait_fleet", STREAM, 2, hosts=1, until="committed")
+    assert s.read(host) == 2
 
 
 @drill(model_bytes=9 << 20, cores=2)

@@ -1,12 +1,11 @@
-"""Commit steps without touching a slot, and decide when the slot is brought forward.
+"""Commit a stream's stored steps, and give the replica the chains that `policy` finds due.
 
-Invariants: only a local reader, a long chain, a full disk or a step that needs files causes a rebuild, and a peer never
-does. A rebuild that has begun is finished even if its reader has gone, and none begins for a reader that has gone. A
-version that a reader has waited for stays in its slot until that reader has had its turn.
+While files are *wanted*, the build commits each version, so that readers hear only of versions that have files. They
+are always wanted under `each_step`, and never on a host under `on_demand`. A head that is the only node of a sharded
+trainer wants them until a step passes without a reader, because its publishes compare with the share.
 
-A host works like this by its configuration. A head that is the only node of a sharded trainer does so from `defer`
-until `want_files`, because its publishes compare with the share. Its readers thus find a head that rebuilds at each
-step.
+Invariants: a peer never causes a rebuild. A rebuild that has begun is finished even if its reader has gone, and none
+begins for a reader that has gone. A version that a reader has waited for stays in its slot until its turn.
 
 Locking: everything runs on the event loop. `run` takes no lock, so steps are committed during a rebuild or a lease.
 """
@@ -17,14 +16,13 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
 from typing import Final
 
 import structlog
 
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import ProtocolError
-from ...protocol.ids import digest, short
+from ...protocol.ids import short
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotsBusyError, StorageError
@@ -32,26 +30,17 @@ from ...storage.files import Files
 from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
+from . import policy
 from .building.builder import DECODED_PER_PATCH_BYTE
 from .building.relative_steps import RelativeSteps
-from .catch_up import MAX_PENDING_STEPS, CatchUp
+from .catch_up import CatchUp
 from .delta_limit import DeltaLimit
 from .failures import Failures
+from .policy import Chain, Demand
 from .schedule import FAILURE_RETRY_S, BuildSchedule, wait_briefly
 from .versions import HeldVersions
 
 _log: Final = structlog.get_logger(__name__)
-
-MIN_PENDING_BYTES: Final = 1 << 20
-"""This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
-
-AUTO_STEPS: Final = 320
-AUTO_SHARE: Final = 1.6
-"""By default, a chain is long at this many steps or this share of the model, if the disk has room. One write of
-the model then adds under 0.7% of it to each step that changes at most 1% of it."""
-
-_SPREAD: Final = 0.3
-"""Each host lowers its automatic limits by up to this share, so that hosts rebuild at different steps."""
 
 VERIFY_BYTES_PER_S: Final = 200e6
 """Readers and publishes wait for a slot's verification and repair as long as one pass takes at this rate."""
@@ -62,24 +51,9 @@ _METADATA_WAIT_S: Final = 5.0
 _CRAMPED_S: Final = 3600.0
 """For this long after a rebuild ran out of space, shorter chains are applied."""
 
-Chain = tuple[Transition, ...]
 
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _Demand:
-    """A reader that waits for the version `order`, or for any later one unless it is `exact`."""
-
-    order: Order
-    exact: bool
-    reason: str
-
-
-class OnDemand:
-    """One stream's pending commits and the reasons to rebuild its files. `run` is its task.
-
-    The chain is long once its patches exceed `pending_share` of the model and MIN_PENDING_BYTES. Without a share, the
-    automatic limits apply.
-    """
+class Rebuilds:
+    """One stream's pending commits and the reasons to rebuild its files. `run` is its task."""
 
     def __init__(
         self,
@@ -90,6 +64,7 @@ class OnDemand:
         versions: HeldVersions,
         failures: Failures,
         steps: RelativeSteps,
+        pending_share: float | None,
     ) -> None:
         self._slots = slots
         self._store = store
@@ -99,9 +74,8 @@ class OnDemand:
         self._pending = versions.pending
         self._failures = failures
         self._steps = steps
-        self._offered: Chain = ()
-        self._problem = b"", ""  # the publish ID of the first offered patch that needs files, and why
-        self._demands: list[_Demand] = []
+        self._problem = b"", ""  # the publish ID of the first stored patch that needs files, and why
+        self._demands: list[Demand] = []
         self._most_steps, self._cramped_until_s = 0, 0.0
         self._is_short = False
         self._wake = asyncio.Event()
@@ -109,23 +83,26 @@ class OnDemand:
         self._metadata = asyncio.Event()
         self._lacked_space = False
         self._is_committing = False
-        self._wanted = "the daemon started" if slots.prefers_one else ""  # why a head needs every version's files
+        self._wanted = "" if slots.on_demand else "the daemon started"  # why every version needs files
         self._was_wanted = False  # since the last call of `defer`
         self.catch_up = CatchUp()
         self.delta_limit = DeltaLimit(store)
-        self.pending_share: float | None = None
+        self.pending_share = pending_share
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
         self.refusal = ""
         """Why the last relative delta could not be stored, which explains the reader that asks for files next."""
 
-    # -- on a head ------------------------------------------------------------------------------------------
+    @property
+    def may_lag(self) -> bool:
+        """Whether the files are behind the committed version, or the next step may leave them behind."""
+        return self._slots.lags or not self._wanted or self._is_committing
 
     def defer(self) -> None:
         """Let a head's next steps stay pending, unless its files were wanted since the last call."""
-        if self._wanted and not self._was_wanted:
+        if self._slots.prefers_one and self._wanted and not self._was_wanted:
             self._wanted = ""
-            self._schedule.wake()
+            self._look()
         self._was_wanted = False
 
     def want_files(self, reason: str) -> None:
@@ -136,32 +113,19 @@ class OnDemand:
                 self._schedule.wake()
             self._was_wanted = True
 
-    @property
-    def is_switch_due(self) -> bool:
-        """Whether a head should now begin or cease to rebuild on demand."""
-        if self._slots.on_demand:
-            return bool(self._wanted) and not (self._pending.steps or self._demands or self._is_committing)
-        return self._slots.prefers_one and not self._wanted
-
-    def switch(self) -> None:
-        """Do that if it is still due, and hand over the planned chain. Hold the build lock, with no build begun."""
-        if not self.is_switch_due:
-            return
-        self._slots.on_demand = not self._slots.on_demand
-        if self._slots.on_demand:
-            self._schedule.standby_chain = ()
-            self.offer(self._schedule.route or ())
-        else:
-            route = self._ahead()
-            self._schedule.route = route if route and not self._slots.mark.is_above(route[-1].order) else None
-            self.offer(())
-
     # -- committing -----------------------------------------------------------------------------------------
 
     def offer(self, route: Chain) -> None:
         """Take the planned chain, whose chunks are all stored."""
-        self._offered = route
-        self._wake.set()
+        self._schedule.route = route
+        self._look()
+
+    def _look(self) -> None:
+        """Wake the task that commits the next version."""
+        if self._wanted:
+            self._schedule.wake()
+        else:
+            self._wake.set()
 
     async def run(self) -> None:
         """Commit the offered steps until cancelled."""
@@ -210,7 +174,7 @@ class OnDemand:
         base, route = self._pending.base(), self._ahead()
         known = {step.attempt for step in self._pending.steps}
         count = 0
-        for step in route:
+        for step in () if self._wanted else route:
             if step.attempt not in known and (problem := await self._problem_of(step, route[:count], base)):
                 self._problem = step.attempt, problem
                 break
@@ -220,7 +184,7 @@ class OnDemand:
         await self._pending.commit(route[:count])
         if (tip := self._pending.tip()) is not None:
             _log.info("committed", stream=tip.stream, version=tip.version, manifest=short(tip.manifest), how="pending")
-            if self._schedule.route is None:  # or the error is that of a rebuild which is still due
+            if not self._schedule.has_work:  # or the error is that of a rebuild which is still due
                 self._failures.last = None
             self._versions.committed_pending(step for step in route[:count] if step.attempt not in known)
             if base is not None and await asyncio.to_thread(
@@ -230,25 +194,28 @@ class OnDemand:
 
     def _lacks_room(self, base: Slot, pending_bytes: int, last: Transition) -> bool:
         """Return whether a rebuild must begin now, while its undo journal or else a second copy still fits. Blocks."""
-        soon_bytes = (pending_bytes + size_of(last)) / self._scale(base)  # a step may arrive before the next look
+        soon_bytes = (pending_bytes + size_of(last)) / policy.scale(self._driver.node, base)  # with the next step
         needed_bytes = min(DECODED_PER_PATCH_BYTE * soon_bytes, base.layout.size + soon_bytes - pending_bytes)
         files = Files()
         is_home_full = files.free_bytes(self._store.root) < soon_bytes - pending_bytes
         return is_home_full or files.free_bytes(self._slots.directory) < needed_bytes
 
-    def _scale(self, base: Slot) -> float:
-        """Return the share of each automatic limit that applies on this host until its next rebuild."""
-        return 1 - _SPREAD * digest(self._driver.node + base.manifest)[0] / 256
-
     def _ahead(self) -> Chain:
-        """Return the part of the offered chain that the newest slot has not taken. It may start from a snapshot."""
-        base, route = self._pending.base(), self._offered
-        if base is None or not route:
-            return route
-        if route[-1].order <= base.order:
-            return ()
-        targets = [step.target for step in route]
-        return route[targets.index(base.manifest) + 1 :] if base.manifest in targets else route
+        """Cut the stored chain down to what the newest slot has not taken, and drop it if it cannot be followed."""
+        base, route = self._pending.base(), self._schedule.route
+        if base and base.manifest in (targets := [step.target for step in route]):
+            route = route[targets.index(base.manifest) + 1 :]
+        is_newer = route and (base is None or route[-1].order > base.order)
+        may_commit = is_newer and (self._slots.lags or not self._slots.mark.is_above(route[-1].order))
+        self._schedule.route = route if may_commit and self._can_follow(route) else ()
+        return self._schedule.route
+
+    def _can_follow(self, route: Chain) -> bool:
+        """Whether a chain is worth building. If its start is gone or a patch is bad, another is planned."""
+        view, start, last = self._driver.view, route[0].source, route[-1]
+        plan = view.plan(last.stream)
+        has_start = not start or (plan is not None and start in plan.held)
+        return has_start and view.manifest(last.target) is not None and view.is_usable(last.stream, route)
 
     async def _problem_of(self, step: Transition, before: Sequence[Transition], base: Slot | None) -> str:
         """Return why a patch cannot stay pending, or nothing."""
@@ -259,7 +226,7 @@ class OnDemand:
         if not before and step.source != base.manifest:
             return f"version {step.version} came as a {'patch from another version' if step.source else 'snapshot'}"
         if self._slots.prefers_one:  # a head's engines take no relative deltas, so any step will do
-            return self._wanted if step.kind is Route.STEP else f"version {step.version} came as a cumulative patch"
+            return "" if step.kind is Route.STEP else f"version {step.version} came as a cumulative patch"
         parent = before[-1] if before else await self._await_patch_to(base)
         try:
             return await asyncio.to_thread(self._steps.problem, step, parent)
@@ -274,8 +241,8 @@ class OnDemand:
         return bool(self._demands)
 
     def being_read(self) -> set[Order]:
-        """Return the versions whose files are leased or awaited, if this host rebuilds on demand."""
-        if not self._slots.on_demand:
+        """Return the versions whose files are leased or awaited, if the files may be behind."""
+        if not self.may_lag:
             return set()
         leased = {slot.order for slot in self._slots.slots() if self._slots.leases.is_leased(slot)}
         return leased | {demand.order for demand in self._demands}
@@ -284,57 +251,41 @@ class OnDemand:
         """Return the patches to apply now, if any, and note why."""
         if any(self._slot_for(demand) for demand in self._demands):
             return None
-        chain, reason = self._due()
-        if not chain or not self._pending.can_apply(chain):
-            if chain and self._demands:  # after a start, nothing offers it while a later version is out of reach
-                self._schedule.retry_later(busy=True)
-            return None  # the chain is offered again once its lost chunks are back
-        self.reason, base = reason, self._pending.base()
+        state = self._state()
+        chain, reason = policy.due(state)
+        if not chain and (reason := policy.why_long(state)):
+            if self.catch_up.holds_slot(is_read=bool(self.being_read())):
+                self._schedule.retry_later()
+            else:
+                chain = state.steps
+        self._pending.fetch(chain)
+        if self._pending.awaits_chunks or len(state.route) < len(self._schedule.route):
+            self._schedule.retry_later(busy=True)  # no event tells that lost chunks are back
+        if not chain or self._pending.awaits_chunks:
+            return None
+        self.reason, base = reason, state.base
         is_cramped = time.monotonic() < self._cramped_until_s and (base is None or chain[0].source == base.manifest)
-        return chain[: self._most_steps] if is_cramped else chain
+        return chain[: self._most_steps] if is_cramped and self._slots.lags else chain
 
-    def _due(self) -> tuple[Chain, str]:
-        steps, ahead, base = self._pending.steps, self._ahead(), self._pending.base()
-        orders = [step.order for step in steps]
-        exact = [demand for demand in self._demands if demand.exact and demand.order in orders]
-        if exact and self._driver.view.is_usable(self._slots.stream, steps):
-            first = min(exact, key=lambda demand: demand.order)
-            return steps[: orders.index(first.order) + 1], first.reason
-        if any(step.attempt == self._problem[0] for step in ahead):
-            return ahead, self._problem[1]
-        if not steps or base is None:
-            return (), ""
-        if waiting := [demand for demand in self._demands if demand.order > base.order]:
-            return steps, waiting[0].reason
-        if self._wanted:
-            return steps, self._wanted
-        if self._is_short:
-            return steps, "the disk had no room for more pending patches"
-        if steps[-1].epoch > base.epoch:  # gossip forgets the versions of old epochs
-            return steps, "a new epoch began"
-        by_number = self._driver.view.has_old_followers(base.stream)
-        behind = steps[-1].version - base.version if by_number else len(steps)
-        if behind >= MAX_PENDING_STEPS * self._scale(base):
-            return steps, f"the files were {behind} versions behind"
-        if reason := self._why_long(base):
-            if not self.catch_up.holds_slot(is_read=bool(self.being_read())):
-                return steps, reason
-            self._schedule.retry_later()
-        return (), ""
-
-    def _why_long(self, base: Slot) -> str:
-        count, scale = len(self._pending.steps), self._scale(base)
-        if self.pending_share is None and count >= AUTO_STEPS * scale:
-            return f"{count} steps were pending"
-        share = self.pending_share or round(AUTO_SHARE * scale, 2)
-        is_long = self._pending.size_bytes > max(share * base.layout.size, MIN_PENDING_BYTES)
-        return f"the pending patches exceeded {share * 100:g}% of the model" if is_long else ""
+    def _state(self) -> policy.State:
+        view, stream, steps, route = self._driver.view, self._slots.stream, self._pending.to_mark(), self._ahead()
+        return policy.State(
+            node=self._driver.node,
+            base=self._pending.base(),
+            steps=steps if view.is_usable(stream, steps) else (),
+            route=route if self._pending.can_apply(route) else (),
+            problem=self._problem[1] if any(step.attempt == self._problem[0] for step in route) else "",
+            wanted=self._wanted,
+            demands=tuple(self._demands),
+            lacks_room=self._is_short,
+            has_old_followers=bool(steps) and view.has_old_followers(stream),
+            pending_share=self.pending_share,
+        )
 
     def built(self) -> None:
         """Note that a slot was committed, so that the steps after it are looked at again."""
-        self._is_short = self._lacked_space = False
-        if self._slots.on_demand:
-            self._wake.set()
+        self._is_short = self._lacked_space = self._schedule.has_work = False
+        self._look()
 
     def make_room(self) -> None:
         """Apply the pending steps, so that their chunks can be deleted."""
@@ -345,7 +296,7 @@ class OnDemand:
     @property
     def lacks_space(self) -> bool:
         """Whether a build that is still due has run out of space."""
-        return self._lacked_space and bool(self._schedule.route or self._schedule.rebuilding)
+        return self._lacked_space and self._schedule.has_work
 
     def lacked_space(self, steps: int) -> None:
         """Apply fewer steps at a time, since the undo journal of this many did not fit."""
@@ -361,10 +312,11 @@ class OnDemand:
         None stands for the version that is the latest now, or a later one. Any version that is not pending is yielded
         as it is. Raises SlotsBusyError after `patience_s` in which no rebuild ran.
         """
+        may_lag = self.may_lag
         self.want_files(reason)
-        demand = self._demand(version, f"{reason}, after {self.refusal}" if self.refusal else reason)
+        demand = self._demand(version, reason) if may_lag else None
         if demand is None:
-            while version is not None and self._slots.on_demand and self._schedule.rebuilding == version:
+            while version is not None and may_lag and self._schedule.rebuilding == version:
                 await wait_briefly(self._versions.changes())
             yield version
             return
@@ -375,16 +327,15 @@ class OnDemand:
             self._demands.remove(demand)
             self._schedule.wake()
 
-    def _demand(self, version: int | None, reason: str) -> _Demand | None:
-        if not self._slots.on_demand:
-            return None
+    def _demand(self, version: int | None, reason: str) -> Demand | None:
+        reason = f"{reason}, after {self.refusal}" if self.refusal else reason
         if version is None:
             newest = self._versions.newest() or self._slots.overwritten()
-            return _Demand(newest.order, False, reason) if newest else None
+            return Demand(newest.order, False, reason) if newest else None
         orders = [step.order for step in self._pending.steps if step.version == version]
-        return _Demand(orders[-1], True, reason) if orders else None
+        return Demand(orders[-1], True, reason) if orders else None
 
-    async def _wait(self, demand: _Demand, patience_s: float) -> int:
+    async def _wait(self, demand: Demand, patience_s: float) -> int:
         check_s = 0.0
         self._schedule.wake()
         while True:
@@ -405,7 +356,7 @@ class OnDemand:
             if not was_building or self._schedule.rebuilding is None:
                 patience_s -= time.monotonic() - began_s
 
-    def _slot_for(self, demand: _Demand) -> Slot | None:
+    def _slot_for(self, demand: Demand) -> Slot | None:
         whole = (slot for slot in reversed(self._slots.slots()) if not (slot.twin or slot.suspect or slot.withdrawn))
         return next(
             (s for s in whole if s.order == demand.order or (s.order > demand.order and not demand.exact)), None
