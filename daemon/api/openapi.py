@@ -14,7 +14,7 @@ from ... import __version__
 from ..client.errors import BodyTooLargeError, ForbiddenError, InvalidRequestError, LocalError, UnauthorizedError
 from ..client.schemas import Problem
 from .problems import CONTENT_TYPE
-from .router import MAX_VERSION, Call, Endpoint, Nothing
+from .router import MAX_VERSION, Call, Endpoint, EndpointGroup, Nothing, endpoint
 
 PATH: Final = "/openapi.json"
 _PARAMETER: Final = re.compile(r"\{(\w+)(?::[^}]*)?\}")
@@ -30,7 +30,7 @@ _PATH_SCHEMAS: Final[dict[str, dict[str, Any]]] = {
 }
 
 
-class OpenApiEndpoint:
+class OpenApiEndpoint(EndpointGroup):
     """GET /openapi.json, about `table` and itself."""
 
     def __init__(self, table: Sequence[Endpoint[Any, Any]]) -> None:
@@ -41,12 +41,9 @@ class OpenApiEndpoint:
         """Built at the first request, because most daemons never get one."""
         return msgspec.json.encode(document(self._described))
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoint."""
-        return (Endpoint("GET", PATH, "This description", self.describe, Nothing, Nothing, media="application/json"),)
-
+    @endpoint("GET", PATH)
     async def describe(self, _call: Call[Nothing, Nothing]) -> web.Response:
-        """GET /openapi.json."""
+        """This description."""  # noqa: D404
         return web.Response(body=self._body, content_type="application/json")
 
 
@@ -57,9 +54,9 @@ def document(table: Sequence[Endpoint[Any, Any]]) -> dict[str, Any]:
     schemas, components = msgspec.json.schema_components(unique, ref_template=_REF)
     named = dict(zip(unique, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
-    for endpoint in table:
-        path = _PARAMETER.sub(r"{\1}", endpoint.path)
-        paths.setdefault(path, {})[endpoint.method.lower()] = _operation(endpoint, named, components)
+    for each in table:
+        path = _PARAMETER.sub(r"{\1}", each.path)
+        paths.setdefault(path, {})[each.method.lower()] = _operation(each, named, components)
     return {
         "openapi": "3.1.0",
         "info": {

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from dataclasses import dataclass, replace
+from typing import Any, Final, Generic, TypeVar, get_args, get_type_hints
 
 import msgspec
 import structlog
@@ -100,6 +100,37 @@ class Endpoint(Generic[Q, B]):
         return answer
 
 
+H = TypeVar("H", bound=Callable[..., Awaitable[Answer]])
+
+
+def endpoint(method: str, path: str, **fields: Any) -> Callable[[H], H]:
+    """Declare a method of an `EndpointGroup` as a handler. `fields` set other fields of its `Endpoint`.
+
+    The method's annotations give the query, body and answer. The first line of its docstring is the summary.
+    """
+
+    def declare(handler: H) -> H:
+        call, result = get_type_hints(handler).values()
+        query, body = get_args(call)
+        answer, status = result if issubclass(result, msgspec.Struct) else None, 204 if result is type(None) else 200
+        summary = (handler.__doc__ or "").partition("\n")[0].removesuffix(".")
+        declared = Endpoint(method, path, summary, handler, query, body, answer, status)
+        vars(handler).setdefault("endpoints", []).insert(0, replace(declared, **fields))
+        return handler
+
+    return declare
+
+
+class EndpointGroup:
+    """Base class for handlers that are declared with `endpoint`."""
+
+    def table(self) -> tuple[Endpoint[Any, Any], ...]:
+        """Return the endpoints in the order of their definitions."""
+        members = (each for kind in reversed(type(self).__mro__) for each in vars(kind).items())
+        declared = {name: member.endpoints for name, member in members if hasattr(member, "endpoints")}
+        return tuple(replace(each, handler=getattr(self, name)) for name in declared for each in declared[name])
+
+
 def json_response(value: msgspec.Struct, status: int = 200) -> web.Response:
     """`value` as JSON, one line."""
     return web.Response(status=status, body=msgspec.json.encode(value) + b"\n", content_type="application/json")
@@ -110,11 +141,11 @@ def make_app(
 ) -> web.Application:
     """An application that answers `endpoints`, and everything else with a problem document."""
     app = web.Application(middlewares=[answer_problems, *middlewares], client_max_size=MAX_BODY_BYTES)
-    for endpoint in endpoints:
-        if endpoint.method == "GET":
-            app.router.add_get(endpoint.path, endpoint.respond, allow_head=True)
+    for each in endpoints:
+        if each.method == "GET":
+            app.router.add_get(each.path, each.respond, allow_head=True)
         else:
-            app.router.add_route(endpoint.method, endpoint.path, endpoint.respond)
+            app.router.add_route(each.method, each.path, each.respond)
     return app
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from importlib.resources import files
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
-from .router import Call, Endpoint, Nothing
+from .router import Call, EndpointGroup, Nothing, endpoint
 
 PATH: Final = "/"
 """Served without a token: it contains no data. The script reads the token from the URL, after '#token='."""
@@ -23,7 +23,7 @@ _HEADERS: Final = {
 }
 
 
-class PageEndpoint:
+class PageEndpoint(EndpointGroup):
     """Serves page.html with its style sheet and script inlined."""
 
     def __init__(self) -> None:
@@ -31,10 +31,7 @@ class PageEndpoint:
         for name in ("page.css", "page.js"):
             self._text = self._text.replace(f"/* {name} */", files(__package__).joinpath(name).read_text("utf-8"))
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """Return the endpoint."""
-        return (Endpoint("GET", PATH, "Status page", self.page, Nothing, Nothing, media="text/html"),)
-
+    @endpoint("GET", PATH, media="text/html")
     async def page(self, _call: Call[Nothing, Nothing]) -> web.Response:
-        """GET /."""
+        """Status page."""
         return web.Response(text=self._text, content_type="text/html", charset="utf-8", headers=_HEADERS)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any, Literal, Protocol
+from typing import Annotated, Literal, Protocol
 
 import msgspec
 
@@ -11,7 +11,7 @@ from ...client.connection import DaemonAddress, read_json
 from ...client.errors import ForbiddenError, InvalidRequestError, UnavailableError
 from ...client.schemas import NodeStatus
 from ..auth import Right
-from ..router import Call, Endpoint, Nothing
+from ..router import Call, EndpointGroup, Nothing, endpoint
 
 _TIMEOUT_S = 30.0
 
@@ -62,48 +62,23 @@ class AdminBackend(Protocol):
         ...
 
 
-class AdminEndpoints:
+class AdminEndpoints(EndpointGroup):
     """Node status and signed records."""
 
     def __init__(self, service: AdminBackend) -> None:
         self._service = service
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoints."""
-        return (
-            Endpoint("GET", "/v1/node", "This node and its problems", self.node, Nothing, Nothing, NodeStatus),
-            Endpoint(
-                "POST",
-                "/v1/objects",
-                "Distribute a revocation or stream record that the CA has signed",
-                self.accept,
-                Nothing,
-                ObjectRequest,
-                Accepted,
-                problems=(InvalidRequestError, ForbiddenError),
-                right=Right.ADMIN,
-            ),
-            Endpoint(
-                "POST",
-                "/v1/node/save",
-                "Write the head's tokens and rights to the mirror",
-                self.save,
-                Nothing,
-                Nothing,
-                status=204,
-                problems=(UnavailableError, ForbiddenError),
-                right=Right.ADMIN,
-            ),
-        )
-
-    async def save(self, _call: Call[Nothing, Nothing]) -> None:
-        """POST /v1/node/save."""
-        await self._service.save_state()
-
+    @endpoint("GET", "/v1/node")
     async def node(self, _call: Call[Nothing, Nothing]) -> NodeStatus:
-        """GET /v1/node."""
+        """This node and its problems."""  # noqa: D404
         return self._service.node()
 
+    @endpoint("POST", "/v1/objects", problems=(InvalidRequestError, ForbiddenError), right=Right.ADMIN)
     async def accept(self, call: Call[Nothing, ObjectRequest]) -> Accepted:
-        """POST /v1/objects."""
+        """Distribute a revocation or stream record that the CA has signed."""
         return Accepted(new=await self._service.accept(call.body.kind, call.body.data))
+
+    @endpoint("POST", "/v1/node/save", problems=(UnavailableError, ForbiddenError), right=Right.ADMIN)
+    async def save(self, _call: Call[Nothing, Nothing]) -> None:
+        """Write the head's tokens and rights to the mirror."""
+        await self._service.save_state()

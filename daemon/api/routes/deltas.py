@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
@@ -23,7 +23,7 @@ from ...client.errors import (
 from ...client.schemas import MAX_WAIT_S, Backlog, NextDelta, TensorSums
 from ..backend import LocalService, OpenDelta
 from ..ranges import serve_span, strong_etag
-from ..router import MAX_VERSION, Call, Endpoint, Nothing
+from ..router import MAX_VERSION, Call, EndpointGroup, Nothing, endpoint
 from ..sendfile import FileSender, Span
 from .streams import STREAM
 
@@ -71,97 +71,33 @@ class BacklogQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     start: _Number | None = msgspec.field(name="from", default=None)
 
 
-class DeltaEndpoint:
+class DeltaEndpoint(EndpointGroup):
     """GET …/delta, …/next-delta, …/sums and …/backlog."""
 
     def __init__(self, service: LocalService, sender: FileSender) -> None:
         self._service = service
         self._sender = sender
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoints."""
-        return (
-            Endpoint(
-                "GET",
-                STREAM + "/delta",
-                "What changes from one version to another: NAME.indices and NAME.values, as safetensors",
-                self.delta,
-                DeltaQuery,
-                Nothing,
-                media="application/octet-stream",
-                problems=(
-                    UnknownStreamError,
-                    UnknownVersionError,
-                    InvalidRequestError,
-                    LoadInFullError,
-                    UnavailableError,
-                    StorageFailedError,
-                    UnsatisfiableRangeError,
-                    PreconditionFailedError,
-                ),
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/next-delta",
-                "Wait until a delta is ready, which can be before its version is committed",
-                self.next_delta,
-                NextDeltaQuery,
-                Nothing,
-                NextDelta,
-                problems=(
-                    UnknownStreamError,
-                    UnknownVersionError,
-                    VersionNotReadyError,
-                    InvalidRequestError,
-                    LoadInFullError,
-                    UnavailableError,
-                    StorageFailedError,
-                ),
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/sums",
-                "The signed element sum of each tensor of a version",
-                self.sums,
-                SumsQuery,
-                Nothing,
-                TensorSums,
-                problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError, LoadInFullError),
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/backlog",
-                "What lies between the files and the current version",
-                self.backlog,
-                BacklogQuery,
-                Nothing,
-                Backlog,
-                problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError),
-            ),
-        )
-
-    async def backlog(self, call: Call[BacklogQuery, Nothing]) -> Backlog:
-        """GET …/backlog."""
-        return await self._service.backlog(call.stream, call.query.start)
-
-    async def sums(self, call: Call[SumsQuery, Nothing]) -> TensorSums:
-        """GET …/sums."""
-        return await self._service.sums(call.stream, call.query.version)
-
-    async def next_delta(self, call: Call[NextDeltaQuery, Nothing]) -> NextDelta:
-        """GET …/next-delta."""
-        query = call.query
-        options = query.options | ({"may_stop": True} if query.may_stop else {})
-        found = await self._service.next_delta(call.stream, query.start, query.to, query.wait, *query.doubts, **options)
-        if found is None:
-            wanted = f"no version after {query.start}" if query.to is None else f"no delta to version {query.to}"
-            raise VersionNotReadyError(
-                f"stream {call.stream!r} has {wanted} here after {query.wait:g} s", remedy="ask with a longer wait"
-            )
-        return found
-
+    @endpoint(
+        "GET",
+        STREAM + "/delta",
+        media="application/octet-stream",
+        problems=(
+            UnknownStreamError,
+            UnknownVersionError,
+            InvalidRequestError,
+            LoadInFullError,
+            UnavailableError,
+            StorageFailedError,
+            UnsatisfiableRangeError,
+            PreconditionFailedError,
+        ),
+    )
     async def delta(self, call: Call[DeltaQuery, Nothing]) -> web.StreamResponse:
-        """GET …/delta. The answer begins when the delta is made."""
+        """What changes from one version to another: NAME.indices and NAME.values, as safetensors.
+
+        The answer begins when the delta is made.
+        """
         query, asked = call.query, call.request.headers.get(DESCRIPTOR)
         open_delta = partial(
             self._service.open_delta, call.stream, query.start, query.to, *query.doubts, **query.options
@@ -175,6 +111,45 @@ class DeltaEndpoint:
             etag = strong_etag(opened.start_manifest, "relative" if query.relative else "delta", opened.manifest)
             span = Span(opened.descriptor, 0, opened.size_bytes)
             return await serve_span(call.request, self._sender, span, etag, _headers(opened), opened.voided)
+
+    @endpoint(
+        "GET",
+        STREAM + "/next-delta",
+        problems=(
+            UnknownStreamError,
+            UnknownVersionError,
+            VersionNotReadyError,
+            InvalidRequestError,
+            LoadInFullError,
+            UnavailableError,
+            StorageFailedError,
+        ),
+    )
+    async def next_delta(self, call: Call[NextDeltaQuery, Nothing]) -> NextDelta:
+        """Wait until a delta is ready, which can be before its version is committed."""
+        query = call.query
+        options = query.options | ({"may_stop": True} if query.may_stop else {})
+        found = await self._service.next_delta(call.stream, query.start, query.to, query.wait, *query.doubts, **options)
+        if found is None:
+            wanted = f"no version after {query.start}" if query.to is None else f"no delta to version {query.to}"
+            raise VersionNotReadyError(
+                f"stream {call.stream!r} has {wanted} here after {query.wait:g} s", remedy="ask with a longer wait"
+            )
+        return found
+
+    @endpoint(
+        "GET",
+        STREAM + "/sums",
+        problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError, LoadInFullError),
+    )
+    async def sums(self, call: Call[SumsQuery, Nothing]) -> TensorSums:
+        """The signed element sum of each tensor of a version."""
+        return await self._service.sums(call.stream, call.query.version)
+
+    @endpoint("GET", STREAM + "/backlog", problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError))
+    async def backlog(self, call: Call[BacklogQuery, Nothing]) -> Backlog:
+        """What lies between the files and the current version."""
+        return await self._service.backlog(call.stream, call.query.start)
 
 
 def _headers(opened: OpenDelta) -> dict[str, str]:

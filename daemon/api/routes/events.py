@@ -6,14 +6,14 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 from aiohttp import web
 
 from ...client.errors import InvalidRequestError, UnknownStreamError, UnknownVersionError
 from ...client.schemas import LifeList, StreamStatus, VersionLife
-from ..router import Call, Endpoint, Nothing
+from ..router import Call, EndpointGroup, Nothing, endpoint
 
 STREAM: Final = "/v1/streams/{stream}"
 LOOK_S: Final = 0.5
@@ -109,100 +109,54 @@ class EventBackend(Protocol):
         ...
 
 
-class EventEndpoints:
+class EventEndpoints(EndpointGroup):
     """The monitoring endpoints."""
 
     def __init__(self, service: EventBackend) -> None:
         self._service = service
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoints."""
-        unknown = (UnknownStreamError,)
-        return (
-            Endpoint(
-                "GET",
-                STREAM + "/lives",
-                "What happened to the newest versions on this node, newest first",
-                self.lives,
-                Nothing,
-                Nothing,
-                LifeList,
-                problems=unknown,
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/events",
-                "Server-sent events: 'status' when the stream's state changes, 'version' when something happens to one",
-                self.events,
-                Nothing,
-                Nothing,
-                problems=unknown,
-                media="text/event-stream",
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/patches",
-                "The known patches, newest version first",
-                self.patches,
-                Nothing,
-                Nothing,
-                PatchList,
-                problems=unknown,
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/patches/{version}",
-                "What a patch changes, by group of tensors",
-                self.patch,
-                Nothing,
-                Nothing,
-                PatchContents,
-                problems=(*unknown, UnknownVersionError, InvalidRequestError),
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/fetching",
-                "The chunks that are stored and requested",
-                self.fetching,
-                Nothing,
-                Nothing,
-                ChunkMaps,
-                problems=unknown,
-            ),
-            Endpoint("GET", "/metrics", "Prometheus metrics", self.metrics, Nothing, Nothing, media="text/plain"),
-        )
-
+    @endpoint("GET", STREAM + "/lives", problems=(UnknownStreamError,))
     async def lives(self, call: Call[Nothing, Nothing]) -> LifeList:
-        """GET …/lives."""
+        """What happened to the newest versions on this node, newest first."""
         return LifeList(self._service.lives(call.stream))
 
-    async def patches(self, call: Call[Nothing, Nothing]) -> PatchList:
-        """GET …/patches."""
-        return PatchList(self._service.patches(call.stream))
-
-    async def patch(self, call: Call[Nothing, Nothing]) -> PatchContents:
-        """GET …/patches/{version}."""
-        version = call.version
-        if version is None:
-            raise InvalidRequestError("the path has no version number", remedy="name the patch by its version's number")
-        return await self._service.patch(call.stream, version)
-
-    async def fetching(self, call: Call[Nothing, Nothing]) -> ChunkMaps:
-        """GET …/fetching."""
-        return ChunkMaps(self._service.fetching(call.stream))
-
-    async def metrics(self, _call: Call[Nothing, Nothing]) -> web.Response:
-        """GET /metrics."""
-        return web.Response(body=self._service.metrics(), headers={"Content-Type": METRICS_TYPE})
-
+    @endpoint("GET", STREAM + "/events", problems=(UnknownStreamError,), media="text/event-stream")
     async def events(self, call: Call[Nothing, Nothing]) -> web.StreamResponse:
-        """GET …/events. The first event is the present state."""
+        """Server-sent events: 'status' when the stream's state changes, 'version' when something happens to one.
+
+        The first event is the present state.
+        """
         self._service.status(call.stream)  # an unknown stream is a problem document, not an empty stream of events
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-cache"})
         await response.prepare(call.request)
         async for event in self._events(call.stream):
             await response.write(event)
         return response
+
+    @endpoint("GET", STREAM + "/patches", problems=(UnknownStreamError,))
+    async def patches(self, call: Call[Nothing, Nothing]) -> PatchList:
+        """The known patches, newest version first."""
+        return PatchList(self._service.patches(call.stream))
+
+    @endpoint(
+        "GET", STREAM + "/patches/{version}", problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError)
+    )
+    async def patch(self, call: Call[Nothing, Nothing]) -> PatchContents:
+        """What a patch changes, by group of tensors."""
+        version = call.version
+        if version is None:
+            raise InvalidRequestError("the path has no version number", remedy="name the patch by its version's number")
+        return await self._service.patch(call.stream, version)
+
+    @endpoint("GET", STREAM + "/fetching", problems=(UnknownStreamError,))
+    async def fetching(self, call: Call[Nothing, Nothing]) -> ChunkMaps:
+        """The chunks that are stored and requested."""
+        return ChunkMaps(self._service.fetching(call.stream))
+
+    @endpoint("GET", "/metrics", media="text/plain")
+    async def metrics(self, _call: Call[Nothing, Nothing]) -> web.Response:
+        """Prometheus metrics."""
+        return web.Response(body=self._service.metrics(), headers={"Content-Type": METRICS_TYPE})
 
     async def _events(self, stream: str) -> AsyncIterator[bytes]:
         said: StreamStatus | None = None

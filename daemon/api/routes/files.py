@@ -8,7 +8,7 @@ import stat
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -31,7 +31,7 @@ from ...client.schemas import ExcerptRequest, FileInfo, FileList, TensorInfo, Te
 from ...runtime.threads import Reserved
 from ..backend import LocalService, OpenVersion
 from ..ranges import serve_span, strong_etag
-from ..router import Call, Endpoint, Nothing
+from ..router import Call, EndpointGroup, Nothing, endpoint
 from ..sendfile import FileSender, Span
 from .streams import STREAM
 
@@ -77,7 +77,7 @@ class Index:
         return cls({file.path: file.size for file in layout.files}, tensors)
 
 
-class FileEndpoints:
+class FileEndpoints(EndpointGroup):
     """Files and tensors of one node's versions."""
 
     def __init__(self, service: LocalService, sender: FileSender) -> None:
@@ -86,74 +86,9 @@ class FileEndpoints:
         self._threads = Reserved("indexes")
         self._indexes: dict[str, Index] = {}
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoints."""
-        return (
-            Endpoint(
-                "GET",
-                VERSION + "/files",
-                "The files of a version",
-                self.files,
-                Nothing,
-                Nothing,
-                FileList,
-                problems=_LISTING_PROBLEMS,
-            ),
-            Endpoint(
-                "GET",
-                VERSION + "/files/{name:.+}",
-                "One file, or a range of it",
-                self.file,
-                Nothing,
-                Nothing,
-                media=BYTES,
-                problems=(*_BYTES_PROBLEMS, UnknownFileError),
-            ),
-            Endpoint(
-                "GET",
-                VERSION + "/tensors",
-                "The tensors of a version",
-                self.tensors,
-                Nothing,
-                Nothing,
-                TensorList,
-                problems=_LISTING_PROBLEMS,
-            ),
-            Endpoint(
-                "GET",
-                VERSION + "/tensors/{name:.+}",
-                "The raw bytes of one tensor, or a range of them",
-                self.tensor,
-                TensorQuery,
-                Nothing,
-                media=BYTES,
-                problems=(*_BYTES_PROBLEMS, UnknownTensorError, AmbiguousTensorError),
-            ),
-            Endpoint(
-                "POST",
-                STREAM + "/excerpt",
-                "Some tensors of a version as safetensors, made without a rebuild",
-                self.excerpt,
-                Nothing,
-                ExcerptRequest,
-                media=BYTES,
-                problems=(*_BYTES_PROBLEMS, UnknownTensorError, AmbiguousTensorError),
-                max_body_bytes=_MAX_NAMES_BYTES,
-            ),
-        )
-
-    async def excerpt(self, call: Call[Nothing, ExcerptRequest]) -> web.StreamResponse:
-        """POST …/excerpt. The answer begins when the file is made."""
-        request, body, never = call.request, call.body, threading.Event()
-        async with self._service.excerpts.open(call.stream, body.manifest, body.tensors) as file:
-            response = web.StreamResponse(headers={DESCRIPTOR: "1"})
-            if DESCRIPTOR in request.headers and await self._sender.share(request, response, file, never):
-                return response
-            etag = strong_etag(body.manifest, "excerpt", *body.tensors)
-            return await serve_span(request, self._sender, Span(file, 0, os.fstat(file).st_size), etag, {}, never)
-
+    @endpoint("GET", VERSION + "/files", problems=_LISTING_PROBLEMS)
     async def files(self, call: Call[Nothing, Nothing]) -> FileList:
-        """GET …/files."""
+        """The files of a version."""
         async with self._service.open_version(call.stream, call.version) as opened:
             index = await self._index(opened)
             table = await opened.digests() if opened.digests else None
@@ -163,8 +98,12 @@ class FileEndpoints:
             ]
             return FileList(version=opened.info, files=files)
 
+    @endpoint("GET", VERSION + "/files/{name:.+}", media=BYTES, problems=(*_BYTES_PROBLEMS, UnknownFileError))
     async def file(self, call: Call[Nothing, Nothing]) -> web.StreamResponse:
-        """GET …/files/{name}. Only names in the layout exist, so nothing else in or outside the slot is reached."""
+        """One file, or a range of it.
+
+        Only names in the layout exist, so nothing else in or outside the slot is reached.
+        """
         async with self._service.open_version(call.stream, call.version) as opened:
             size = (await self._index(opened)).files.get(call.name)
             if size is None:
@@ -172,14 +111,21 @@ class FileEndpoints:
             etag = strong_etag(opened.info.manifest, "file", call.name)
             return await self._serve(call.request, opened, call.name, (0, size), etag, {})
 
+    @endpoint("GET", VERSION + "/tensors", problems=_LISTING_PROBLEMS)
     async def tensors(self, call: Call[Nothing, Nothing]) -> TensorList:
-        """GET …/tensors."""
+        """The tensors of a version."""
         async with self._service.open_version(call.stream, call.version) as opened:
             index = await self._index(opened)
             return TensorList(version=opened.info, tensors=[info for infos in index.tensors.values() for info in infos])
 
+    @endpoint(
+        "GET",
+        VERSION + "/tensors/{name:.+}",
+        media=BYTES,
+        problems=(*_BYTES_PROBLEMS, UnknownTensorError, AmbiguousTensorError),
+    )
     async def tensor(self, call: Call[TensorQuery, Nothing]) -> web.StreamResponse:
-        """GET …/tensors/{name}."""
+        """The raw bytes of one tensor, or a range of them."""
         async with self._service.open_version(call.stream, call.version) as opened:
             wanted = call.query.file
             found = [
@@ -202,6 +148,26 @@ class FileEndpoints:
             headers = {"Patchswarm-Dtype": info.dtype, "Patchswarm-Shape": msgspec.json.encode(info.shape).decode()}
             place = (info.offset, info.offset + info.size_bytes)
             return await self._serve(call.request, opened, info.file, place, etag, headers)
+
+    @endpoint(
+        "POST",
+        STREAM + "/excerpt",
+        media=BYTES,
+        problems=(*_BYTES_PROBLEMS, UnknownTensorError, AmbiguousTensorError),
+        max_body_bytes=_MAX_NAMES_BYTES,
+    )
+    async def excerpt(self, call: Call[Nothing, ExcerptRequest]) -> web.StreamResponse:
+        """Some tensors of a version as safetensors, made without a rebuild.
+
+        The answer begins when the file is made.
+        """
+        request, body, never = call.request, call.body, threading.Event()
+        async with self._service.excerpts.open(call.stream, body.manifest, body.tensors) as file:
+            response = web.StreamResponse(headers={DESCRIPTOR: "1"})
+            if DESCRIPTOR in request.headers and await self._sender.share(request, response, file, never):
+                return response
+            etag = strong_etag(body.manifest, "excerpt", *body.tensors)
+            return await serve_span(request, self._sender, Span(file, 0, os.fstat(file).st_size), etag, {}, never)
 
     async def _index(self, opened: OpenVersion) -> Index:
         """The version's index, made once; a few are kept."""

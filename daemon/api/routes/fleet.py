@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Protocol
+from functools import partial
+from typing import Annotated, Protocol
 
 import msgspec
 
@@ -28,7 +29,9 @@ from ...client.fleet import (
 )
 from ...client.schemas import MAX_WAIT_S
 from ..auth import Right
-from ..router import MAX_VERSION, Call, Endpoint, Nothing
+from ..router import MAX_VERSION, Call, EndpointGroup, Nothing, endpoint
+
+_admin = partial(endpoint, problems=(InvalidRequestError, ForbiddenError), right=Right.ADMIN)
 
 
 class BarrierQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -94,147 +97,22 @@ class _Node(Protocol):
     hosts: FleetBackend
 
 
-class FleetEndpoints:
+class FleetEndpoints(EndpointGroup):
     """The fleet endpoints. Registering needs the publish right, because routers send requests to the address."""
 
     def __init__(self, node: _Node) -> None:
         self._node = node
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """Return the endpoints."""
-        return (
-            Endpoint(
-                "GET",
-                "/v1/streams/{stream}/fleet",
-                "List each host's committed and served version",
-                self._status,
-                Nothing,
-                Nothing,
-                FleetStatus,
-                problems=(UnknownStreamError,),
-            ),
-            Endpoint(
-                "GET",
-                "/v1/streams/{stream}/barrier",
-                "Wait until enough hosts have committed or serve a version",
-                self._barrier,
-                BarrierQuery,
-                Nothing,
-                BarrierResult,
-                problems=(BarrierTimeoutError, SettingsRefusedError, InvalidRequestError),
-            ),
-            Endpoint(
-                "GET",
-                "/v1/streams/{stream}/turns",
-                "List the engines that take turns to restart",
-                self._turns,
-                Nothing,
-                Nothing,
-                FleetTurns,
-            ),
-            Endpoint(
-                "PUT",
-                "/v1/gateways/{name}",
-                "Report what an engine on this host serves",
-                self._register,
-                Nothing,
-                Registration,
-                status=204,
-                problems=(InvalidRequestError, ForbiddenError),
-                right=Right.PUBLISH,
-            ),
-            Endpoint(
-                "DELETE",
-                "/v1/gateways/{name}",
-                "Remove an engine from the fleet",
-                self._remove,
-                Nothing,
-                Nothing,
-                status=204,
-                problems=(ForbiddenError,),
-                right=Right.PUBLISH,
-            ),
-            Endpoint(
-                "PUT",
-                "/v1/routers/{name}",
-                "Report what a router on this host reaches, and get ports that lead through tunnels",
-                self._register_router,
-                Nothing,
-                RouterRegistration,
-                Tunnels,
-                problems=(InvalidRequestError, ForbiddenError, UnavailableError),
-                right=Right.PUBLISH,
-                max_body_bytes=4 * 1024 * 1024,
-            ),
-            Endpoint(
-                "DELETE",
-                "/v1/routers/{name}",
-                "Remove a router from the fleet",
-                self._remove_router,
-                Nothing,
-                Nothing,
-                status=204,
-                problems=(ForbiddenError,),
-                right=Right.PUBLISH,
-            ),
-            Endpoint(
-                "GET",
-                "/v1/controllers",
-                "List the nodes that may pause, resume and abort generation",
-                self._controllers,
-                Nothing,
-                Nothing,
-                Controllers,
-            ),
-            Endpoint(
-                "GET",
-                "/v1/vouches",
-                "List the results of delta checks for which an issuer vouches",
-                self._vouches,
-                Nothing,
-                Nothing,
-                Vouches,
-            ),
-            *(
-                Endpoint(
-                    method,
-                    f"/v1/{group}/{{name}}",
-                    summary,
-                    handler,
-                    Nothing,
-                    Nothing,
-                    status=204,
-                    problems=(InvalidRequestError, ForbiddenError),
-                    right=Right.ADMIN,
-                )
-                for method, group, handler, summary in (
-                    ("PUT", "controllers", self._set_controller, "Grant a node the right to control generation"),
-                    ("DELETE", "controllers", self._set_controller, "Withdraw this node's grant"),
-                    ("PUT", "witnesses", self._set_witness, "Vouch for the delta checks of a node or an invite"),
-                    ("DELETE", "witnesses", self._set_witness, "Withdraw a witness and its results"),
-                )
-            ),
-        )
-
-    async def _controllers(self, _call: Call[Nothing, Nothing]) -> Controllers:
-        return self._node.hosts.controllers()
-
-    async def _set_controller(self, call: Call[Nothing, Nothing]) -> None:
-        await self._node.hosts.set_controller(call.name, granted=call.request.method == "PUT")
-
-    async def _vouches(self, _call: Call[Nothing, Nothing]) -> Vouches:
-        return self._node.hosts.vouches()
-
-    async def _set_witness(self, call: Call[Nothing, Nothing]) -> None:
-        await self._node.hosts.set_witness(call.name, granted=call.request.method == "PUT")
-
+    @endpoint("GET", "/v1/streams/{stream}/fleet", problems=(UnknownStreamError,))
     async def _status(self, call: Call[Nothing, Nothing]) -> FleetStatus:
+        """List each host's committed and served version."""
         return await self._node.hosts.status(call.stream)
 
-    async def _turns(self, call: Call[Nothing, Nothing]) -> FleetTurns:
-        return self._node.hosts.turns(call.stream)
-
+    @endpoint(
+        "GET", "/v1/streams/{stream}/barrier", problems=(BarrierTimeoutError, SettingsRefusedError, InvalidRequestError)
+    )
     async def _barrier(self, call: Call[BarrierQuery, Nothing]) -> BarrierResult:
+        """Wait until enough hosts have committed or serve a version."""
         try:
             quorum = Quorum.parse(call.query.hosts)
         except ValueError as error:
@@ -243,14 +121,55 @@ class FleetEndpoints:
             call.stream, call.query.version, quorum, call.query.until, call.query.wait
         )
 
+    @endpoint("GET", "/v1/streams/{stream}/turns")
+    async def _turns(self, call: Call[Nothing, Nothing]) -> FleetTurns:
+        """List the engines that take turns to restart."""
+        return self._node.hosts.turns(call.stream)
+
+    @endpoint("PUT", "/v1/gateways/{name}", problems=(InvalidRequestError, ForbiddenError), right=Right.PUBLISH)
     async def _register(self, call: Call[Nothing, Registration]) -> None:
+        """Report what an engine on this host serves."""
         self._node.hosts.register(call.name, call.body)
 
+    @endpoint("DELETE", "/v1/gateways/{name}", problems=(ForbiddenError,), right=Right.PUBLISH)
     async def _remove(self, call: Call[Nothing, Nothing]) -> None:
+        """Remove an engine from the fleet."""
         self._node.hosts.register(call.name, None)
 
+    @endpoint(
+        "PUT",
+        "/v1/routers/{name}",
+        problems=(InvalidRequestError, ForbiddenError, UnavailableError),
+        right=Right.PUBLISH,
+        max_body_bytes=4 * 1024 * 1024,
+    )
     async def _register_router(self, call: Call[Nothing, RouterRegistration]) -> Tunnels:
+        """Report what a router on this host reaches, and get ports that lead through tunnels."""
         return await self._node.hosts.register_router(call.name, call.body)
 
+    @endpoint("DELETE", "/v1/routers/{name}", problems=(ForbiddenError,), right=Right.PUBLISH)
     async def _remove_router(self, call: Call[Nothing, Nothing]) -> None:
+        """Remove a router from the fleet."""
         await self._node.hosts.register_router(call.name, None)
+
+    @endpoint("GET", "/v1/controllers")
+    async def _controllers(self, _call: Call[Nothing, Nothing]) -> Controllers:
+        """List the nodes that may pause, resume and abort generation."""
+        return self._node.hosts.controllers()
+
+    @endpoint("GET", "/v1/vouches")
+    async def _vouches(self, _call: Call[Nothing, Nothing]) -> Vouches:
+        """List the results of delta checks for which an issuer vouches."""
+        return self._node.hosts.vouches()
+
+    @_admin("PUT", "/v1/controllers/{name}")
+    @_admin("DELETE", "/v1/controllers/{name}", summary="Withdraw this node's grant")
+    async def _set_controller(self, call: Call[Nothing, Nothing]) -> None:
+        """Grant a node the right to control generation."""
+        await self._node.hosts.set_controller(call.name, granted=call.request.method == "PUT")
+
+    @_admin("PUT", "/v1/witnesses/{name}")
+    @_admin("DELETE", "/v1/witnesses/{name}", summary="Withdraw a witness and its results")
+    async def _set_witness(self, call: Call[Nothing, Nothing]) -> None:
+        """Vouch for the delta checks of a node or an invite."""
+        await self._node.hosts.set_witness(call.name, granted=call.request.method == "PUT")

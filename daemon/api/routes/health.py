@@ -2,48 +2,38 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from ...client.errors import NotReadyError
 from ...client.schemas import Health, PeerList, Readiness
 from ..backend import LocalService
 from ..readiness_query import ReadinessQuery
-from ..router import Call, Endpoint, Nothing
+from ..router import Call, EndpointGroup, Nothing, endpoint
 
 
-class NodeEndpoints:
+class NodeEndpoints(EndpointGroup):
     """Endpoints about the node rather than one stream."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoints."""
-        return (
-            Endpoint("GET", "/v1/peers", "List the other nodes", self.peers, Nothing, Nothing, PeerList),
-            Endpoint("GET", "/healthz", "Liveness check", self.healthz, Nothing, Nothing, Health),
-            Endpoint(
-                "GET",
-                "/readyz",
-                "Whether this node serves current weights",
-                self.readyz,
-                ReadinessQuery,
-                Nothing,
-                Readiness,
-                problems=(NotReadyError,),
-            ),
-        )
-
+    @endpoint("GET", "/v1/peers")
     async def peers(self, _call: Call[Nothing, Nothing]) -> PeerList:
-        """GET /v1/peers."""
+        """List the other nodes."""
         return PeerList(self._service.peers())
 
+    @endpoint("GET", "/healthz")
     async def healthz(self, _call: Call[Nothing, Nothing]) -> Health:
-        """GET /healthz: succeeds while the event loop runs."""
+        """Liveness check.
+
+        It succeeds while the event loop runs.
+        """
         return Health(ok=True)
 
+    @endpoint("GET", "/readyz", problems=(NotReadyError,))
     async def readyz(self, _call: Call[ReadinessQuery, Nothing]) -> Readiness:
-        """GET /readyz. 503 with the reasons when not."""
+        """Whether this node serves current weights.
+
+        Otherwise the status is 503, with the reasons.
+        """
         readiness = self._service.ready(_call.query)
         if not readiness.ready:
             raise NotReadyError("not ready: " + "; ".join(readiness.reasons), reasons=readiness.reasons)

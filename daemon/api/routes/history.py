@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tarfile
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -22,7 +22,7 @@ from ...client.errors import (
 from ...client.schemas import HoldRequest, PublishResult, RollbackRequest, VersionInfo
 from ..auth import Right
 from ..backend import LocalService
-from ..router import Call, Endpoint, Nothing
+from ..router import Call, EndpointGroup, Nothing, endpoint
 from .files import VERSION
 from .streams import STREAM
 
@@ -32,89 +32,40 @@ _PIECE_BYTES: Final = 1 << 20
 _READER_TIMEOUT_S: Final = 60.0
 
 
-class HistoryEndpoints:
+class HistoryEndpoints(EndpointGroup):
     """Rollback, pins, holds and archives."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """Return the endpoints."""
-        return (
-            Endpoint(
-                "POST",
-                STREAM + "/rollback",
-                "Publish a retained version's files as a new version",
-                self.rollback,
-                Nothing,
-                RollbackRequest,
-                PublishResult,
-                problems=(*_PROBLEMS, NotPublisherError, PublishBusyError),
-                right=Right.PUBLISH,
-            ),
-            Endpoint(
-                "PUT",
-                VERSION + "/pin",
-                "Keep a version on this node beyond retention",
-                self.pin,
-                Nothing,
-                Nothing,
-                VersionInfo,
-                problems=(*_PROBLEMS, ForbiddenError),
-                right=Right.PUBLISH,
-            ),
-            Endpoint(
-                "DELETE",
-                VERSION + "/pin",
-                "Delete a pinned copy",
-                self.unpin,
-                Nothing,
-                Nothing,
-                status=204,
-                problems=(*_PROBLEMS, ForbiddenError),
-                right=Right.PUBLISH,
-            ),
-            Endpoint(
-                "PUT",
-                STREAM + "/holds/{name}",
-                "Keep the version at which an engine is held, or cease to",
-                self.hold,
-                Nothing,
-                HoldRequest,
-                status=204,
-                problems=(*_PROBLEMS, ForbiddenError),
-                right=Right.PUBLISH,
-            ),
-            Endpoint(
-                "GET",
-                VERSION + "/archive",
-                "Rebuild a retained version and send it as a tar archive",
-                self.archive,
-                Nothing,
-                Nothing,
-                problems=_PROBLEMS,
-                media=_TAR,
-            ),
-        )
-
+    @endpoint(
+        "POST", STREAM + "/rollback", problems=(*_PROBLEMS, NotPublisherError, PublishBusyError), right=Right.PUBLISH
+    )
     async def rollback(self, call: Call[Nothing, RollbackRequest]) -> PublishResult:
-        """POST …/rollback."""
+        """Publish a retained version's files as a new version."""
         return await self._service.history.rollback(call.stream, call.body.to, call.body.label)
 
+    @endpoint("PUT", VERSION + "/pin", problems=(*_PROBLEMS, ForbiddenError), right=Right.PUBLISH)
     async def pin(self, call: Call[Nothing, Nothing]) -> VersionInfo:
-        """PUT …/pin."""
+        """Keep a version on this node beyond retention."""
         return await self._service.history.pin(call.stream, call.version)
 
+    @endpoint("DELETE", VERSION + "/pin", problems=(*_PROBLEMS, ForbiddenError), right=Right.PUBLISH)
     async def unpin(self, call: Call[Nothing, Nothing]) -> None:
-        """DELETE …/pin."""
+        """Delete a pinned copy."""
         await self._service.history.unpin(call.stream, call.version)
 
+    @endpoint("PUT", STREAM + "/holds/{name}", problems=(*_PROBLEMS, ForbiddenError), right=Right.PUBLISH)
     async def hold(self, call: Call[Nothing, HoldRequest]) -> None:
-        """PUT …/holds/{name}."""
+        """Keep the version at which an engine is held, or cease to."""
         await self._service.hold(call.stream, call.name, call.body)
 
+    @endpoint("GET", VERSION + "/archive", problems=_PROBLEMS, media=_TAR)
     async def archive(self, call: Call[Nothing, Nothing]) -> web.StreamResponse:
-        """GET …/archive. The ETag is the manifest digest."""
+        """Rebuild a retained version and send it as a tar archive.
+
+        The ETag is the manifest digest.
+        """
         async with self._service.history.export(call.stream, call.version) as checkout:
             response = web.StreamResponse(headers={"Content-Type": _TAR, "ETag": f'"{checkout.id.manifest.hex()}"'})
             await response.prepare(call.request)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from ...client.errors import (
@@ -16,7 +14,7 @@ from ...client.errors import (
 from ...client.schemas import ClusterStreams
 from ..auth import Right
 from ..backend import LocalService
-from ..router import Call, Endpoint, Nothing
+from ..router import Call, EndpointGroup, Nothing, endpoint
 from .streams import STREAM
 
 
@@ -26,47 +24,23 @@ class _FreeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     force: bool = False
 
 
-class LifecycleEndpoints:
+class LifecycleEndpoints(EndpointGroup):
     """Stream lifecycle. A deletion is a signed record, which goes to POST /v1/objects."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """Return the endpoints."""
-        return (
-            Endpoint(
-                "GET",
-                "/v1/cluster/streams",
-                "All streams of the cluster, followed or not",
-                self.cluster_streams,
-                Nothing,
-                Nothing,
-                ClusterStreams,
-            ),
-            Endpoint(
-                "DELETE",
-                STREAM + "/data",
-                "Delete this node's slots, chunks and pins of a stream that it does not follow",
-                self.free,
-                _FreeQuery,
-                Nothing,
-                status=204,
-                problems=(
-                    UnknownStreamError,
-                    InvalidRequestError,
-                    UnavailableError,
-                    ForbiddenError,
-                    StorageFailedError,
-                ),
-                right=Right.ADMIN,
-            ),
-        )
-
+    @endpoint("GET", "/v1/cluster/streams")
     async def cluster_streams(self, _call: Call[Nothing, Nothing]) -> ClusterStreams:
-        """GET /v1/cluster/streams."""
+        """All streams of the cluster, followed or not."""
         return self._service.lifecycle.cluster_streams()
 
+    @endpoint(
+        "DELETE",
+        STREAM + "/data",
+        problems=(UnknownStreamError, InvalidRequestError, UnavailableError, ForbiddenError, StorageFailedError),
+        right=Right.ADMIN,
+    )
     async def free(self, call: Call[_FreeQuery, Nothing]) -> None:
-        """DELETE …/data."""
+        """Delete this node's slots, chunks and pins of a stream that it does not follow."""
         await self._service.lifecycle.free(call.stream, force=call.query.force)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -27,7 +27,7 @@ from ...client.schemas import PublishLine, PublishProgress, PublishRequest, Publ
 from ..auth import Right
 from ..backend import LocalService
 from ..problems import as_local, told_of
-from ..router import Call, Endpoint, Nothing
+from ..router import Call, EndpointGroup, Nothing, endpoint
 from .publish_advice import explain_unreadable, nesting_warnings, optimizer_warnings
 from .streams import STREAM
 
@@ -43,32 +43,17 @@ _PROBLEMS: Final = (
 )
 
 
-class PublishEndpoint:
+class PublishEndpoint(EndpointGroup):
     """Handles POST /v1/streams/{stream}/versions."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoint."""
-        return (
-            Endpoint(
-                "POST",
-                STREAM + "/versions",
-                "Publish a checkpoint directory; NDJSON: progress lines, then one result or problem",
-                self.publish,
-                Nothing,
-                PublishRequest,
-                PublishLine,
-                problems=_PROBLEMS,
-                right=Right.PUBLISH,
-                media=NDJSON,
-            ),
-        )
-
+    @endpoint("POST", STREAM + "/versions", answer=PublishLine, problems=_PROBLEMS, right=Right.PUBLISH, media=NDJSON)
     async def publish(self, call: Call[Nothing, PublishRequest]) -> web.StreamResponse:
-        """Publish. What fails before there is any progress has its own status; later problems are the last line.
+        """Publish a checkpoint directory; NDJSON: progress lines, then one result or problem.
 
+        What fails before there is any progress has its own status; later problems are the last line.
         A caller that hangs up cancels the publish.
         """
         if not call.body.directory.startswith("/") or "\0" in call.body.directory:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -33,7 +33,7 @@ from ...client.schemas import (
 )
 from ..auth import Right
 from ..backend import LocalService
-from ..router import MAX_VERSION, Call, Endpoint, Nothing
+from ..router import MAX_VERSION, Call, EndpointGroup, Nothing, endpoint
 
 STREAM: Final = "/v1/streams/{stream}"
 
@@ -51,104 +51,32 @@ class VersionQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     label: Annotated[str, msgspec.Meta(min_length=1, max_length=256)] | None = None
 
 
-class StreamEndpoints:
+class StreamEndpoints(EndpointGroup):
     """Streams, versions and leases of one node."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
 
-    def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoints."""
-        unknown = UnknownStreamError
-        return (
-            Endpoint("GET", "/v1/streams", "The streams this node follows", self.streams, Nothing, Nothing, StreamList),
-            Endpoint(
-                "GET", STREAM, "State of one stream", self.status, Nothing, Nothing, StreamStatus, problems=(unknown,)
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/version",
-                "The current version; with min and wait, once it is at least that; with label, the newest with it",
-                self.version,
-                VersionQuery,
-                Nothing,
-                VersionInfo,
-                problems=(unknown, UnknownVersionError, InvalidRequestError, VersionNotReadyError),
-            ),
-            Endpoint(
-                "GET",
-                STREAM + "/versions",
-                "Committed versions, newest first",
-                self.versions,
-                Nothing,
-                Nothing,
-                VersionList,
-                problems=(unknown,),
-            ),
-            Endpoint(
-                "POST",
-                STREAM + "/leases",
-                "Lease a version's directory",
-                self.lease,
-                Nothing,
-                LeaseRequest,
-                LeaseInfo,
-                201,
-                (unknown, UnknownVersionError, VersionNotReadyError, InvalidRequestError, UnavailableError),
-            ),
-            Endpoint(
-                "PUT",
-                STREAM + "/leases/{lease}",
-                "Renew a lease",
-                self.renew,
-                Nothing,
-                RenewRequest,
-                LeaseInfo,
-                problems=(unknown, UnknownLeaseError, LeaseGoneError, InvalidRequestError),
-            ),
-            Endpoint(
-                "POST",
-                STREAM + "/leases/{lease}/attach",
-                "Renew a lease, and let it expire when this connection closes; the empty response never ends",
-                self.attach,
-                Nothing,
-                RenewRequest,
-                problems=(unknown, UnknownLeaseError, LeaseGoneError, InvalidRequestError),
-                media="application/octet-stream",
-            ),
-            Endpoint(
-                "DELETE",
-                STREAM + "/leases/{lease}",
-                "Release a lease",
-                self.release,
-                Nothing,
-                Nothing,
-                status=204,
-                problems=(unknown, UnknownLeaseError, LeaseGoneError),
-            ),
-            Endpoint(
-                "POST",
-                STREAM + "/verify",
-                "Verify every slot against its signed hashes; with repair, answer after repairing",
-                self.verify,
-                Nothing,
-                VerifyRequest,
-                VerifyReport,
-                problems=(unknown, InvalidRequestError, ForbiddenError),
-                right=Right.ADMIN,
-            ),
-        )
-
+    @endpoint("GET", "/v1/streams")
     async def streams(self, _call: Call[Nothing, Nothing]) -> StreamList:
-        """GET /v1/streams."""
+        """The streams this node follows."""
         return StreamList(self._service.streams())
 
+    @endpoint("GET", STREAM, problems=(UnknownStreamError,))
     async def status(self, call: Call[Nothing, Nothing]) -> StreamStatus:
-        """GET /v1/streams/{stream}."""
+        """State of one stream."""
         return self._service.status(call.stream)
 
+    @endpoint(
+        "GET",
+        STREAM + "/version",
+        problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError, VersionNotReadyError),
+    )
     async def version(self, call: Call[VersionQuery, Nothing]) -> VersionInfo:
-        """GET …/version. A wait in vain is a problem, so that `curl -f` and every other client notice it."""
+        """The current version; with min and wait, once it is at least that; with label, the newest with it.
+
+        A wait in vain is a problem, so that `curl -f` and every other client notice it.
+        """
         query = call.query
         if query.label is not None:
             return await find_label(self._service, call.stream, query)
@@ -174,32 +102,60 @@ class StreamEndpoints:
             head=status.head,
         )
 
+    @endpoint("GET", STREAM + "/versions", problems=(UnknownStreamError,))
     async def versions(self, call: Call[Nothing, Nothing]) -> VersionList:
-        """GET …/versions."""
+        """Committed versions, newest first."""
         return VersionList(await self._service.versions(call.stream))
 
+    @endpoint(
+        "POST",
+        STREAM + "/leases",
+        status=201,
+        problems=(UnknownStreamError, UnknownVersionError, VersionNotReadyError, InvalidRequestError, UnavailableError),
+    )
     async def lease(self, call: Call[Nothing, LeaseRequest]) -> LeaseInfo:
-        """POST …/leases."""
+        """Lease a version's directory."""
         return await self._service.lease(call.stream, call.body.version, call.body.ttl_s, call.body.group)
 
+    @endpoint(
+        "PUT",
+        STREAM + "/leases/{lease}",
+        problems=(UnknownStreamError, UnknownLeaseError, LeaseGoneError, InvalidRequestError),
+    )
     async def renew(self, call: Call[Nothing, RenewRequest]) -> LeaseInfo:
-        """PUT …/leases/{lease}."""
+        """Renew a lease."""
         return await self._service.renew(call.stream, call.lease, call.body.ttl_s)
 
+    @endpoint(
+        "POST",
+        STREAM + "/leases/{lease}/attach",
+        problems=(UnknownStreamError, UnknownLeaseError, LeaseGoneError, InvalidRequestError),
+        media="application/octet-stream",
+    )
     async def attach(self, call: Call[Nothing, RenewRequest]) -> web.StreamResponse:
-        """POST …/leases/{lease}/attach. The handler is cancelled when the client disconnects."""
+        """Renew a lease, and let it expire when this connection closes; the empty response never ends.
+
+        The handler is cancelled when the client disconnects.
+        """
         response = web.StreamResponse()
         async with self._service.attached(call.stream, call.lease, call.body.ttl_s):
             await response.prepare(call.request)
             await asyncio.Event().wait()
         return response
 
+    @endpoint("DELETE", STREAM + "/leases/{lease}", problems=(UnknownStreamError, UnknownLeaseError, LeaseGoneError))
     async def release(self, call: Call[Nothing, Nothing]) -> None:
-        """DELETE …/leases/{lease}."""
+        """Release a lease."""
         await self._service.release(call.stream, call.lease)
 
+    @endpoint(
+        "POST",
+        STREAM + "/verify",
+        problems=(UnknownStreamError, InvalidRequestError, ForbiddenError),
+        right=Right.ADMIN,
+    )
     async def verify(self, call: Call[Nothing, VerifyRequest]) -> VerifyReport:
-        """POST …/verify."""
+        """Verify every slot against its signed hashes; with repair, answer after repairing."""
         return VerifyReport(await self._service.verify(call.stream, repair=call.body.repair))
 
 
