@@ -74,6 +74,7 @@ from ..replica.block_reader import BlockReader
 from ..replica.block_relay import BlockRelay
 from ..replica.bootstrap import Bootstrap
 from ..replica.building.patch_reader import read_blob
+from ..replica.building.relative_steps import DeltaBudget
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import Maintenance, going_on
 from ..replica.upkeep.reservations import Reservations
@@ -207,6 +208,7 @@ class Node:
             buffers=BufferBudget(config.storage.memory_limit // 2 if config.storage.limits_memory else None),
         )
         self._context = context
+        self._delta_budget = DeltaBudget(config.storage.memory_limit, not config.storage.limits_memory)
         self._key = identity.publisher_key
         self._anchors: dict[str, Snapshots] = {}
         is_default = slot_dir.path == chunks.parent / Storage().slot_dir and not slot_dir.in_memory
@@ -432,7 +434,7 @@ class Node:
             threads=self._threads,
             pending_share=storage.explicit_pending_share,
         )
-        made.steps.memory_bytes, made.steps.grows_with_model = storage.memory_limit, not storage.limits_memory
+        made.steps.budget = self._delta_budget
         made.builder.buffers = self._context.buffers
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         holds = StreamHolds(made, self.driver, self._catalog, self._history, self._held_copies)
@@ -443,7 +445,7 @@ class Node:
         jobs = [
             made.run(),
             made.rebuilds.run(),
-            made.ahead.run(),
+            self.service.deltas.run(made),
             upkeep.run(),
             holds.run(),
             self._chores.tending(made),

@@ -19,7 +19,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import accumulate
 from typing import Final
 
-from ...protocol.bitmap import iterate
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.manifest import Route, Transition
@@ -50,21 +49,24 @@ class DeltaFeed:
         self._stage_until_s = 0.0
         self._reader_at, self._reader_until_s = 0, 0.0  # the version of the last reader that followed the latest
         self._portion: Transition | None = None  # the end of the last portion, until a reader has reached it
-        self._arrival = asyncio.Event()
+        self._staged: Changes | None = None
         self._prepare_delta: Callable[[], Awaitable[object]] | None = None
         self._handed_out: dict[bytes, Order] = {}  # by publish ID: patches in deltas that no build has checked yet
 
     @property
     def staged(self) -> Changes | None:
         """The changes to a signed version that is not committed yet, unless that version is in doubt."""
-        staged = self._staging.staged
-        patch = staged.logs[-1].target if staged else None
-        return None if patch is None or self._slots.doubts.covering(patch.order) else staged
+        return self._staged if self.staged_patch else None
+
+    @property
+    def staged_patch(self) -> Transition | None:
+        """The patch that `staged` holds."""
+        patch = self._staged.logs[-1].target if self._staged else None
+        return None if patch is None or self._slots.doubts.covering(patch.order) else patch
 
     def is_staged(self, version: int | None) -> bool:
         """Whether `staged` leads to this version."""
-        patch = self.staged.logs[-1].target if self.staged else None
-        return patch is not None and patch.version == version
+        return (patch := self.staged_patch) is not None and patch.version == version
 
     def logged(self, start: int, target: bytes) -> Changes | None:
         """Return the changes from a version to the manifest `target`, which may be staged, if all are logged."""
@@ -75,15 +77,6 @@ class DeltaFeed:
             return staged
         before = self._slots.history.since(start, staged.source.manifest)
         return before and Changes(before.source, target, before.logs + staged.logs)
-
-    def arrival(self) -> asyncio.Event:
-        """Return an event that is set when the next chunk is stored."""
-        return self._arrival
-
-    def chunk_stored(self) -> None:
-        """Wake the readers that have steps decoded while they wait."""
-        self._arrival.set()
-        self._arrival = asyncio.Event()
 
     def expect(self, wait_s: float, prepare: Callable[[], Awaitable[object]]) -> None:
         """Note that a reader waits for a delta. Steps are then staged, and `prepare` runs before one is applied."""
@@ -120,10 +113,9 @@ class DeltaFeed:
         of = patch.transition or patch.opening
         if of is None or not self._stages(patch.attempt):
             return False
-        if lacking := self._staging.lacks(patch.attempt, patch.have.data):
-            new = [(ordinal, patch.chunks[ordinal][0]) for ordinal in iterate(lacking)]
+        if new := self._staging.ahead.lacks(patch):
             await finish(asyncio.to_thread(self._staging.decode, of, current, new))
-        return self._staging.accepts(patch.attempt)
+        return patch.attempt != self._staging.ahead.ended
 
     async def stage(self, patch: Transition, current: Slot | None) -> bool:
         """Complete the staging of a step, and make its delta before the slot's update competes for the cores.
@@ -132,20 +124,19 @@ class DeltaFeed:
         """
         if current is None or current.manifest != patch.source or not self._stages(patch.attempt):
             return False
-        if not await finish(asyncio.to_thread(self._staging.complete, patch, current)):
-            return False
-        if self._prepare_delta is not None:
+        self._staged = await finish(asyncio.to_thread(self._staging.complete, patch, current))
+        if self._staged and self._prepare_delta:
             await self._prepare_delta()
-        return True
+        return self._staged is not None
 
     def unstage(self) -> None:
         """Forget the staged step, after its build has ended."""
-        self._staging.clear()
+        self._staged = self._staging.ahead.begun = None
 
     def _stages(self, attempt: bytes) -> bool:
         """Whether a patch is decoded for a reader's delta before it is applied."""
         is_awaited = time.monotonic() < self._stage_until_s and self.staged is None and not self._slots.on_demand
-        return is_awaited and self._staging.accepts(attempt) and self._early.attempt != attempt
+        return is_awaited and attempt not in (self._staging.ahead.ended, self._early.attempt)
 
     def trust_until_built(self, patches: Sequence[Transition]) -> None:
         """Note that a delta is made from these patches before a build has shown that they give the signed version."""

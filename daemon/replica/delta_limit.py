@@ -7,9 +7,9 @@ exception.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Final
 
 import numpy as np
@@ -42,8 +42,8 @@ class DeltaLimit:
     def __init__(self, store: ChunkStore) -> None:
         self.max_bytes = 0
         self._store = store
-        self._sizes: dict[bytes, int] = {}  # by publish ID
-        self._layouts: deque[Layout] = deque(maxlen=2)  # kept, so that they are not decoded again for the delta
+        self._size_of = lru_cache(_KEPT_SIZES)(self._measure)
+        self._layout_of = lru_cache(2)(partial(read_layout, store))  # so that the delta need not decode them again
 
     def check(self, size_bytes: int) -> None:
         """Raise LoadInFullError if a delta exceeds the configured limit."""
@@ -65,19 +65,12 @@ class DeltaLimit:
         automatic = max(min(int(AUTO_SHARE * layout.size), MAX_AUTO_BYTES), MIN_AUTO_BYTES, 2 * header_bytes)
         return (self.max_bytes or automatic) - header_bytes
 
-    def _size_of(self, patch: Transition) -> int:
+    def _measure(self, patch: Transition) -> int:
         """Return the most bytes of indices and values that a patch adds to a delta."""
-        if (size_bytes := self._sizes.get(patch.attempt)) is None:
-            layout = self._layout_of(patch)
-            widths = np.zeros(sum(len(file.regions) for file in layout.files) + 1, np.int64)
-            widths[tensor_regions(layout, layout)] = tensors_of(layout).derived(_widths)
-            size_bytes = sum(_chunk_bytes(index_chunk(read()), widths) for read in chunk_readers(self._store, patch))
-            self._sizes = dict(list(self._sizes.items())[-_KEPT_SIZES:]) | {patch.attempt: size_bytes}
-        return size_bytes
-
-    def _layout_of(self, patch: Transition) -> Layout:
-        self._layouts.append(layout := read_layout(self._store, patch))
-        return layout
+        layout = self._layout_of(patch)
+        widths = np.zeros(sum(len(file.regions) for file in layout.files) + 1, np.int64)
+        widths[tensor_regions(layout, layout)] = tensors_of(layout).derived(_widths)
+        return sum(_chunk_bytes(index_chunk(read()), widths) for read in chunk_readers(self._store, patch))
 
 
 def _chunk_bytes(index: ChunkIndex, widths: Numbers) -> int:

@@ -55,7 +55,6 @@ from .building.local_base import LocalBase
 from .building.patch_reader import MetadataReader, chunk_names
 from .building.relative_steps import RelativeSteps
 from .building.staging import Staging
-from .decode_ahead import DecodeAhead
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
@@ -127,7 +126,8 @@ class Replica:
         self.pending = pending = PendingChain(slots, store, driver)
         self.versions = versions = HeldVersions(slots, self.base, driver, schedule, deltas, self.readers, pending)
         self.steps = RelativeSteps(store, threads)
-        self.ahead = DecodeAhead(self.steps, driver)
+        self.arrival = asyncio.Event()
+        """Set when a chunk is stored. It wakes the task that decodes steps for relative deltas, which clears it."""
         self.rebuilds = rebuilds = Rebuilds(
             slots, store, driver, schedule, versions, failures, self.steps, pending_share
         )
@@ -218,8 +218,7 @@ class Replica:
     def chunk_stored(self) -> None:
         """Note a newly stored chunk. An early build in progress is woken only for every AT_A_TIME chunks."""
         self._chunks_stored += 1
-        self.deltas.chunk_stored()
-        self.ahead.wake()
+        self.arrival.set()
         if self.pending.steps or self.pending.awaits_chunks:
             return  # no early build can follow a pending step
         if self._chunks_stored % AT_A_TIME == 0 or not self.builder.early.attempt:

@@ -139,7 +139,7 @@ class NodeService:
         self.baseline_place: Callable[[str], str | None] = lambda _stream: None
         self.holds: dict[str, StreamHolds] = {}
         self.excerpts: ExcerptBackend = Excerpts(self._replica)
-        self._deltas = DeltaCache(driver)
+        self.deltas = DeltaCache(driver)
         self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
         self._watch = Alerts(driver, publisher, backup)
@@ -152,7 +152,6 @@ class NodeService:
 
     def stream_removed(self, stream: str) -> None:
         """Drop what is cached for a stream."""
-        self._deltas.remove(stream)
         self.holds.pop(stream, None)
         self._watch.track(self._replicas)
 
@@ -412,7 +411,7 @@ class NodeService:
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
         """Hold every slot against its digest table."""
         self._holds(stream).copies.suspect()
-        self._deltas.forget(stream)  # it cannot be verified, but it can be made again
+        self.deltas.forget(stream)  # it cannot be verified, but it can be made again
         return [slot_check(found) for found in await self._upkeeps[stream].check_all(repair=repair)]
 
     @asynccontextmanager
@@ -439,7 +438,7 @@ class NodeService:
     ) -> AsyncIterator[OpenDelta]:
         """What changes from one version to another."""
         replica = self._replica(stream)
-        async with self._deltas.open(replica, start, end, after_doubts, relative=relative, mapped=mapped) as opened:
+        async with self.deltas.open(replica, start, end, after_doubts, relative=relative, mapped=mapped) as opened:
             yield opened
 
     async def next_delta(
@@ -453,9 +452,8 @@ class NodeService:
         may_stop: bool = False,
     ) -> NextDelta | None:
         """Make a delta as soon as that is possible, or return None after `timeout_s`."""
-        return await self._deltas.wait(
-            self._replica(stream), start, end, timeout_s, after_doubts, relative=relative, may_stop=may_stop
-        )
+        deltas = self.deltas.of(self._replica(stream), relative=relative)
+        return await deltas.wait(start, end, timeout_s, after_doubts, may_stop=may_stop)
 
     async def backlog(self, stream: str, start: int | None) -> Backlog:
         """Describe the steps after a pending version, or after the files."""
@@ -465,7 +463,7 @@ class NodeService:
         """Return a version's signed element sums."""
         holds = self._holds(stream)
         try:
-            return await self._deltas.sums(self._replica(stream), version)
+            return await self.deltas.of(self._replica(stream), relative=True).sums(version)
         except UnknownVersionError:
             if (held := holds.target(version)) and (sums := await asyncio.to_thread(holds.copies.sums, held)):
                 return sums
@@ -589,7 +587,7 @@ class NodeService:
 
     def close(self) -> None:
         """Let go of what is kept for readers."""
-        self._deltas.close()
+        self.deltas.close()
 
     def _is_seeding(self, stream: str) -> bool:
         return self._driver.view.is_seeding(stream)

@@ -102,6 +102,10 @@ class DeltaMemory:
     def __init__(self) -> None:
         self._kept: list[_Memory] = []
 
+    def clear(self) -> None:
+        """Let the memory go with its last reader."""
+        self._kept = []
+
     def reusable_bytes(self) -> int:
         """Return how much the next buffer can hold without taking more memory from the system."""
         return max((each.size_bytes for each in self._kept if each.is_free()), default=0)

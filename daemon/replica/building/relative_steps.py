@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import shutil
 import threading
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO, Final
 
@@ -19,13 +19,12 @@ import numpy as np
 import structlog
 from numpy.typing import NDArray
 
-from ....protocol.bitmap import bits_of
 from ....protocol.chain.snapshot_policy import size_of
 from ....protocol.codec.decode.steps import NO_TENSOR, NeedsValuesError, decode_steps, index_steps
 from ....protocol.dtypes import BITS
-from ....protocol.errors import CodecError, ProtocolError
+from ....protocol.errors import CodecError
 from ....protocol.wire.layout import Layout, Role
-from ....protocol.wire.manifest import BlobRef, Opening, Route, Transition
+from ....protocol.wire.manifest import Opening, Route, Transition
 from ....storage.cgroup import free_memory_bytes
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import LoadInFullError, NoSpaceError, StorageError
@@ -36,7 +35,8 @@ from ....storage.patch.relative_delta import RelativeDelta, StepLog
 from ....storage.patch.tensor_delta import common_tensors, tensor_regions, tensors_of
 from ...client.schemas import TensorSums
 from .builder import DECODED_PER_PATCH_BYTE
-from .patch_reader import Chunk, chunk_openers, chunk_readers, read_layout, read_sums
+from .decode_ahead import Arrived, DecodeAhead
+from .patch_reader import Chunk, chunk_readers, read_layout, read_sums
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -46,16 +46,23 @@ _MODEL_SHARE: Final = 16
 """By default, a delta may take this part of the model's size in memory. That holds a step of 1% and its merged form."""
 
 _FREE_MEMORY_SHARE: Final = 2
+_CACHED_PATCHES: Final = 3
 _MIN_DISK_BYTES: Final = 64 << 20
 
 
-@dataclass(slots=True)
-class _Decoding:
-    """The steps of a patch's chunks in the bitmap `decoded`."""
+@dataclass(frozen=True)
+class DeltaBudget:
+    """A node's memory for relative deltas. It holds two for each of the `streams` that have readers."""
 
-    attempt: bytes
-    log: StepLog
-    decoded: int = 0
+    limit_bytes: int = 0
+    grows_with_model: bool = False
+    """Whether a large model may exceed the limit."""
+    streams: set[str] = field(default_factory=set)
+
+    @property
+    def share_bytes(self) -> int:
+        """The part of one stream."""
+        return self.limit_bytes // (len(self.streams) or 1)
 
 
 class RelativeSteps:
@@ -69,31 +76,17 @@ class RelativeSteps:
         self._threads = threads
         self._lock = threading.RLock()
         self._memory = DeltaMemory()
-        self._begun: _Decoding | None = None
-        self._refused = self._taken = self._sound = b""  # publish IDs: it failed, went to a delta, was decoded whole
-        self.memory_bytes = 0
-        """The memory for two deltas of each of the `streams` that have readers."""
-        self.streams = 1
-        self.grows_with_model = False
-        """Whether a large model may exceed `memory_bytes`."""
+        self.budget = DeltaBudget()
+        self.ahead = DecodeAhead[StepLog](store)
+        self._sound = b""  # the publish ID of the last patch that was decoded whole
         self._copy_bytes = 0  # of the last delta's file in MEMORY, which takes from the next delta's room
-        self._step_bytes = 0  # of the last patch, as a guess for the next
-        self._growth = 0.0  # its buffer's size over its own
-        self._layouts: deque[Layout] = deque(maxlen=2)
-        self._known_sums: deque[tuple[BlobRef, bytes]] = deque(maxlen=3)
+        self._step_bytes = 0  # of a decoded step in the last delta, as a guess for the next
+        self.layout_of = lru_cache(_CACHED_PATCHES)(partial(read_layout, store))
+        """Returns a patch's layout. The last ones stay in memory, with the tables that were derived from them."""
+        self._read_sums = lru_cache(_CACHED_PATCHES)(partial(read_sums, store))  # it decrypts the whole digest table
 
-    def layout_of(self, of: Opening | Transition) -> Layout:
-        """Return a patch's layout. The last ones stay in memory, with the tables that were derived from them."""
-        layout = read_layout(self._store, of)
-        if layout not in tuple(self._layouts):
-            self._layouts.append(layout)
-        return layout
-
-    def _sums(self, patch: Transition, layout: Layout) -> NDArray[np.uint64]:
-        """The last ones stay in memory, because reading them decrypts the whole digest table."""
-        ref = patch.parts[0].digests
-        if (data := next((sums for known, sums in tuple(self._known_sums) if known == ref), None)) is None:
-            self._known_sums.append((ref, data := read_sums(self._store, patch)))
+    def _sums(self, patch: Transition) -> NDArray[np.uint64]:
+        data, layout = self._read_sums(patch), self.layout_of(patch)
         if len(data) != 8 * len(layout.derived(_regions)):
             raise LoadInFullError(f"version {patch.version} has no element sums, as with an older head")
         return np.frombuffer(data, "<u8")
@@ -102,7 +95,7 @@ class RelativeSteps:
         """Return the signed sums of a patch's version."""
         layout = self.layout_of(patch)
         regions = tensor_regions(layout, layout)
-        digits = self._sums(patch, layout)[regions].astype(">u8").tobytes().hex(" ", 8).split()
+        digits = self._sums(patch)[regions].astype(">u8").tobytes().hex(" ", 8).split()
         tensors = common_tensors(tensors_of(layout), tensors_of(layout))
         kinds = layout.derived(_regions)[regions, 0].tolist()
         bits = ((tensor, BITS[kinds[tensor.old]]) for tensor in tensors)
@@ -127,8 +120,8 @@ class RelativeSteps:
         try:
             before, layout = self.layout_of(parent_patch), self.layout_of(patch)
             _check_tensors(before, layout, patch)
-            self._sums(patch, layout)
-            self._sums(parent_patch, before)
+            self._sums(patch)
+            self._sums(parent_patch)
             if not self._is_decoded(patch):
                 regions, chunks = layout.derived(_regions), chunk_readers(self._store, patch)
                 with _explained(patch):
@@ -139,137 +132,109 @@ class RelativeSteps:
 
     def _is_decoded(self, patch: Transition) -> bool:
         """Finish a decoding that has begun, so that no chunk is read twice. Return whether all of it is valid."""
-        if patch.attempt in (getattr(self._begun, "attempt", None), self._taken):
-            with self._lock, self._ahead(patch):
-                if self._begun is not None and self._begun.attempt == patch.attempt:
-                    self._complete(self._begun, patch)
+        if self.ahead.has_begun(patch.attempt) or patch.attempt == self.ahead.ended:
+            with self._lock:  # waits for a delta that has taken the patch
+                if self.ahead.has_begun(patch.attempt):
+                    self.decode(patch, None)
+                return self.ahead.has_begun(patch.attempt) or patch.attempt == self._sound
         return patch.attempt == self._sound
 
-    def lacks(self, attempt: bytes, here: int) -> int:
-        """Return the chunks in the bitmap `here` that are worth decoding. This does not block."""
-        if attempt in (self._refused, self._taken):
-            return 0
-        return here & ~begun.decoded if (begun := self._begun) and begun.attempt == attempt else here
+    def decode(self, of: Opening | Transition, new: Arrived | None) -> None:
+        """Do `DecodeAhead.add` for the next delta's patch."""
+        with self._lock:
+            self.ahead.add(of, new, self._begin, self._add)
 
-    def decode(self, of: Opening | Transition, new: list[tuple[int, bytes]]) -> None:
-        """Decode some (ordinal, name) chunks of the next delta's patch. If that fails, `make` will say why."""
-        with self._lock, self._ahead(of):
-            if not (wanted := self.lacks(of.attempt, bits_of(ordinal for ordinal, _ in new))):
-                return
-            if self._begun is None or self._begun.attempt != of.attempt:
-                self._begun, layout = None, self.layout_of(of)
-                fits = self._fits(layout, size_of(of) if isinstance(of, Transition) else self._step_bytes)
-                buffer = self._buffer(layout, None if fits else self._store.root.parent)
-                self._begun = _Decoding(of.attempt, StepLog(layout, buffer))
-            self._add(self._begun.log, chunk_openers(self._store, of, (each for each in new if wanted >> each[0] & 1)))
-            self._begun.decoded |= wanted
-
-    @contextmanager
-    def _ahead(self, of: Opening | Transition) -> Iterator[None]:
-        try:
-            yield
-        except (StorageError, ProtocolError, OSError) as error:
-            _log.debug("steps not staged", stream=of.stream, version=of.version, reason=str(error))
-            self._begun, self._refused = None, of.attempt
+    def _begin(self, of: Opening | Transition) -> StepLog:
+        layout = self.layout_of(of)
+        return StepLog(layout, self._buffer(layout, None if self._fits(layout, [of]) else self._store.root.parent))
 
     def make(
         self,
         start: Transition,
         route: Sequence[Transition],
+        end: Transition,
         words: Mapping[str, str],
         check: Callable[[], None],
         folder: Path,
-        end: Transition | None = None,
     ) -> RelativeDelta:
-        """Return the finished delta along `route`, in memory or in `folder`. `start` leads to its source.
+        """Return the finished delta along `route`, in memory or in `folder`. `start` and `end` lead to its two ends.
 
-        A patch that leads to the version reached so far is undone. If the last one is, `end` leads to the result.
-
-        `check` is called between steps, and may raise to end the work. Raises LoadInFullError with the cause,
-        NoSpaceError, and what reading a patch raises.
+        A patch that leads to the version reached so far is undone. `check` is called between steps, and may raise to
+        end the work. Raises LoadInFullError with the cause, NoSpaceError, and what reading a patch raises.
         """
+
+        def make_in(place: Path | None) -> RelativeDelta:
+            first = self._take(route[0]) if route and route[0].source == start.target else None
+            buffer = first.buffer if first else self._buffer(layout, place)
+            logs, at = list[StepLog](), start.target
+            for patch in route:
+                at = patch.source if (undone := patch.target == at) else patch.target
+                logs.append(first if first and not logs else StepLog(self.layout_of(patch), buffer))
+                _check_tensors(layout, logs[-1].layout, patch)
+                if logs[-1] is not first:
+                    with _explained(patch):
+                        self._add(logs[-1], chunk_readers(self._store, patch), check, undone=undone)
+                self._sound = patch.attempt
+            _check_tensors(layout, last := self.layout_of(end), end)
+            delta = RelativeDelta(layout, buffer, logs, sums, self._threads, last)
+            delta.finish(words, check)
+            self._step_bytes = buffer.used_bytes // (len(route) * _copies(route)) if route else self._step_bytes
+            return delta
+
         with self._lock, storing(folder):
             self._copy_bytes = 0
-            self._step_bytes = size_of(route[-1]) if route else self._step_bytes
-            is_begun = self._begun is not None and [each.attempt for each in route] == [self._begun.attempt]
-            delta, patch_bytes = None, sum(map(size_of, route))
-            if is_begun or self._fits(self.layout_of(start), patch_bytes * min(len(route), 2)):  # chains are merged
+            layout, sums = self.layout_of(start), [self._sums(start), self._sums(end)]
+            if (len(route) == 1 and self.ahead.has_begun(route[0].attempt)) or self._fits(layout, route):
                 with suppress(NoSpaceError, OSError):
-                    delta = self._make(start, route, words, check, None, end)
-            if delta is None:
-                self._memory = DeltaMemory()
-                if self._begun is not None and self._begun.log.buffer.folder is None:
-                    self._begun = None
-                delta = self._make(start, route, words, check, folder, end)
-            if len(route) == 1:
-                self._growth = min(delta.buffer.used_bytes / max(patch_bytes, 1), 4 * DECODED_PER_PATCH_BYTE)
-            return delta
+                    return make_in(None)
+            self._memory.clear()
+            if self.ahead.begun and self.ahead.begun.log.buffer.folder is None:
+                self.ahead.begun = None
+            return make_in(folder)
+
+    def _take(self, patch: Transition) -> StepLog | None:
+        """Return a patch's complete log if it was decoded ahead."""
+        if self.ahead.has_begun(patch.attempt):
+            self.decode(patch, None)
+        return self.ahead.take(patch.attempt)
 
     def release(self) -> None:
         """Free the memory that is kept for the next delta."""
         with self._lock:
-            self._begun, self._memory = None, DeltaMemory()
+            self.ahead.begun = None
+            self._memory.clear()
 
     def write(
         self, delta: RelativeDelta, words: Mapping[str, str], check: Callable[[], None], folder: Path
     ) -> IO[bytes]:
         """Return a delta as an unlinked safetensors file, for a reader that cannot map it. Raises as `make` does."""
         with suppress(StorageError, OSError):  # a container's MEMORY may be very small
-            if delta.size_bytes < min(self.memory_bytes // self.streams, shutil.disk_usage(MEMORY).free) // 4:
+            if delta.size_bytes < min(self.budget.share_bytes, shutil.disk_usage(MEMORY).free) // 4:
                 self._copy_bytes = delta.size_bytes
                 return delta.write(MEMORY, words, check)
         return delta.write(folder, words, check)
 
     def _most_bytes(self, layout: Layout) -> int:
-        return max(self.memory_bytes // (2 * self.streams), self.grows_with_model * layout.size // _MODEL_SHARE)
+        return max(self.budget.share_bytes // 2, self.budget.grows_with_model * layout.size // _MODEL_SHARE)
 
     def _room_bytes(self, layout: Layout) -> int:
         free_bytes = (self._memory.reusable_bytes() + (free_memory_bytes() or 0)) // _FREE_MEMORY_SHARE
         return min(self._most_bytes(layout) - self._copy_bytes, free_bytes)
 
-    def _fits(self, layout: Layout, patch_bytes: int) -> bool:
-        return max(self._growth, DECODED_PER_PATCH_BYTE) * patch_bytes < self._room_bytes(layout)
+    def _fits(self, layout: Layout, route: Sequence[Opening | Transition]) -> bool:
+        return sum(map(self._expected_bytes, route)) * _copies(route) < self._room_bytes(layout)
+
+    def _expected_bytes(self, of: Opening | Transition) -> int:
+        """Guess a patch's decoded size: that of the last step, as far as its own size makes that plausible."""
+        if isinstance(of, Opening):
+            return self._step_bytes
+        usual_bytes = DECODED_PER_PATCH_BYTE * size_of(of)
+        return min(max(self._step_bytes, usual_bytes), 4 * usual_bytes)
 
     def _buffer(self, layout: Layout, folder: Path | None) -> DeltaBuffer:
         if folder is None:
             return self._memory.take(self._room_bytes(layout), self._most_bytes(layout))
         return DeltaBuffer.on_disk(folder, max(2 * layout.size, _MIN_DISK_BYTES))
-
-    def _make(
-        self,
-        start: Transition,
-        route: Sequence[Transition],
-        words: Mapping[str, str],
-        check: Callable[[], None],
-        folder: Path | None,
-        end: Transition | None,
-    ) -> RelativeDelta:
-        layout, logs, at, begun = self.layout_of(start), list[StepLog](), start.target, None
-        end = end or (route[-1] if route else start)
-        sums = [self._sums(each, self.layout_of(each)) for each in (start, end)]
-        if route and route[0].source == at:
-            self._taken = route[0].attempt
-            if self._begun is not None and self._begun.attempt == self._taken:
-                begun, self._begun = self._begun, None
-        buffer = begun.log.buffer if begun else self._buffer(layout, folder)
-        for patch in route:
-            at = patch.source if (undone := patch.target == at) else patch.target
-            decoding, begun = begun or _Decoding(patch.attempt, StepLog(self.layout_of(patch), buffer)), None
-            _check_tensors(layout, decoding.log.layout, patch)
-            with _explained(patch):
-                self._complete(decoding, patch, check, undone=undone)
-            logs.append(decoding.log)
-        _check_tensors(layout, last := self.layout_of(end), end)
-        delta = RelativeDelta(layout, buffer, logs, sums, self._threads, last)
-        delta.finish(words, check)
-        return delta
-
-    def _complete(
-        self, decoding: _Decoding, patch: Transition, check: Callable[[], None] = lambda: None, *, undone: bool = False
-    ) -> None:
-        self._add(decoding.log, chunk_readers(self._store, patch, decoding.decoded), check, undone=undone)
-        decoding.decoded = sum((1 << part.count) - 1 << part.first for part in patch.parts)
-        self._sound = patch.attempt
 
     def _add(
         self, log: StepLog, chunks: Iterable[Chunk], check: Callable[[], None] = lambda: None, *, undone: bool = False
@@ -284,6 +249,11 @@ class RelativeSteps:
                 log.append(batch)
 
         for_each(add, chunks, self._threads)
+
+
+def _copies(route: Sequence[object]) -> int:
+    """Return how often a buffer holds each change. The steps of a chain are merged behind their logs."""
+    return min(len(route), 2)
 
 
 @contextmanager

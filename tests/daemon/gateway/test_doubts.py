@@ -20,7 +20,7 @@ from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.replica import bootstrap
 from patchswarm.daemon.replica.building.builder import VersionBuilder
-from patchswarm.daemon.service.delta_cache import DeltaCache
+from patchswarm.daemon.service.delta_cache import _Absolute
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.errors import NoSpaceError
@@ -295,7 +295,7 @@ async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(vllm, monk
 
 
 async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(vllm, monkeypatch):
-    make = DeltaCache._make
+    make = _Absolute._make
 
     async def damaged(*given):
         file = await make(*given)
@@ -306,7 +306,7 @@ async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(vllm, monkey
     async with fleet_of(vllm) as fleet, AsyncClient(fleet.socket) as client:
         await follow_by_deltas(fleet)
         with monkeypatch.context() as patch:
-            patch.setattr(DeltaCache, "_make", damaged)
+            patch.setattr(_Absolute, "_make", damaged)
             async with commits_held(monkeypatch):
                 await fleet.publish(3)
                 await fleet.gateway.at(3)

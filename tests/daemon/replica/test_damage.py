@@ -113,7 +113,7 @@ async def test_no_delta_is_made_from_a_flipped_bit(pair_of, source, dtype, versi
         pair.replica.slots.history.clear()
     async with AsyncClient(pair.host.config.local.socket) as client:
         assert (await client.delta(STREAM, 1, 3))["w0"].indices.tolist() == ([4, 6] if dtype == "F4" else [2, 3])
-        pair.service._deltas.forget(STREAM)
+        pair.service.deltas.forget(STREAM)
         pair.flip(version, at, bit=bit)
         with pytest.raises(LoadInFullError, match=f"version {version} is damaged"):
             await client.delta(STREAM, 1, 3)

@@ -104,7 +104,7 @@ async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_t
         monkeypatch.setattr(VersionEncoder, "_finish", held)
         waiting, staging = await awaited(member, client, 1), member.node.replicas[STREAM].deltas._staging
         publishing = asyncio.create_task(steps.step())
-        await until(lambda: staging._begun is not None and staging._begun.decoded)
+        await until(lambda: staging.ahead.begun is not None and staging.ahead.begun.decoded)
         assert await client.next_delta(STREAM, 1, 0.01) is None
         async with client.lease(STREAM) as lease:  # the only slot is not being written, and stays so under a lease
             go.set()

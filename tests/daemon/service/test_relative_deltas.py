@@ -69,6 +69,20 @@ async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
             check_sums(fleet.check(delta, start, end), await fleet.client.sums(STREAM, end))
 
 
+async def test_a_waiting_readers_delta_is_made_before_the_commit_and_offered_after_it(monkeypatch):
+    async with fleet_of("each_step") as fleet:
+        made, make = [], fleet.replica.steps.make
+        monkeypatch.setattr(fleet.replica.steps, "make", lambda *given: made.append(given) or make(*given))
+        async with fleet.replica.building_lock:
+            waiting = asyncio.create_task(fleet.client.next_delta(STREAM, 1, 60, relative=True))
+            await until(lambda: fleet.replica.steps.budget.streams)
+            publishing = asyncio.create_task(fleet.step())
+            await until(lambda: made)
+            assert not waiting.done()
+        await publishing
+        assert ((await waiting).version, len(made)) == (2, 1)
+
+
 async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock(monkeypatch):
     async with fleet_of() as fleet:
         go, finish, decoded = asyncio.Event(), VersionEncoder._finish, []
@@ -79,7 +93,7 @@ async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock
             return await finish(*given, **options)
 
         monkeypatch.setattr(VersionEncoder, "_finish", held)
-        monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.EARLY_BYTES", 1)
+        monkeypatch.setattr("patchswarm.daemon.service.delta_cache.EARLY_BYTES", 1)
         monkeypatch.setattr(relative_steps, "decode_steps", lambda c, *rest: decoded.append(c) or decode(c, *rest))
         async with fleet.replica.building_lock:
             waiting = asyncio.create_task(fleet.client.next_delta(STREAM, 1, 60, relative=True))
@@ -104,8 +118,7 @@ async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
         for start, cause in (1, "version 2 has a new layout"), (2, "version 3 has several bands"):
             with pytest.raises(LoadInFullError, match=cause):
                 await fleet.client.next_delta(STREAM, start, PATIENCE_S, end=start + 1, relative=True)
-        monkeypatch.setattr(relative_steps, "read_sums", lambda *_: b"")
-        fleet.replica.steps._known_sums.clear()
+        monkeypatch.setattr(fleet.replica.steps, "_read_sums", lambda _: b"")
         for ask in (fleet.client.delta(STREAM, 2, relative=True), fleet.client.sums(STREAM)):
             with pytest.raises(LoadInFullError, match="older head"):
                 await ask
@@ -127,7 +140,7 @@ async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_t
     async with fleet_of() as fleet:
         for _ in range(2):
             await fleet.step()
-        fleet.replica.steps.memory_bytes, fleet.replica.steps.grows_with_model = 0, False
+        fleet.replica.steps.budget = relative_steps.DeltaBudget(0)
         full = {fleet.replica.store.root.parent}
         disks = SimpleNamespace(disk_usage=lambda folder: SimpleNamespace(free=0 if folder in full else 1 << 40))
         monkeypatch.setattr("patchswarm.storage.patch.delta_buffer.shutil", disks)
@@ -232,7 +245,7 @@ async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, 
         if lack == "free memory":
             monkeypatch.setattr(relative_steps, "free_memory_bytes", lambda: 1000)
         elif lack != "nothing":
-            fleet.replica.steps.memory_bytes, fleet.replica.steps.grows_with_model = 2000, False
+            fleet.replica.steps.budget = relative_steps.DeltaBudget(2000)
             monkeypatch.setattr(relative_steps, "DECODED_PER_PATCH_BYTE", 5 * (lack == "limit"))
         delta, _, name = await mapped(fleet, 1)
         assert name.parent == (Path("/") if lack == "nothing" else fleet.replica.store.root.parent)
@@ -240,13 +253,13 @@ async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, 
 
 
 async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.EARLY_BYTES", 1)
+    monkeypatch.setattr("patchswarm.daemon.service.delta_cache.EARLY_BYTES", 1)
     async with fleet_of() as fleet:
         await fleet.step()
         last, _, _ = await mapped(fleet, 1)
         await fleet.step()
-        patch = fleet.replica.pending.steps[-1]
-        await until(lambda: not fleet.replica.steps.lacks(patch.attempt, (1 << patch.parts[0].count) - 1))
+        patch = fleet.member.driver.view.patches[fleet.replica.pending.steps[-1].attempt]
+        await until(lambda: not fleet.replica.steps.ahead.lacks(patch))
         monkeypatch.setattr(relative_steps, "decode_steps", None)
         fleet.check((await mapped(fleet, 1))[0], 1, 2)  # a slower rank still finds it
         fleet.check((await mapped(fleet, 2))[0], 2, 3)
@@ -271,7 +284,7 @@ async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch):
         await fleet.step()
         inode = (await mapped(fleet, 1))[1]
         assert inode in delta_memories()
-        monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 10 * MS)
+        monkeypatch.setattr("patchswarm.daemon.service.delta_cache.IDLE_S", 10 * MS)
         await fleet.client.next_delta(STREAM, 1, PATIENCE_S, relative=True)
         await until(lambda: inode not in delta_memories())
 
@@ -286,7 +299,7 @@ async def test_the_memory_is_freed_when_its_stream_stops():
 
 
 async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.replica.decode_ahead.IDLE_S", 10 * MS)
+    monkeypatch.setattr("patchswarm.daemon.service.delta_cache.IDLE_S", 10 * MS)
     async with fleet_of() as fleet:
         await fleet.step()
         before, seen = delta_memories(), set()
@@ -309,21 +322,21 @@ async def test_only_streams_with_readers_share_the_memory():
             await fleet.head.publish("other", fleet.root / f"c{number}")
         await fleet.client.wait("other", 2, PATIENCE_S)
         await mapped(fleet, 1)
-        assert fleet.replica.steps.streams == 1
+        assert fleet.replica.steps.budget.streams == {STREAM}
         await fleet.client.delta("other", 1, 2, relative=True)
-        assert [each.steps.streams for each in fleet.member.node.replicas.values()] == [2, 2]
+        assert [len(each.steps.budget.streams) for each in fleet.member.node.replicas.values()] == [2, 2]
         waiting = asyncio.create_task(fleet.member.node.service.next_delta("other", 2, None, 60, relative=True))
         await asyncio.sleep(0)
         await fleet.member.node.stop_replica("other")
         with pytest.raises(UnknownStreamError, match="no longer follows"):
             await waiting
-        assert fleet.replica.steps.streams == 1
+        assert fleet.replica.steps.budget.streams == {STREAM}
 
 
 async def test_a_copy_for_an_earlier_plugin_counts_towards_the_memory_limit():
     async with fleet_of() as fleet:
         await fleet.step()
         steps, layout = fleet.replica.steps, fleet.replica.slots.slots()[0].layout
-        steps.memory_bytes, steps.grows_with_model = 1 << 20, False
+        steps.budget = relative_steps.DeltaBudget(1 << 20)
         copy = await fleet.client.delta(STREAM, 1, 2, relative=True)
         assert steps._room_bytes(layout) == (1 << 19) - copy.size_bytes
