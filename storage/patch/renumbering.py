@@ -26,33 +26,50 @@ from .spans import Consecutive, Numbers
 
 
 class Lineage:
-    """Follows the regions of `start` through later layouts. A region keeps its ID for as long as it has a partner.
+    """Follows the regions of `start` through other layouts. A region keeps its ID for as long as it has a partner.
 
     The IDs of the first regions are their numbers. A region is *dropped* if the last layout has none with its ID.
     """
 
     def __init__(self, start: Layout) -> None:
         self.layouts = [start]
-        self.sizes = start.derived(RegionTable).size
+        self.kinds_and_sizes = start.derived(_kinds_and_sizes)
         """By ID."""
-        self.ids = [Consecutive(np.arange(len(self.sizes)))]
+        self.ids = [Consecutive(np.arange(len(self.kinds_and_sizes)))]
         """For each layout, by the region's number."""
 
-    def add(self, layout: Layout, max_dropped_bytes: int) -> bool:
-        """Go on to `layout`. Returns False instead if too much would be dropped, or two regions have one partner."""
-        ids = self.ids[-1]
-        if layout != self.layouts[-1]:
-            partners = np.array(match_regions(self.layouts[-1], layout), np.int64)
-            is_new = partners < 0
-            sizes = np.concatenate((self.sizes, RegionTable(layout).size[is_new]))
-            if sizes.sum() - layout.size > max_dropped_bytes or np.bincount(partners[~is_new]).max(initial=0) > 1:
+    @property
+    def sizes(self) -> Numbers:
+        """By ID."""
+        return self.kinds_and_sizes[:, 1]
+
+    def add(self, layout: Layout, max_dropped_bytes: int | None = None, *, backward: bool = False) -> bool:
+        """Go on to `layout`, which is the parent of the last one if `backward`.
+
+        Of several regions with one partner, the first follows it. With `max_dropped_bytes`, this returns False instead
+        if there are such regions, or if more would be dropped.
+        """
+        ids, last = self.ids[-1], self.layouts[-1]
+        if layout.root() != last.root():
+            partners = np.array(match_regions(layout, last) if backward else match_regions(last, layout), np.int64)
+            olds, news = np.unique(partners, return_index=True)
+            olds, news, own = olds[olds >= 0], news[olds >= 0], _kinds_and_sizes(layout)
+            numbers = np.full(len(own), -1)
+            numbers[olds if backward else news] = ids[news if backward else olds]
+            rows = np.concatenate((self.kinds_and_sizes, own[numbers < 0]))
+            is_shared = len(olds) < np.count_nonzero(partners >= 0)
+            if max_dropped_bytes is not None and (is_shared or rows[:, 1].sum() - layout.size > max_dropped_bytes):
                 return False
-            numbers = np.append(ids.whole(), -1)[partners]
-            numbers[is_new] = np.arange(len(self.sizes), len(sizes))
-            ids, self.sizes = Consecutive(numbers), sizes
+            numbers[numbers < 0] = np.arange(len(self.sizes), len(rows))
+            ids, self.kinds_and_sizes = Consecutive(numbers), rows
         self.layouts.append(layout)
         self.ids.append(ids)
         return True
+
+
+def _kinds_and_sizes(layout: Layout) -> Numbers:
+    values = (value for file in layout.files for region in file.regions for value in (region.kind, region.size))
+    return np.fromiter(values, np.int64).reshape(-1, 2)
 
 
 class Dropped:

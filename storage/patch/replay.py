@@ -32,9 +32,10 @@ from ...protocol.codec.format.record import SPARSE, STEPS
 from ...protocol.codec.format.ulp import Order, bytes_of, elements_of, order_of
 from ...protocol.dtypes import BITS, Kind, width_bytes
 from ...protocol.errors import BaseMismatchError, CodecError
-from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
+from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, RegionTable
 from ..parallel import for_each
+from .renumbering import Lineage
 from .spans import Consecutive, Numbers, Spans, coarse, merged, overlaps, runs, size_of, spans_of, without
 
 Extent = tuple[int, int, int]
@@ -74,12 +75,6 @@ class _Geometry:
         sizes, file_sizes = self.table.size, np.array([file.size for file in layout.files], np.int64)
         self.regions = spans_of(np.cumsum(sizes) - sizes, sizes)
         self.files = spans_of(np.cumsum(file_sizes) - file_sizes, file_sizes)
-        kinds = np.fromiter((region.kind for file in layout.files for region in file.regions), np.int64, len(sizes))
-        self.kinds_and_sizes = np.column_stack((kinds, sizes))
-
-    def rows(self, first: int) -> Numbers:
-        """Return each region's address, kind and size, if the layout's bytes begin at the address `first`."""
-        return np.column_stack((first + self.regions[:, 0], self.kinds_and_sizes))
 
 
 class _Window:
@@ -281,19 +276,18 @@ class Replay:
     """
 
     def __init__(self, start: Layout, hops: Sequence[Hop], threads: int) -> None:
-        self.start = self.end = start
-        self._threads = threads
-        self._geometry = start.derived(_Geometry)  # of `end`
-        self._rows, self._free = self._geometry.rows(0), start.size
-        ids, named = Consecutive(np.arange(len(self._rows))), []
+        lineage = Lineage(start)
         for hop in hops:
-            before = ids
-            self.end = hop.before if hop.backward else hop.after
-            if hop.before.root() != hop.after.root():
-                ids = self._follow_regions(hop, ids)
-            named.append(before if hop.backward else ids)
-        self._addresses = self._rows[ids.whole(), 0]
-        self._patches = [_Patch(hop, own, self._rows, threads) for hop, own in zip(hops, named, strict=True)]
+            lineage.add(hop.before if hop.backward else hop.after, backward=hop.backward)
+        self.start, self.end = start, lineage.layouts[-1]
+        self._threads = threads
+        self._geometry = start.derived(_Geometry) if self.end.root() == start.root() else _Geometry(self.end)
+        self._rows = np.column_stack((np.cumsum(lineage.sizes) - lineage.sizes, lineage.kinds_and_sizes))
+        self._ids = lineage.ids[-1]
+        self._patches = [
+            _Patch(hop, before if hop.backward else after, self._rows, threads)
+            for hop, (before, after) in zip(hops, pairwise(lineage.ids), strict=True)
+        ]
 
     def reuse(self, other: Replay) -> None:
         """Take over what another replay has read of the same hops. Call it before the other methods."""
@@ -301,19 +295,6 @@ class Replay:
         for patch in self._patches:
             if patch.key in theirs:
                 patch.reuse(theirs[patch.key])
-
-    def _follow_regions(self, hop: Hop, before: Consecutive) -> Consecutive:
-        """Return the row of each region of `end`. Of several regions with one partner, the first follows it."""
-        olds, news = np.unique(np.array(match_regions(hop.before, hop.after), np.int64), return_index=True)
-        olds, news = olds[olds >= 0], news[olds >= 0]
-        sources, targets = (news, olds) if hop.backward else (olds, news)
-        self._geometry = _Geometry(self.end)
-        ids = np.full(len(self._geometry.regions), -1)
-        ids[targets] = before[sources]
-        added = self._geometry.rows(self._free)[ids < 0]
-        ids[ids < 0] = len(self._rows) + np.arange(len(added))
-        self._rows, self._free = np.concatenate((self._rows, added)), self._free + self.end.size
-        return Consecutive(ids)
 
     def needs(self, extents: Sequence[Extent]) -> list[Extent]:
         """Return what `make` reads of the first version for these extents of the last. Each lies within one block."""
@@ -366,8 +347,8 @@ class Replay:
         if (offsets < 0).any() or (asked[:, 1] > geometry.files[files, 1]).any():
             raise ValueError("an extent lies outside its file")
         owners, regions, common = overlaps(asked, geometry.regions)
-        within, addresses = common - geometry.regions[regions, :1], self._addresses[regions, None]
-        widths = _WIDTHS[geometry.kinds_and_sizes[regions, 0]]
+        within, rows = common - geometry.regions[regions, :1], self._rows[self._ids[regions]]
+        addresses, widths = rows[:, :1], _WIDTHS[rows[:, 1]]
         elements = within + np.column_stack((-(within[:, 0] % widths), -within[:, 1] % widths))
         pieces = np.column_stack((addresses + within, geometry.table.offset[regions] + within[:, 0]))
         return owners, pieces, merged(addresses + elements)
