@@ -1,28 +1,27 @@
 """Make an older version outside the slots.
 
-A stored chain from a snapshot or an earlier local copy is applied as in a slot. Otherwise the blocks come from the
-nearest copy at any version. Patches with several bands do not apply backwards, so the last resort is to fetch a chain.
+A stored chain from a snapshot or an earlier local copy is built as in a slot. Otherwise the blocks are copied as in a
+join. Patches with several bands do not apply backwards, so the last resort is to fetch a chain.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ...protocol.wire.layout import BLOCK_BYTES
+from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ...protocol.wire.manifest import Manifest, Transition
-from ...storage.block_table import block_table
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.base import BaseSource, verify_base
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, NotRetainedError, SlotGoneError
-from ...storage.files import Files, named, remove_tree
+from ...storage.files import Files, named
 from ...storage.pins import Checkout, VersionId
-from ...storage.slots.disk.relayout import make_anew
 from ...storage.slots.manager import Slot, StreamSlots
+from ...storage.slots.partial_copy import PartialCopy
 from ...storage.space import Space
 from ..client.errors import UnknownVersionError
 from ..config.schema import Config, Stream
@@ -30,11 +29,11 @@ from ..publish.bases import Bases
 from ..publish.context import PublishContext
 from ..replica import patch_supply
 from ..replica.building.builder import VersionBuilder
-from ..replica.building.patch_reader import read_digests
-from ..replica.copies import Copy
+from ..replica.copies import Copy, Distance
 from ..replica.replica import Replica
 from ..replica.schedule import wait_briefly
 from ..replica.upkeep.retention import Retention
+from ..replica.version_reader import Reading
 from ..runtime.threads import finish
 
 STALL_S: Final = patch_supply.STALL_S
@@ -81,60 +80,55 @@ class CheckoutBuilder:
             starts = {**pins, **starts}
             chain = self._driver.view.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
         manifest = self._driver.view.manifest(wanted.manifest)
-        if chain is None or not self._is_stored(chain):
+        if chain is None or any(self._driver.view.fetch_cost(patch) != 0 for patch in chain):
+            reach = Distance.SHARES if chain else Distance.FAR
             with contextlib.suppress(NotRetainedError):
-                return await self._read(replica, wanted, scratch / "files", {**pins, **bases}, within_site=bool(chain))
+                return await self._read(replica, wanted, scratch / "files", {**pins, **bases}, reach)
         if chain is None or manifest is None:
             raise _not_retained(wanted)
         start = chain[0].source if chain else wanted.manifest
-        async with contextlib.AsyncExitStack() as stack:
-            await stack.enter_async_context(_stored(replica.reader.patches, wanted, chain))
-            if chain:
-                digests: bytes | None = await asyncio.to_thread(read_digests, self._context.store, chain[-1])
-            else:
-                digests = await replica.metadata.digests_of(wanted.manifest)
-            layout = slots[start].layout if start in slots else await replica.metadata.layout_of(start)
-            if digests is None or (start and layout is None):
-                raise _not_retained(wanted)
 
-            def build() -> Checkout:
-                with contextlib.ExitStack() as held:
-                    if start in slots:
-                        held.enter_context(replica.slots.hold(slots[start]))
-                    base = held.enter_context(BaseSource(starts[start], layout, start, Files())) if layout else None
-                    return self._materialize(wanted, manifest, chain, base, digests, scratch)
+        def build(layout: Layout | None, digests: bytes) -> Checkout:
+            with contextlib.ExitStack() as held:
+                if start in slots:
+                    held.enter_context(replica.slots.hold(slots[start]))
+                base = held.enter_context(BaseSource(starts[start], layout, start, Files())) if layout else None
+                return self._materialize(wanted, manifest, chain, base, digests, scratch)
 
-            stack.callback(replica.schedule.slot_freed)
-            return await finish(asyncio.to_thread(build))
-
-    def _is_stored(self, chain: Sequence[Transition]) -> bool:
-        return all(self._driver.view.fetch_cost(patch) == 0 for patch in chain)
+        with replica.reader.patches.keeping(chain):
+            try:
+                await replica.reader.patches.fetch(chain)
+                _, digests = await replica.reader.metadata(wanted.manifest)
+                layout = slots[start].layout if start in slots else await replica.metadata.layout_of(start)
+                if start and layout is None:
+                    raise _not_retained(wanted)
+                return await finish(asyncio.to_thread(build, layout, digests))
+            except NotRetainedError:
+                raise _not_retained(wanted) from None
+            except (ChunkMissingError, ChunkCorruptError):
+                await replica.reader.patches.find_lost(chain)
+                raise
+            finally:
+                replica.schedule.slot_freed()
 
     async def _read(
-        self, replica: Replica, wanted: VersionId, folder: Path, starts: Mapping[bytes, Path], *, within_site: bool
+        self, replica: Replica, wanted: VersionId, folder: Path, starts: Mapping[bytes, Path], reach: Distance
     ) -> Checkout:
         """Write the version's blocks from the nearest copies, also later ones. Raises NotRetainedError."""
-        copies = await local_copies(replica, starts)
-        async with replica.reader.reading(wanted.manifest, within_site=within_site) as reading:
-            layout, size, files = reading.layout, replica.reader.window_blocks, Files()
-            blocks, reading.later_bytes = block_table(layout).tolist(), max(0, layout.size - size * BLOCK_BYTES)
+        copies, size = await local_copies(replica, starts), replica.reader.window_blocks
+        async with replica.reader.reading(wanted.manifest, max(0, wanted.size_bytes - size * BLOCK_BYTES)) as reading:
+            with named(folder), contextlib.closing(PartialCopy(folder, replica.threads)) as copy:
+                await finish(asyncio.to_thread(self._allocate, copy, reading, wanted))
+                while blocks := copy.missing(size):
+                    if await reading.blocks(blocks, copy.write, copies, reach):
+                        await finish(asyncio.to_thread(copy.remove))
+                        raise NotRetainedError(f"no copy gives all blocks of version {wanted.version}")
+                await finish(asyncio.to_thread(copy.detach))
+        return Checkout(wanted, folder, reading.layout, reading.digests)
 
-            def allocate() -> None:
-                with self._space.reserve(folder.parent, layout.size, f"a copy of version {wanted.version}"):
-                    for file in layout.files:
-                        make_anew(files, folder / file.path, file.size)
-
-            def write(number: int, data: memoryview) -> None:
-                with named(folder), (folder / layout.files[blocks[number][0]].path).open("r+b") as file:
-                    file.seek(blocks[number][1])
-                    file.write(data)
-
-            await finish(asyncio.to_thread(allocate))
-            for at in range(0, len(blocks), size):
-                if await reading.blocks(range(at, min(at + size, len(blocks))), write, copies):
-                    await finish(asyncio.to_thread(remove_tree, files, folder))
-                    raise NotRetainedError(f"no copy gives all blocks of version {wanted.version}")
-        return Checkout(wanted, folder, layout, reading.digests)
+    def _allocate(self, copy: PartialCopy, reading: Reading, wanted: VersionId) -> None:
+        with self._space.reserve(copy.directory.parent, reading.layout.size, f"a copy of version {wanted.version}"):
+            copy.open(wanted.manifest, reading.layout, reading.digests)
 
     def _materialize(
         self,
@@ -165,22 +159,6 @@ async def local_copies(replica: Replica, directories: Mapping[bytes, Path]) -> l
     """Describe checkpoint directories by manifest digest, as far as their layouts are stored."""
     layouts = {name: await replica.metadata.layout_of(name) for name in directories}
     return [Copy.of_files(name, directories[name], layout) for name, layout in layouts.items() if layout]
-
-
-@contextlib.asynccontextmanager
-async def _stored(
-    patches: patch_supply.PatchSupply, wanted: VersionId, chain: Sequence[Transition]
-) -> AsyncIterator[None]:
-    """Fetch a chain and keep it while the context lasts."""
-    with patches.keeping(chain):
-        try:
-            await patches.fetch(chain)
-            yield
-        except NotRetainedError:
-            raise _not_retained(wanted) from None
-        except (ChunkMissingError, ChunkCorruptError):
-            await patches.find_lost(chain)
-            raise
 
 
 async def _starting_slots(replica: Replica) -> dict[bytes, Slot]:

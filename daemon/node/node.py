@@ -439,7 +439,8 @@ class Node:
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         holds = StreamHolds(made, self.driver, self._catalog, self._history, self._held_copies)
         self.replicas[stream], self.service.holds[stream] = made, holds
-        upkeep = Scrubber(made, every_s=storage.verify_every_s, share=storage.upkeep_share)
+        bases = None if self._key is None else Bases(self._context, made, options).copies
+        upkeep = Scrubber(made, every_s=storage.verify_every_s, share=storage.upkeep_share, bases=bases)
         self.upkeeps[stream] = upkeep
         made.start()
         jobs = [
@@ -463,7 +464,6 @@ class Node:
                 self._chores,
             )
             self._anchors[stream] = anchors
-            upkeep.bases = Bases(self._context, made, options).copies
             jobs.append(anchors.run())
         self._stream_tasks[stream] = [self._tasks.create_task(job) for job in jobs]
         self.service.stream_appeared()

@@ -11,6 +11,7 @@ import numpy as np
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...storage.checkpoint.mapped_files import Bytes, RegionTable
 from ...storage.errors import NotRetainedError
+from ..replica.copies import Distance
 from ..replica.version_reader import Reading
 
 MAX_THREADS: Final = 4
@@ -49,6 +50,7 @@ class EarlierVersion:
         def put(_file: int, offset: int, data: memoryview) -> None:
             out[offset - start : offset - start + len(data)] = np.frombuffer(data, np.uint8)
 
-        if asyncio.run_coroutine_threadsafe(self._reading.ranges([(file, start, size)], put), self._loop).result():
+        reading = self._reading.ranges([(file, start, size)], put, Distance.LOCAL)
+        if asyncio.run_coroutine_threadsafe(reading, self._loop).result():
             raise NotRetainedError(f"the stored patches do not give the earlier {self.layout.files[file].path}")
         return out

@@ -479,7 +479,6 @@ class Snapshots:
             return Parent(stack.enter_context(base), digests, checks, new_checks=None if checks else bytearray())
         self._tried = target.order
         reading = await stack.enter_async_context(self._replica.reader.reading(anchor.source))
-        reading.only_local = True
         return Parent(EarlierVersion(reading), digests, checks)
 
     def _open_base(self, anchor: Anchor, source: Transition) -> BaseSource | None:

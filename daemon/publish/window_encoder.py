@@ -75,7 +75,6 @@ class _Side:
 
     def __init__(self, reading: Reading) -> None:
         self.reading = reading
-        reading.later_bytes = reading.layout.size
         self.blocks: Mapping[int, memoryview] = {}
 
     async def load(self, numbers: set[int], copies: Sequence[Copy]) -> None:

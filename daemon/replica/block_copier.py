@@ -44,18 +44,21 @@ _LEADER_RATE: Final = 4 << 20
 _PROBE_S: Final = 600.0
 _PROBE_BLOCKS: Final = 16
 _PROBE_GAIN: Final = 4
-"""At this interval, a waiting host fetches so many blocks itself. It stops waiting if that is so many times faster."""
+"""A waiting host regularly fetches a few blocks itself, and stops waiting if that is _PROBE_GAIN times faster."""
 
 _GUESSES: Final = 3
 """Node records lag behind the slots, so after a refusal this many of the newest versions are tried as well."""
 
 
 class _Run(NamedTuple):
-    """Blocks that can be made from the blocks `needs`, which the partial copy has at the version `source`."""
+    """Blocks that can be made from the blocks `needs`, which the partial copy has at an earlier version."""
 
-    source: bytes
     blocks: list[int]
     needs: frozenset[int]
+
+
+_Runs = dict[bytes, list[_Run]]
+"""The runs that are still to be made, for each earlier version that has been planned."""
 
 
 class BlockCopier:
@@ -68,14 +71,12 @@ class BlockCopier:
         self._stream = replica.stream
         self._reader = replica.reader
         self._copy = replica.reader.partial
-        self._runs: list[_Run] = []
-        self._planned: set[bytes] = set()  # the earlier versions whose blocks are in `_runs`
         self._of_joiners: dict[bytes, None] = {}  # the latest versions of the neighbors' partial copies
         self._passed_over: set[bytes] = set()
         self._has_stalled = False
         self._timed = b""  # the key of the leader, whose blocks since `_probed_s` are counted in `_gained`
         self._probed_s, self._gained = 0.0, 0
-        self._progress_s = self._window_s = time.monotonic()
+        self._progress_s = 0.0  # when a block last came or, from a leader, a whole window
 
     # -- sources --------------------------------------------------------------------------------------------
 
@@ -178,11 +179,8 @@ class BlockCopier:
         manifest, copy, known = self.manifest(name), self._copy, self._view.records.manifests
         self._driver.follow_partial(self._stream, min({name} | copy.versions() & known.keys(), key=self.order))
         layout, digests = await self._reader.metadata(name)
-        if layout != copy.layout:  # the blocks get other numbers
-            self._runs, self._planned = [], set()
         async with self._replica.exclusive():
             await finish(asyncio.to_thread(copy.open, name, layout, digests))
-        self._planned.discard(name)
         head = Head(self._stream, manifest.epoch, manifest.version, name)
         self._driver.set_joining(self._stream, head, needs_one_band=bool(copy.versions() - {name}))
         self.show_progress()
@@ -198,43 +196,47 @@ class BlockCopier:
 
     async def complete(self) -> None:
         """Return once every block is of one version, and verified."""
-        self._progress_s = self._window_s = time.monotonic()
+        self._progress_s, runs = time.monotonic(), _Runs()
         while True:
-            await self._plan_runs()
+            for source in self._copy.versions() - runs.keys() - {self._copy.manifest}:
+                runs[source] = await self._plan_runs(source)
             async with self._reader.reading(self._copy.manifest) as reading:
-                target = await self._fill(reading)
+                target = await self._fill(reading, runs)
             if target:
                 await self.aim_at(target)
+                runs.pop(target, None)
+                if self._copy.layout != reading.layout:  # the blocks have other numbers
+                    runs.clear()
             elif await finish(asyncio.to_thread(self._copy.verify)):
                 return
 
-    async def _fill(self, reading: Reading) -> bytes:
+    async def _fill(self, reading: Reading, runs: _Runs) -> bytes:
         """Write the missing blocks, then the outdated ones. Returns another version if the copy must go on there."""
         copy, size, refusals = self._copy, self._reader.window_blocks, 0
-        reading.later_bytes = copy.layout.size
-        while (blocks := copy.missing(size)) or self._runs:
+        while (blocks := copy.missing(size)) or any(runs.values()):
             copies, leader = list(self._copies(guessing=refusals > 0)), self._leader()
             if (key := leader.node_key if leader else b"") != self._timed:
                 self._timed, self._probed_s, self._gained = key, time.monotonic(), 0
+                self._progress_s = self._progress_s if leader else time.monotonic()
             if blocks and leader is not None and time.monotonic() - self._probed_s > _PROBE_S:
                 await self._probe(reading, leader)
                 continue
             if not blocks:
-                source, blocks, _ = self._runs.pop(0)
-                blocks = copy.held_at(source, blocks)
+                source = next(name for name, own in runs.items() if own)
+                blocks = copy.held_at(source, runs[source].pop(0).blocks)
                 copies.append(Copy(source, name="partial", read=partial(copy.read, source)))
-            needed = set[int]().union(*(run.needs.intersection(blocks) for run in self._runs))
+            needed = set[int]().union(*(run.needs.intersection(blocks) for own in runs.values() for run in own))
             await finish(asyncio.to_thread(copy.set_aside, needed))
-            reading.within_site = leader is not None or self._is_near()
-            left = await reading.blocks(blocks, copy.write, copies)
+            reach = Distance.SHARES if leader is not None or self._is_near() else Distance.FAR
+            left = await reading.blocks(blocks, copy.write, copies, reach)
             self._gained += len(blocks) - len(left)
             copy.give_up(left)
-            copy.release(lambda block: any(block in run.needs for run in self._runs))
+            copy.release(lambda block: any(block in run.needs for own in runs.values() for run in own))
             self.show_progress()
-            if len(left) < len(blocks):
+            if not left or (leader is None and len(left) < len(blocks)):
                 self._progress_s = time.monotonic()
             if not left:
-                refusals, self._window_s = 0, time.monotonic()
+                refusals = 0
                 continue
             refusals += 1
             self._check_progress(leader)
@@ -246,7 +248,6 @@ class BlockCopier:
     async def _probe(self, reading: Reading, leader: NodeRecord) -> None:
         """Compare the leader's rate with this host's own, on the blocks that the leader will fetch last."""
         blocks, began_s = self._copy.missing(len(block_table(reading.layout)))[-_PROBE_BLOCKS:], time.monotonic()
-        reading.within_site = False
         count = len(blocks) - len(await reading.blocks(blocks, self._copy.write))
         now_s = time.monotonic()
         if count * (began_s - self._probed_s) > _PROBE_GAIN * self._gained * (now_s - began_s):
@@ -255,38 +256,34 @@ class BlockCopier:
 
     def _check_progress(self, leader: NodeRecord | None) -> None:
         """Turn to the next kind of source if this one has stalled. Raises StorageError after the last."""
-        now_s = time.monotonic()
+        window_bytes = self._reader.window_blocks * BLOCK_BYTES if leader and self._partial_of(leader) else 0
+        if time.monotonic() - self._progress_s <= STALL_S + window_bytes / _LEADER_RATE:
+            return
         if leader is not None:
-            window_bytes = self._reader.window_blocks * BLOCK_BYTES if self._partial_of(leader) else 0
-            if now_s - self._window_s > STALL_S + window_bytes / _LEADER_RATE:
-                self._passed_over.add(leader.node_key)
-                self._window_s = now_s
-            self._progress_s = now_s
-        elif now_s - self._progress_s > STALL_S:
-            if not self._is_near():
-                version = self.manifest(self._copy.manifest).version
-                raise StorageError(f"no connected peer serves blocks of version {version}")
-            self._has_stalled, self._progress_s = True, now_s
+            self._passed_over.add(leader.node_key)
+        elif self._is_near():
+            self._has_stalled = True
+        else:
+            raise StorageError(f"no connected peer serves blocks of version {self.order(self._copy.manifest)[1]}")
+        self._progress_s = time.monotonic()
 
-    async def _plan_runs(self) -> None:
-        """Plan the last pass. Blocks that it cannot make count as missing, so they are fetched before it begins."""
+    async def _plan_runs(self, source: bytes) -> list[_Run]:
+        """Plan the last pass over the blocks of `source`. Those that it cannot make are fetched before it begins."""
         copy, size = self._copy, self._reader.window_blocks
-        for source in copy.versions() - self._planned - {copy.manifest}:
-            self._planned.add(source)
-            blocks, runs = copy.held_at(source), list[_Run]()
-            with suppress(NotRetainedError):
-                async with self._reader.replay(source, copy.manifest) as replay:
-                    for at in range(0, len(blocks), size):
-                        runs += await finish(asyncio.to_thread(_runs, copy, replay, source, blocks[at : at + size]))
-            copy.give_up(set(blocks).difference(*(run.blocks for run in runs)))
-            self._runs += runs
+        blocks, runs = copy.held_at(source), list[_Run]()
+        with suppress(NotRetainedError):
+            async with self._reader.replay(source, copy.manifest) as replay:
+                for at in range(0, len(blocks), size):
+                    runs += await finish(asyncio.to_thread(_runs, copy, replay, source, blocks[at : at + size]))
+        copy.give_up(set(blocks).difference(*(run.blocks for run in runs)))
+        return runs
 
 
 def _runs(copy: PartialCopy, replay: Replay, source: bytes, blocks: list[int]) -> list[_Run]:
-    """Leave out the blocks that share a record with several bands with a block of another version. Blocks."""
+    """Group blocks into runs. A block is left out if a record with several bands needs old bytes that are not here."""
     extents = replay.needs([(file, at, size) for file, at, size in block_table(copy.layout)[blocks].tolist()])
     needs = {copy.locate(source, file, offset) for file, offset, _ in extents}
     if None not in needs:
-        return [_Run(source, blocks, frozenset(block for block in needs if block is not None))]
+        return [_Run(blocks, frozenset(block for block in needs if block is not None))]
     half = len(blocks) // 2
     return _runs(copy, replay, source, blocks[:half]) + _runs(copy, replay, source, blocks[half:]) if half else []

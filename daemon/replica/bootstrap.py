@@ -211,7 +211,7 @@ class Bootstrap:
 
     async def _join(self, base: PartialBase | None = None) -> None:
         driver, replica, copy = self._driver, self._replica, self._copy
-        copier, resumed = self._copier, None
+        copier, resumed = BlockCopier(replica, driver), None  # it forgets which sources stalled in earlier attempts
         try:
             if replica.before_build:
                 await replica.before_build(None)
@@ -241,7 +241,6 @@ class Bootstrap:
             await finish(asyncio.to_thread(copy.remove))
         finally:
             self._has_failed = resumed is None or copy.present <= resumed
-            self._copier = BlockCopier(replica, driver)
             copy.close()
             driver.set_joining(self._stream, None)
             driver.view.joins.pop(self._stream, None)

@@ -56,7 +56,7 @@ Made = dict[int, memoryview]
 
 _THREAD_BLOCKS: Final = 16
 _MOST_BLOCKS: Final = 128
-"""A window has so many blocks for each thread, and so many at most. A read needs about twice that in memory."""
+"""A window's blocks for each thread, and their upper limit. A read needs about two windows of memory."""
 
 _TRIES: Final = 6
 """A window is asked of at most this many copies at each distance, besides those that the site had at first."""
@@ -108,30 +108,22 @@ class VersionReader:
             yield await self.prepare(source, path)
 
     @asynccontextmanager
-    async def reading(self, manifest: bytes, *, within_site: bool = False) -> AsyncIterator[Reading]:
-        """Read a version in several calls, which share the preparation of its patches. Raises NotRetainedError."""
+    async def reading(self, manifest: bytes, later_bytes: int | None = None) -> AsyncIterator[Reading]:
+        """Read a version in several calls, which share the preparation of its patches. Raises NotRetainedError.
+
+        `later_bytes` estimates what is read after any one call, and defaults to the whole version. The more it is, the
+        longer a chain from a near copy is worth preparing.
+        """
+        layout, digests = await self.metadata(manifest)
         with ExitStack() as kept:
-            yield Reading(self, manifest, *await self.metadata(manifest), kept, within_site=within_site)
+            yield Reading(self, manifest, layout, digests, kept, layout.size if later_bytes is None else later_bytes)
 
     async def blocks(
-        self,
-        manifest: bytes,
-        numbers: Iterable[int],
-        sink: Sink,
-        *,
-        within_site: bool = False,
-        copies: Sequence[Copy] = (),
+        self, manifest: bytes, numbers: Iterable[int], sink: Sink, *, within_site: bool = False
     ) -> list[int]:
-        """Do `Reading.blocks` once. Raises NotRetainedError if nobody has the version's metadata."""
-        async with self.reading(manifest, within_site=within_site) as reading:
-            return await reading.blocks(numbers, sink, copies)
-
-    async def ranges(
-        self, manifest: bytes, extents: Iterable[Extent], sink: RangeSink, *, copies: Sequence[Copy] = ()
-    ) -> list[Extent]:
-        """Do `Reading.ranges` once. Raises NotRetainedError if nobody has the version's metadata."""
-        async with self.reading(manifest) as reading:
-            return await reading.ranges(extents, sink, copies)
+        """Call `Reading.blocks` once. Raises NotRetainedError if nobody has the version's metadata."""
+        async with self.reading(manifest, later_bytes=0) as reading:
+            return await reading.blocks(numbers, sink, reach=Distance.SHARES if within_site else Distance.FAR)
 
     # -- for `Reading` --------------------------------------------------------------------------------------
 
@@ -208,55 +200,47 @@ class Reading:
     """One version that is being read. One call at a time."""
 
     def __init__(
-        self,
-        reader: VersionReader,
-        manifest: bytes,
-        layout: Layout,
-        digests: bytes,
-        kept: ExitStack,
-        *,
-        within_site: bool,
+        self, reader: VersionReader, manifest: bytes, layout: Layout, digests: bytes, kept: ExitStack, later_bytes: int
     ) -> None:
         self.manifest = manifest
         self.layout = layout
         self.digests = digests
         self._reader = reader
         self._kept = kept
-        self.within_site = within_site
-        self.only_local = False
-        self.later_bytes = 0
-        """What later calls will read. The more, the longer a chain from a near copy is worth preparing."""
+        self._later_bytes = later_bytes
         self._replays: dict[bytes, tuple[Replay, bytes]] = {}  # by source, with its digest table if that is needed
         self._history: Replay | None = None
         self._unreachable: dict[bytes, float] = {}  # by source, until when
         self._attempts: set[bytes] = set()
 
-    async def blocks(self, numbers: Iterable[int], sink: Sink, copies: Sequence[Copy] = ()) -> list[int]:
+    async def blocks(
+        self, numbers: Iterable[int], sink: Sink, copies: Sequence[Copy] = (), reach: Distance = Distance.FAR
+    ) -> list[int]:
         """Pass verified blocks to `sink(number, data)`, and return the numbers of those that no copy gave.
 
         `sink` may block, and runs in several threads at once. What it raises ends the call. `copies` are further local
-        copies, besides the slots.
+        copies, besides the slots. No copy beyond `reach` is asked.
         """
         wanted = sorted(set(numbers))
-        extents = dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
-        return await self._read(
-            {n: (file, at, size) for n, (file, at, size) in extents.items()}, sink, copies, whole=True
-        )
+        extents: Wanted = dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
+        return await self._read(extents, sink, copies, reach, whole=True)
 
-    async def ranges(self, extents: Iterable[Extent], sink: RangeSink, copies: Sequence[Copy] = ()) -> list[Extent]:
+    async def ranges(self, extents: Iterable[Extent], sink: RangeSink, reach: Distance = Distance.FAR) -> list[Extent]:
         """Do what `blocks` does for any extents, which are cut at the blocks' borders, but verify nothing.
 
         The caller checks the whole that it makes of them, and falls back to `blocks`.
         """
         pieces = [piece for extent in sorted(extents) for piece in within_blocks(*extent)]
         missing = await self._read(
-            dict(enumerate(pieces)), lambda n, data: sink(*pieces[n][:2], data), copies, whole=False
+            dict(enumerate(pieces)), lambda n, data: sink(*pieces[n][:2], data), (), reach, whole=False
         )
         return [pieces[number] for number in missing]
 
-    async def _read(self, extents: Wanted, sink: Sink, copies: Sequence[Copy], *, whole: bool) -> list[int]:
+    async def _read(
+        self, extents: Wanted, sink: Sink, copies: Sequence[Copy], reach: Distance, *, whole: bool
+    ) -> list[int]:
         """Read numbered extents a window at a time. If they are `whole` blocks, each is verified."""
-        missing, size_bytes = list[int](), self.later_bytes + sum(size for *_, size in extents.values())
+        missing, size_bytes = list[int](), self._later_bytes + sum(size for *_, size in extents.values())
         for left in _windows(extents, self._reader.window_blocks):
             tried, tries = set[Copy](), Counter[Distance]()
             tries[Distance.SITE] -= sum(each.distance is Distance.SITE for each in self._reader.copies(self.manifest))
@@ -266,9 +250,7 @@ class Reading:
                     copy: paths.costs[copy.manifest] + size_bytes * copy.distance // Distance.FAR
                     for copy in (*copies, *self._reader.copies(self.manifest))
                     if copy.manifest in paths.costs and copy not in tried and tries[copy.distance] < _TRIES
-                    if self._unreachable.get(copy.manifest, 0) <= began_s
-                    if not (self.within_site and copy.distance is Distance.FAR)
-                    if not self.only_local or copy.distance is Distance.LOCAL
+                    if copy.distance <= reach and self._unreachable.get(copy.manifest, 0) <= began_s
                 }
                 if not costs:
                     break
@@ -353,7 +335,7 @@ class Reading:
 
 
 def _windows(extents: Wanted, blocks: int) -> Iterator[Wanted]:
-    """Cut rising extents into groups that each lie in so many blocks."""
+    """Split sorted extents into groups that each touch at most `blocks` blocks."""
     by_block = groupby(extents.items(), lambda each: (each[1][0], each[1][1] // BLOCK_BYTES))
     while window := dict(each for _, own in islice(by_block, blocks) for each in own):
         yield window

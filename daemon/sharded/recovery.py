@@ -276,8 +276,7 @@ class ShareRecovery:
         futile = 0
         if draft.missing():
             await within(2 * HEAD_START_S, self._meet_neighbors())
-        async with self._reader.reading(self._grant.parent) as reading:
-            reading.later_bytes = self.left()[0]
+        async with self._reader.reading(self._grant.parent, later_bytes=self.left()[0]) as reading:
             async for window in self._windows(draft, draft.missing()):
                 window.drop(await reading.ranges(window.extents, window.write))
                 await _in_thread(draft.keep, window, is_verified=False)
@@ -290,8 +289,7 @@ class ShareRecovery:
         wrong = set(unpack_as(verdict, list[int], limit=len(verdict)) if verdict else every_block)
         doubted = await _in_thread(draft.judge, wrong)
         try:
-            async with self._reader.reading(self._grant.parent) as reading:
-                reading.later_bytes = self.left()[0]
+            async with self._reader.reading(self._grant.parent, later_bytes=self.left()[0]) as reading:
                 async for window in self._windows(draft, draft.missing()):
                     numbers = await _in_thread(draft.blocks_needed, window, doubted, wrong)
                     window.drop(blocks=await reading.blocks(numbers, window.write_block))

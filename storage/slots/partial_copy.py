@@ -179,6 +179,12 @@ class PartialCopy:
         self._mapped.check()
         return bool(self._present.all())
 
+    def detach(self) -> None:
+        """Close the copy, and leave only the version's own files. Raises SlotDamagedError if a write was lost."""
+        self._mapped.check()
+        self.close()
+        remove_file(self._files, self.directory / _MANIFEST_NAME)
+
     def close(self) -> None:
         """Unmap the files and leave them on disk."""
         self._mapped.close()

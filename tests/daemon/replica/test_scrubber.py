@@ -54,7 +54,7 @@ async def test_a_routine_check_reports_no_progress(root, tmp_path, monkeypatch):
         await head.settled(STREAM, 1)
         waiting, go_on = held_up(head.node.replicas[STREAM].slots, monkeypatch)
         upkeep = head.node.upkeeps[STREAM]
-        checking = asyncio.create_task(upkeep._check(head.node.replicas[STREAM].current(), repair=True))
+        checking = asyncio.create_task(upkeep._check(head.node.replicas[STREAM].current(), {}, repair=True))
         await until(waiting.is_set)
         assert head.node.service.status(STREAM).progress is None
         go_on.set()

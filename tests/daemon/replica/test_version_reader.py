@@ -129,7 +129,8 @@ async def test_a_range_costs_only_its_own_bytes(fleet):
     await fleet.trainer.stop()
     reader, got, before = fleet.head.node.replicas["s"].reader, {}, received(fleet.head, "wan")
     extents = [(0, 100, 1000), (0, SIZE - 3000, 2000)]
-    assert await reader.ranges(fleet.names[3], extents, lambda _, at, data: got.update({at: bytes(data)})) == []
+    async with reader.reading(fleet.names[3], later_bytes=0) as reading:
+        assert await reading.ranges(extents, lambda _, at, data: got.update({at: bytes(data)})) == []
     assert got == {at: DATA[3][at : at + size] for _, at, size in extents}
     assert received(fleet.head, "wan") - before == 2000, "the first range is in the head's own share"
 
