@@ -49,10 +49,8 @@ def compile_kernels(*, targets: tuple[str, ...], as_json: bool) -> None:
             for name, result in results.items():
                 while wait([result], REMIND_S).not_done:
                     click.echo(f"compiling kernels: {_progress(batches)}", err=True)
-                if as_json:
-                    console.print_json({"target": name, "result": result.result()})
-                else:
-                    click.echo(f"{name}: {result.result()}")
+                text = f"{name}: {result.result()}"
+                console.print_result({"target": name, "result": result.result()}, text, as_json=as_json)
         finally:  # the pool waits for its threads, even after a signal
             for batch in batches.values():
                 batch.cancel()

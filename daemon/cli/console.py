@@ -24,6 +24,14 @@ def printable(text: str) -> str:
     return re.sub(rf"[\x00-\x1f\ud800-\udfff{_BIDI_AND_C1}]", lambda match: ascii(match[0])[1:-1], text)
 
 
+def print_result(value: Any, text: str, *, as_json: bool) -> None:
+    """Print a command's result: `value` under --json, and `text` otherwise."""
+    if as_json:
+        print_json(value)
+    else:
+        click.echo(text)
+
+
 def print_json(value: Any) -> None:
     """One JSON document to standard output: indented on a terminal, one line elsewhere."""
     import msgspec

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -216,7 +217,10 @@ staging = click.option(
     type=click.Path(path_type=Path),
     help="Directory for temporary files that the daemon reads.  [default: beside the weights]",
 )
+address_list = partial(click.option, multiple=True, metavar="HOST:PORT", callback=addresses)
+peer_listen = partial(click.option, type=LISTEN, metavar="HOST:PORT", callback=addresses)
 json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+json_log = click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
 stream = click.option(
     "--stream",
     required=True,

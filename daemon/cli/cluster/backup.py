@@ -46,10 +46,8 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool, small: bool = 
     if file.exists() and not force:
         raise BadInputError(f"{file}: already exists; choose another name, or pass --force")
     write_private(file, data)
-    if as_json:
-        console.print_json({"file": str(file), "size_bytes": len(data)})
-    else:
-        click.echo(f"wrote {file}; it contains private keys, so store it safely")
+    text = f"wrote {file}; it contains private keys, so store it safely"
+    console.print_result({"file": str(file), "size_bytes": len(data)}, text, as_json=as_json)
 
 
 def moved_options(command: Callable[..., None]) -> Callable[..., None]:

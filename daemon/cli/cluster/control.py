@@ -50,10 +50,7 @@ def grant(*, node: str, as_json: bool, home: Home, socket: Path | None) -> None:
     client = client_of(home, socket)
     name = keys.node_id(node, [bytes.fromhex(each.node) for each in client.peers()]).hex()
     client._set_controller(name, granted=True)  # noqa: SLF001
-    if as_json:
-        console.print_json({"node": name, "granted": True})
-    else:
-        click.echo(f"node {name} may control generation")
+    console.print_result({"node": name, "granted": True}, f"node {name} may control generation", as_json=as_json)
 
 
 @control.command()
@@ -77,10 +74,8 @@ def withdraw(*, node: str, as_json: bool, home: Home, socket: Path | None) -> No
             )
     if name.hex() not in before.grants:
         raise BadInputError(f"this node has made no grant to {name.hex()}", remedy="see 'patchswarm control list'")
-    if as_json:
-        console.print_json({"node": name.hex(), "granted": False})
-    else:
-        click.echo(f"node {name.hex()} may no longer control generation")
+    text = f"node {name.hex()} may no longer control generation"
+    console.print_result({"node": name.hex(), "granted": False}, text, as_json=as_json)
 
 
 def _reasons(controller: Controller) -> str:

@@ -27,16 +27,9 @@ from .. import options, sections
 @click.option("--keep-copy", is_flag=True, help="Keep a copy of the stream, which outlasts the trainer and the hosts.")
 @click.option("--site", required=True, metavar="NAME", callback=options.site, help="This node's location.")
 @click.option("--listen", default="0.0.0.0:7340", type=options.LISTEN, help="Address for peer connections.")
-@click.option(
-    "--advertise",
-    required=True,
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="Address that peers dial; repeatable.",
-)
+@options.address_list("--advertise", required=True, help="Address that peers dial; repeatable.")
 @options.home
-@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+@options.json_log
 def head(*, home: Home, prefix: str, as_json: bool, **given: Any) -> None:
     """Run the head in a pod of the Helm chart.
 

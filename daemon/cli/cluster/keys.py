@@ -75,10 +75,8 @@ def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
     if own.publisher_key is not None and not as_json:
         _remind_of_backup()
     key = ca.node_id(issuing.key.public_key().public_bytes_raw())
-    if as_json:
-        console.print_json({"issuing_key": key.hex(), "not_after": issuing.not_after.timestamp()})
-        return
-    click.echo(f"issuing key {key.hex()} is valid until {issuing.not_after:%Y-%m-%d}; start the daemon")
+    text = f"issuing key {key.hex()} is valid until {issuing.not_after:%Y-%m-%d}; start the daemon"
+    console.print_result({"issuing_key": key.hex(), "not_after": issuing.not_after.timestamp()}, text, as_json=as_json)
 
 
 @click.group()
@@ -103,10 +101,8 @@ def confirm(*, home: Home, as_json: bool) -> None:
     if was_restored := (marker := home.root / RESTORED).exists():
         marker.unlink(missing_ok=True)
         sync_folder(home.root)
-    if as_json:
-        console.print_json({"confirmed": was_restored})
-    else:
-        click.echo("this head goes on from the versions that it knows" if was_restored else "nothing to confirm")
+    text = "this head goes on from the versions that it knows" if was_restored else "nothing to confirm"
+    console.print_result({"confirmed": was_restored}, text, as_json=as_json)
 
 
 @publisher.command()
@@ -138,10 +134,8 @@ def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> Non
             f"If this was a typo, adopt the right one and run 'patchswarm stream delete {stream}'",
             err=True,
         )
-    if as_json:
-        console.print_json({"stream": stream, "epoch": epoch})
-        return
-    click.echo(f"this node publishes {stream} in epoch {epoch}; start the daemon, and wait until it is up to date")
+    text = f"this node publishes {stream} in epoch {epoch}; start the daemon, and wait until it is up to date"
+    console.print_result({"stream": stream, "epoch": epoch}, text, as_json=as_json)
 
 
 @publisher.command()

@@ -44,21 +44,8 @@ _socket = click.option(
 )
 @options.home
 @_site
-@click.option(
-    "--listen",
-    required=True,
-    type=options.LISTEN,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="Address for peer connections.",
-)
-@click.option(
-    "--advertise",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="Address that peers dial, if it is not the listen address; repeatable.",
-)
+@options.peer_listen("--listen", required=True, help="Address for peer connections.")
+@options.address_list("--advertise", help="Address that peers dial, if it is not the listen address; repeatable.")
 @click.option(
     "--ca-dir",
     metavar="DIR",
@@ -120,27 +107,17 @@ def init(
     },
 )
 @click.argument("token", envvar=f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN")
-@click.option(
+@options.address_list(
     "--address",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
     help="Where a head that has moved is, or another issuer; repeatable. It also applies to a home that has joined.",
 )
 @options.home
 @_site
-@click.option(
-    "--listen",
-    type=options.LISTEN,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="Address for peer connections; '' to only dial out.  [default: every interface, port 7340]",
+@options.peer_listen(
+    "--listen", help="Address for peer connections; '' to only dial out.  [default: every interface, port 7340]"
 )
-@click.option(
+@options.address_list(
     "--advertise",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
     help="Address that peers dial; repeatable.  "
     "[default: the listen address, or the local address that reaches the head]",
 )
@@ -356,10 +333,7 @@ def invite(
     if withdraw is not None:
         withdraw = _withdraw(home, withdraw)
         keys.mirror_change(home)
-        if as_json:
-            console.print_json({"withdrawn": withdraw})
-        else:
-            click.echo(f"invite {withdraw} is withdrawn")
+        console.print_result({"withdrawn": withdraw}, f"invite {withdraw} is withdrawn", as_json=as_json)
         return
     if listing:
         members, now_s = read_gossip(Identity.load(home), home).members, time.time()
@@ -448,10 +422,8 @@ def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
     node_id, announced = decommission.leave(home, force=force)
     if not announced:
         click.echo("warning: no other node could be told; they list this one as offline for a day", err=True)
-    if as_json:
-        console.print_json({"node": node_id.hex(), "announced": announced})
-    else:
-        click.echo(f"node {node_id.hex()} left the cluster; its keys and weights are deleted")
+    text = f"node {node_id.hex()} left the cluster; its keys and weights are deleted"
+    console.print_result({"node": node_id.hex(), "announced": announced}, text, as_json=as_json)
 
 
 def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, Path]:

@@ -87,10 +87,10 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
     record = StreamRecord(name, found.epoch + 1, nobody, deleted=True)
     spread(Config.load(home).local.socket, "stream", sign(record, ca_key))
     keys.mirror_change(home)
-    if as_json:
-        console.print_json({"stream": name, "epoch": record.epoch, "outdated_nodes": cluster.outdated_nodes})
-    else:
-        click.echo(f"deleted stream {name}; each node frees its space once its leases have ended")
+    text = f"deleted stream {name}; each node frees its space once its leases have ended"
+    console.print_result(
+        {"stream": name, "epoch": record.epoch, "outdated_nodes": cluster.outdated_nodes}, text, as_json=as_json
+    )
 
 
 def _caught_up(client: Client) -> ClusterStreams:
@@ -120,7 +120,4 @@ def free(*, name: str, yes: bool, force: bool, as_json: bool, home: Home, socket
     client = client_of(home, socket)
     console.confirm(f"Delete this node's slots, chunks and pins of {name}?", yes=yes)
     client.free_stream(name, force=force)
-    if as_json:
-        console.print_json({"stream": name, "stored": False})
-    else:
-        click.echo(f"freed stream {name} on this node")
+    console.print_result({"stream": name, "stored": False}, f"freed stream {name} on this node", as_json=as_json)

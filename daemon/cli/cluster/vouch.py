@@ -102,7 +102,5 @@ def _change(client: Client, witness: str, *, granted: bool, as_json: bool) -> No
         known += [client.node().node, *(each.node for each in client.peers())]
         name = keys.node_id(witness, map(bytes.fromhex, known)).hex()
     client._ask(witness_call(name, granted=granted))  # noqa: SLF001
-    if as_json:
-        console.print_json({"witness": name, "granted": granted})
-    else:
-        click.echo(f"this node {'vouches' if granted else 'no longer vouches'} for the delta checks of {name}")
+    text = f"this node {'vouches' if granted else 'no longer vouches'} for the delta checks of {name}"
+    console.print_result({"witness": name, "granted": granted}, text, as_json=as_json)

@@ -95,10 +95,7 @@ def status_page(*, as_json: bool, home: Home) -> None:
             remedy=f'set tcp = "127.0.0.1:7341" under [local] in {home.config}, and restart the daemon',
         )
     url = f"http://{local.tcp}/#token={quote(read_token(local.token_file), safe='')}"
-    if as_json:
-        console.print_json({"url": url})
-    else:
-        click.echo(url)
+    console.print_result({"url": url}, url, as_json=as_json)
 
 
 @click.command()

@@ -170,7 +170,7 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
 @click.option("--reload-path", metavar="PATH", help="The reload route of an 'openai' engine.")
 @options.home
 @options.socket
-@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+@options.json_log
 def gateway(*, engine_urls: tuple[str, ...], home: Home, socket: Path | None, as_json: bool, **given: Any) -> None:
     """Keep an engine that you start yourself on the latest weights.
 

@@ -45,27 +45,14 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
 @options.reconfigure
 @click.option("--proxy", default="", metavar="URL", help="HTTP proxy for this node's connections to other nodes.")
 @click.option("--site", default="routers", metavar="NAME", callback=options.site, help="This node's location.")
-@click.option(
-    "--peer-listen",
-    type=options.LISTEN,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="Address for the hosts' connections and tunnels.  [default: every interface, port 7340]",
+@options.peer_listen(
+    "--peer-listen", help="Address for the hosts' connections and tunnels.  [default: every interface, port 7340]"
 )
-@click.option(
+@options.address_list(
     "--advertise",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
     help="Address that hosts dial; repeatable.  [default: --peer-listen, or the local address that reaches the head]",
 )
-@click.option(
-    "--address",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="Another address of the head, if it has moved; repeatable.",
-)
+@options.address_list("--address", help="Another address of the head, if it has moved; repeatable.")
 @click.option(
     "--max-lag",
     type=click.IntRange(min=0),
@@ -134,7 +121,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
 @click.option("--print-config", is_flag=True, help="Print haproxy.cfg for your own HAProxy and exit.")
 @options.home
 @options.socket
-@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+@options.json_log
 def route(
     *,
     stream: str,

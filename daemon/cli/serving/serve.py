@@ -138,7 +138,7 @@ class _Serve(sections.Command):
 )
 @options.home
 @options.socket
-@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+@options.json_log
 def serve(
     *,
     arguments: tuple[str, ...],

@@ -56,10 +56,8 @@ def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | 
     with console.steps(quiet=as_json) as show:
         show(f"rebuilding version {version}")
         pinned = client_of(home, socket).pin(stream, version)
-    if as_json:
-        console.print_json(pinned)
-    else:
-        click.echo(f"pinned {stream} version {version}, {format_size(pinned.size_bytes)}")
+    text = f"pinned {stream} version {version}, {format_size(pinned.size_bytes)}"
+    console.print_result(pinned, text, as_json=as_json)
 
 
 @click.command()
@@ -71,7 +69,5 @@ def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | 
 def unpin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | None) -> None:
     """Delete this node's pinned copy of a version."""
     client_of(home, socket).unpin(stream, version)
-    if as_json:
-        console.print_json({"stream": stream, "version": version, "pinned": False})
-    else:
-        click.echo(f"unpinned {stream} version {version}")
+    text = f"unpinned {stream} version {version}"
+    console.print_result({"stream": stream, "version": version, "pinned": False}, text, as_json=as_json)

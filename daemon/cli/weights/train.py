@@ -48,12 +48,8 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
     default=":0",
     help="A new home's address for peer connections. Port 0 is a free one from 20000 to 28999.",
 )
-@click.option(
-    "--advertise",
-    multiple=True,
-    metavar="HOST:PORT",
-    callback=options.addresses,
-    help="Address that peers dial; repeatable.  [default: the one that reaches the head]",
+@options.address_list(
+    "--advertise", help="Address that peers dial; repeatable.  [default: the one that reaches the head]"
 )
 @click.option(
     "--linger",
@@ -63,7 +59,7 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
     help="The longest wait for the last version to leave this node.",
 )
 @options.reconfigure
-@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+@options.json_log
 def train(
     *,
     command: tuple[str, ...],
