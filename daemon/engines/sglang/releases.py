@@ -25,11 +25,15 @@ _REPLICATED_Q: Final = "dcp-replicate-q-proj"
 """Some models turn it on under decode context parallelism. SGLang accepts updates then, but keeps old copies."""
 
 
+def _uses_aiter(environment: Mapping[str, str]) -> bool:
+    return environment.get("SGLANG_USE_AITER", "").lower() not in {"", "0", "false", "n", "no"}
+
+
 def updatable_options(release: str, given: Collection[str], environment: Mapping[str, str]) -> list[str]:
     """Return the options that do the same. An unknown option would end the start, so none is added in vain."""
     has_dcp = "dcp-size" in given or "decode-context-parallel-size" in given
     applies = {
-        _INDEXER: numbers(release) >= (0, 5, 23) and environment.get("SGLANG_USE_AITER"),
+        _INDEXER: numbers(release) >= (0, 5, 23) and _uses_aiter(environment),
         _REPLICATED_Q: numbers(release) >= (1, 0, 1) and has_dcp,
     }
     return [f"--no-{option}" for option in applies if applies[option] and option not in given]
@@ -46,7 +50,7 @@ def model_options(folder: Path, given: Collection[str], environment: Mapping[str
     For FP8 experts with per-tensor scales, the default on Blackwell needs input scales. Other GPUs default to Triton.
     """
     decided = any(name.startswith(("moe-r", "moe-a")) for name in given)  # the backends, perhaps abbreviated
-    if decided or environment.get("SGLANG_USE_AITER", "").lower() in {"1", "true"}:
+    if decided or _uses_aiter(environment):
         return []
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError):  # the engine reports a bad config
         config = json.loads((folder / "config.json").read_bytes())
