@@ -21,7 +21,7 @@ class RemoteParts:
     def __init__(self, bucket: Bucket, fleet: SwarmDriver) -> None:
         self._bucket = bucket
         self._driver = fleet
-        self._states = fleet.swarm.downloader.inventory.patches
+        self._states = fleet.view.patches
         self._arrived: set[bytes] = set()
         self._awaited: dict[str, dict[tuple[bytes, bytes], float]] = {}  # stream -> (node, chunk) -> since when
 
@@ -29,7 +29,7 @@ class RemoteParts:
         """Return the patches of which the head has only its part, and whose other parts have `arrived` or have not."""
         return [
             patch
-            for patch in sharded_patches(self._driver, stream)
+            for patch in sharded_patches(self._driver.view, stream)
             if (missing := self._states[patch.attempt].missing_data()) and not missing % (1 << patch.parts[0].count)
             if (patch.attempt in self._arrived) == arrived
         ]
@@ -38,7 +38,9 @@ class RemoteParts:
         """Look for awaited chunks, and add them to `sizes`, the mirror's known contents. Raises BucketError."""
         self._arrived &= self._states.keys()
         due = {
-            patch.attempt: [(p.node, *chunk) for p in patch.parts[1:] for chunk in part_chunks(self._driver, patch, p)]
+            patch.attempt: [
+                (p.node, *chunk) for p in patch.parts[1:] for chunk in part_chunks(self._driver.view, patch, p)
+            ]
             for patch in self.patches(record.stream, arrived=False)
         }
         before, awaited = self._awaited.get(record.stream, {}), {}

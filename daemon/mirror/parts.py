@@ -13,6 +13,7 @@ from ...protocol.wire.manifest import MirrorRecord, Transition, TransitionPart
 from ...protocol.wire.mirror_index import chunk_path
 from ...storage.errors import StorageError
 from ..net.driver import SwarmDriver
+from ..net.view import View
 from . import audit
 from .bucket import AccessDeniedError, Bucket, BucketError
 from .recovery_format import recovery_path
@@ -22,26 +23,26 @@ RETRY_S: Final = 10.0
 _REQUESTS: Final = 4
 
 
-def sharded_patches(driver: SwarmDriver, stream: str) -> Iterator[Transition]:
+def sharded_patches(view: View, stream: str) -> Iterator[Transition]:
     """Yield the stream's patches of several parts whose chunks this node knows by name."""
-    for patch in driver.view.with_metadata(stream):
-        state = driver.view.patches[patch.attempt]
+    for patch in view.with_metadata(stream):
+        state = view.patches[patch.attempt]
         if len(patch.parts) > 1 and state.named == state.expected():
             yield patch
 
 
-def part_chunks(driver: SwarmDriver, patch: Transition, part: TransitionPart) -> list[tuple[bytes, int]]:
+def part_chunks(view: View, patch: Transition, part: TransitionPart) -> list[tuple[bytes, int]]:
     """Return the name and size of each data chunk of a part."""
-    state = driver.view.patches[patch.attempt]
+    state = view.patches[patch.attempt]
     return [state.entry(ordinal) for ordinal in range(part.first, part.first + part.count)]
 
 
-def _current(driver: SwarmDriver, stream: str, patches: list[Transition]) -> list[Transition]:
+def _current(view: View, stream: str, patches: list[Transition]) -> list[Transition]:
     """Select the patches from the snapshot on that a new host starts from.
 
     Only these are uploaded again when the mirror loses them. The head may have deleted older ones on purpose.
     """
-    gossip = driver.view.records
+    gossip = view.records
     head = gossip.head_digest(stream)
     chain = bootstrap_chain(gossip.routes(stream), head) if head and patches else []
     start = min(((each.epoch, each.version) for each in chain), default=(0, 0))
@@ -95,14 +96,14 @@ class PartUploader:
                 raise BucketError(f"{self._bucket.url} does not show the head's objects")
             with contextlib.suppress(AccessDeniedError):  # then each chunk is looked up by itself
                 present = (await audit.list_contents(self._bucket, record)).chunks
-            patches = list(sharded_patches(driver, record.stream))
-            self._done -= {(record.place, patch.attempt) for patch in _current(driver, record.stream, patches)}
+            patches = list(sharded_patches(driver.view, record.stream))
+            self._done -= {(record.place, patch.attempt) for patch in _current(driver.view, record.stream, patches)}
             count = sum(part.count for patch in patches for part in patch.parts)
             self._audit_at_s[record.place] = time.monotonic() + audit.interval_s(count)
         due = [
             (
                 patch.attempt,
-                [(name, size) for name, size in part_chunks(driver, patch, part) if present.get(name) != size],
+                [(name, size) for name, size in part_chunks(driver.view, patch, part) if present.get(name) != size],
             )
             for patch, part in self._own_parts(record.stream)
             if (record.place, patch.attempt) not in self._done
@@ -113,7 +114,7 @@ class PartUploader:
             self._done.add((record.place, attempt))
 
     def _own_parts(self, stream: str) -> list[tuple[Transition, TransitionPart]]:
-        patches = sharded_patches(self._driver, stream)
+        patches = sharded_patches(self._driver.view, stream)
         return [(patch, part) for patch in patches for part in patch.parts[1:] if part.node == self._driver.node]
 
     async def _upload(self, record: MirrorRecord, name: bytes, size: int) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from ...protocol.bitmap import iterate
 from ...protocol.swarm.patch_state import ChunkSet
 from ...protocol.wire.manifest import Transition
-from ...protocol.wire.messages import META_ORDINAL, Request
+from ...protocol.wire.messages import META_ORDINAL
 from ..publish.context import PublishContext
 from ..runtime.threads import together
 from .contents import Entry, StreamContents, metadata_of
@@ -129,7 +129,6 @@ class Transfer:
                         return None
                     peer = min(peers, key=lambda p: (asked.count(p.number), p.site != driver.site, p.inflight_bytes))
                     asked.append(peer.number)
-                    number = peer.add_request(patch.attempt, ordinal, *entry, time.monotonic())
-                    driver.peers.tell(peer.number, Request(number, name, name in peer.damaged))
+                    driver.request_chunk(peer.number, patch.attempt, ordinal, *entry)
                 await asyncio.wait([arrival], timeout=_POLL_S)
             return arrival.result()

@@ -36,7 +36,7 @@ from ...protocol.swarm.effects import (
 )
 from ...protocol.wire.encryption import open_blob
 from ...protocol.wire.manifest import CheckResult, EngineState, Head, Locator, Revocation, StreamRecord, Transition
-from ...protocol.wire.messages import ObjectKind, Renew, Renewed
+from ...protocol.wire.messages import ObjectKind, Renew, Renewed, Request
 from ...protocol.wire.reports import Order
 from ...protocol.wire.serialization import pack
 from ...protocol.wire.signatures import object_digest
@@ -344,6 +344,12 @@ class SwarmDriver:
         for patch in patches:
             if state := self.view.patches.get(patch.attempt):
                 self.swarm.downloader.planner.relay(state, peer)
+
+    def request_chunk(self, peer: int, attempt: bytes, ordinal: int, name: bytes, size_bytes: int) -> None:
+        """Ask the peer with this connection number for a chunk outside any plan."""
+        state = self.swarm.peers[peer]
+        number = state.add_request(attempt, ordinal, name, size_bytes, self._now())
+        self.peers.tell(peer, Request(number, name, name in state.damaged))
 
     def forget_chunks(self, attempt: bytes) -> None:
         """Record that the chunks of a patch were deleted."""

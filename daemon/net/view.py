@@ -152,18 +152,15 @@ class View:
 
     def transition_to(self, stream: str, manifest: bytes) -> Transition | None:
         """Return a patch that leads to a version and whose metadata is stored, preferring an incremental one."""
-        known, patches = self.records.patches_to(stream, manifest), self.patches
-        found = [each for each in known if each.attempt in patches and not patches[each.attempt].missing_meta()]
+        found = filter(self._has_metadata, self.records.patches_to(stream, manifest))
         return min(found, key=lambda each: each.kind, default=None)
 
     def with_metadata(self, stream: str) -> list[Transition]:
         """Return the patches of a stream whose metadata (layout, digest table, index) is all stored."""
-        patches = self.patches
-        return [
-            each
-            for each in self.records.routes(stream)
-            if each.attempt in patches and not patches[each.attempt].missing_meta()
-        ]
+        return list(filter(self._has_metadata, self.records.routes(stream)))
+
+    def _has_metadata(self, patch: Transition) -> bool:
+        return patch.attempt in self.patches and not self.patches[patch.attempt].missing_meta()
 
     def entry_patches(self, stream: str) -> list[Transition]:
         """Return the patches of a stream, without the cumulative ones that this node has deleted for their steps."""

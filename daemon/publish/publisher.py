@@ -74,6 +74,7 @@ class Publisher:
         self._before_publish = before_publish
         self._identity = identity
         self._context = context
+        self._view, self._records = context.driver.view, context.driver.view.records
         self._replica = replica
         self._make_way = make_way
         self._busy: set[str] = set()
@@ -123,7 +124,7 @@ class Publisher:
                         checks, sums = self._noted(stream, parent)
                         draft = Draft(
                             stream,
-                            self._context.driver.view.records.streams[stream].epoch,
+                            self._records.streams[stream].epoch,
                             number,
                             label,
                             secrets.token_bytes(16),
@@ -191,20 +192,20 @@ class Publisher:
         """
         check_stream_name(stream)
         await self._context.driver.fence.confirm()
-        is_restored = await wait_for_peers(self._context.driver.view, self._identity.keys.parent)
-        await wait_for_metadata(self._context.driver.view, stream, is_restored=is_restored)
+        is_restored = await wait_for_peers(self._view, self._identity.keys.parent)
+        await wait_for_metadata(self._view, stream, is_restored=is_restored)
         if self._context.driver.renewal.is_copied:
             raise RefusedError(
                 "another daemon runs with the keys of this node, from a copy of its home, so their versions could "
                 "conflict: stop one, delete its home, and restart the other"
             )
         key = self._publisher_key(stream)
-        if not self._context.driver.view.follows(stream):
+        if not self._view.follows(stream):
             raise RefusedError(f"this node does not follow stream {stream}: add it to streams.follow in config.toml")
         if stream in self._busy:
             raise ConflictError(f"a publish to stream {stream} is in progress: wait for it to finish")
         if engine_settings is None:
-            engine_settings = self._context.driver.view.engine_settings(stream)
+            engine_settings = self._view.engine_settings(stream)
         self._busy.add(stream)
         try:
             yield Reservation(
@@ -231,12 +232,12 @@ class Publisher:
     def owns(self, stream: str) -> bool:
         """Whether this node publishes the stream."""
         key = self._identity.publisher_key
-        record = self._context.driver.view.records.streams.get(stream)
+        record = self._records.streams.get(stream)
         return key is not None and record is not None and record.publisher == key.public_key().public_bytes_raw()
 
     def is_head_of(self, stream: str) -> bool:
         """Return whether this node publishes the stream, or would create it."""
-        if stream in self._context.driver.view.records.streams:
+        if stream in self._records.streams:
             return self.owns(stream)
         return self._identity.publisher_key is not None
 
@@ -245,14 +246,14 @@ class Publisher:
 
         The result is None during a publish, in an epoch without versions, and for another node's stream.
         """
-        record, mark = self._context.driver.view.records.streams.get(stream), self._context.mark(stream)
+        record, mark = self._records.streams.get(stream), self._context.mark(stream)
         if record is None or stream in self._busy or not self.owns(stream):
             return None
-        head = self._context.driver.view.records.head_header(stream)
+        head = self._records.head_header(stream)
         if head is None or head.epoch != record.epoch:
             return None
         made = (mark.epoch, mark.version) if mark is not None else (0, 0)
-        if made < (head.epoch, head.version) and self._context.driver.view.is_seeding(stream):
+        if made < (head.epoch, head.version) and self._view.is_seeding(stream):
             backup = Backup.of(self._context.catalog)
             if backup and made <= backup.latest.get(stream, (0, 0)):  # it has no copy to fetch, so the records suffice
                 return head.epoch, head.version
@@ -264,7 +265,7 @@ class Publisher:
 
     def holds_back(self, stream: str) -> bool:
         """Return whether background snapshots must wait: during a publish, or on a sharded or foreign stream."""
-        return stream in self._busy or not self.owns(stream) or self._context.driver.view.is_seeding(stream)
+        return stream in self._busy or not self.owns(stream) or self._view.is_seeding(stream)
 
     def _publisher_key(self, stream: str) -> Ed25519PrivateKey:
         key = self._identity.publisher_key
@@ -273,8 +274,8 @@ class Publisher:
                 "this node has no publisher key: publish on the head, where 'patchswarm init' ran, or see "
                 "'patchswarm invite --publish' and 'patchswarm publisher adopt'"
             )
-        record = self._context.driver.view.records.streams.get(stream)
-        if record is None and len(self._context.driver.view.records.streams) >= MAX_STREAMS:
+        record = self._records.streams.get(stream)
+        if record is None and len(self._records.streams) >= MAX_STREAMS:
             raise RefusedError(
                 f"cannot create stream {stream}: the cluster has {MAX_STREAMS} streams, which is the limit; "
                 "remove a finished one with 'patchswarm stream delete'"
@@ -292,11 +293,11 @@ class Publisher:
         return key
 
     def _next_version(self, stream: str, asked: int | None) -> int:
-        head = self._context.driver.view.records.head(stream)
+        head = self._records.head(stream)
         mark = self._context.mark(stream)
-        record = self._context.driver.view.records.streams.get(stream)
-        announced = self._context.driver.view.records.head_header(stream)  # a restored head may lack its manifest
-        epoch = record.epoch if record else self._context.driver.view.records.next_epoch(stream)
+        record = self._records.streams.get(stream)
+        announced = self._records.head_header(stream)  # a restored head may lack its manifest
+        epoch = record.epoch if record else self._records.next_epoch(stream)
         lost = self._context.driver.signed_before.get(stream)  # only the mirror may remember that one
         if lost is not None and lost[0] > epoch:
             raise RefusedError(
@@ -331,18 +332,16 @@ class Publisher:
         """Return a new epoch's first version, which continues the numbering unless a stolen key exhausted it."""
         if asked is not None:
             return asked
-        before = (self._context.mark(stream), self._context.driver.view.records.head(stream))
+        before = (self._context.mark(stream), self._records.head(stream))
         return max((each.version for each in before if each and each.version < _RUN_UP), default=_FIRST_VERSION - 1) + 1
 
     def _begin_stream(self, stream: str, key: Ed25519PrivateKey) -> int:
         """Have the CA bind a new stream's name to this node's key. Return the stream's epoch."""
-        if stream not in self._context.driver.view.records.streams:
+        if stream not in self._records.streams:
             assert self._identity.ca_key is not None
-            record = StreamRecord(
-                stream, self._context.driver.view.records.next_epoch(stream), key.public_key().public_bytes_raw()
-            )
+            record = StreamRecord(stream, self._records.next_epoch(stream), key.public_key().public_bytes_raw())
             self._context.announce([signed(ObjectKind.STREAM, record, self._identity.ca_key)])
-        return self._context.driver.view.records.streams[stream].epoch
+        return self._records.streams[stream].epoch
 
     def _noted(self, stream: str, parent: Slot | None) -> tuple[bytes, bytes]:
         """Return the parent's block checksums and element sums. They are empty unless this process published it."""
@@ -351,13 +350,13 @@ class Publisher:
 
     def _parent(self, stream: str, replica: Replica) -> Slot | None:
         """Return the slot with the latest version that is not lost. Without one, the next version is a snapshot."""
-        head = self._context.driver.view.records.head_digest(stream)
+        head = self._records.head_digest(stream)
         slot = None if head is None else replica.slots.find(head) or surviving_parent(self._context.driver, replica)
-        record = self._context.driver.view.records.streams.get(stream)
+        record = self._records.streams.get(stream)
         here = replica.current()
-        deleted = self._context.driver.view.records.deleted.get(stream, 0)
+        deleted = self._records.deleted.get(stream, 0)
         if slot is None and here is not None and record is not None and deleted < here.epoch < record.epoch:
-            known = self._context.driver.view.records.head(stream)
+            known = self._records.head(stream)
             if known is None or known.epoch < record.epoch:
                 slot = here  # a new epoch continues from the local version, whatever the old key signed later
         return None if slot is None or slot.withdrawn or slot.suspect else slot

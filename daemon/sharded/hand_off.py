@@ -26,9 +26,8 @@ def step_source(view: View, stream: str, trainers: Collection[bytes]) -> bytes:
     killed node for online. A host that is counted wrongly costs only a later snapshot.
     """
     latest, present = view.records.head_digest(stream) or b"", {*trainers, *(peer.node for peer in view.connected())}
-    steps = [each for each in view.records.routes(stream) if each.target == latest and each.kind is Route.STEP]
-    states = (view.patches.get(each.attempt) for each in view.records.patches_to(stream, latest))
-    has_metadata = any(state and not state.missing_meta() for state in states)
+    steps = [each for each in view.records.patches_to(stream, latest) if each.kind is Route.STEP]
+    has_metadata = view.transition_to(stream, latest) is not None
     if has_metadata and all(part.node in present for step in steps for part in step.parts[1:] if part.count):
         return latest
     hosts = (node for node, record in view.online().items() if stream not in record.seeding)
