@@ -7,7 +7,6 @@ their hashes.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable
 from typing import Final
@@ -25,6 +24,7 @@ from ...protocol.wire.mirror_index import MAX_LIST_BYTES, chunk_path, list_path,
 from ...protocol.wire.signatures import object_digest
 from ..net.data.chunk_io import Kept
 from ..net.driver import SwarmDriver
+from ..runtime.threads import within
 from .bucket import AccessDeniedError, Bucket, BucketError, NotThereError, TooLongError
 
 _log: Final = structlog.get_logger(__name__)
@@ -81,9 +81,7 @@ class Reader:
             while True:
                 self._order(tasks)
                 self._wake.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(TURN_S):
-                        await self._wake.wait()
+                await within(TURN_S, self._wake.wait())
 
     # -- what is new ----------------------------------------------------------------------------------------
 

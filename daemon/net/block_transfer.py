@@ -6,7 +6,6 @@ Within a site, blocks travel encrypted on data connections. Otherwise, and with 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
@@ -21,6 +20,7 @@ from ...protocol.swarm.core import Swarm
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.messages import PIECE_BYTES, BlockPiece, BlockReject, BlockRequest, Reason
 from ...storage.verify import DIGEST_BYTES
+from ..runtime.threads import within
 from .data.priority import BLOCK_RATE
 from .data.sealed_blocks import KEY_BYTES, Awaited, BlockKeys, frame_name, open_block, seal_block
 
@@ -135,10 +135,7 @@ class BlockTransferDriver:
                 blocks.want(manifest, left, self._now(), pin=pin, within_site=within_site)
                 self._run_effects()
                 while not left <= blocks.unobtainable(manifest):
-                    arrival = None
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(LOOK_S):
-                            arrival = await job.verified.get()
+                    arrival = await within(LOOK_S, job.verified.get())
                     if arrival is not None:
                         number, request, block, data = arrival
                         self._close(number, request, good=True)

@@ -29,6 +29,7 @@ from ...protocol.wire.messages import (
     encode_message,
 )
 from ...protocol.wire.messages import Lane as LaneOffer
+from ..runtime.threads import within
 from .data.congestion import Reading, read, unshared
 from .data.data_connection import DataConnection
 from .data.pool_size import PoolSizer
@@ -191,9 +192,7 @@ class Peer:
 
         Closing first while the peer is still writing would reset the connection and discard what it has not read.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HANG_UP_S):
-                await self._closed.wait()
+        await within(HANG_UP_S, self._closed.wait())
 
     async def drained(self) -> None:
         """Wait until the network has taken what was sent. Raises OSError once the connection is gone."""

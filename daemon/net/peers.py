@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Final
@@ -31,6 +30,7 @@ from ...protocol.wire.messages import Lane as LaneOffer
 from ...storage.chunk_store import ChunkFile, ChunkStore
 from ..config.schema import Config
 from ..pki.tls import Streams
+from ..runtime.threads import within
 from .block_transfer import BlockTransferDriver
 from .connection_pool import ConnectionMonitor, ConnectionPool
 from .data.chunk_io import ChunkIo
@@ -62,9 +62,7 @@ async def leave(peers: Iterable[Peer]) -> None:
 async def _disconnect(peer: Peer) -> None:
     peer.uploader.reject_all()
     try:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LEAVE_S):
-                await peer.finish()
+        await within(LEAVE_S, peer.finish())
         peer.send(Bye("stopping"))
         await peer.hung_up()
     finally:

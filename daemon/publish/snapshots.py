@@ -48,7 +48,7 @@ from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
 from ..replica.upkeep.maintenance import Maintenance, going_on
 from ..replica.upkeep.retention import STEPS_SHARE
-from ..runtime.threads import finish
+from ..runtime.threads import finish, within
 from .announcement import Announcer
 from .baseline import BaselinePlacement
 from .bases import Bases
@@ -80,14 +80,6 @@ class _Work:
     most_bytes: int
     stop: threading.Event = field(default_factory=threading.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
-
-
-async def _within(event: asyncio.Event, timeout_s: float | None) -> bool:
-    """Wait for an event, and return whether it was set in time."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    return event.is_set()
 
 
 class Snapshots:
@@ -137,7 +129,7 @@ class Snapshots:
             try:
                 if not await self._look():
                     wait_s = BUSY_S
-                while wait_s is None and self._bases.any() and not await _within(changed, _BASE_CHECK_S):
+                while wait_s is None and self._bases.any() and not await within(_BASE_CHECK_S, changed.wait()):
                     if not self._is_busy():
                         await self._replace_lost_base()
             except DiffStoppedError:
@@ -146,7 +138,7 @@ class Snapshots:
             except (StorageError, ProtocolError, OSError) as error:
                 self._warn(error)
                 wait_s = RETRY_S
-            await _within(changed, wait_s)
+            await within(wait_s, changed.wait())
 
     def _warn(self, error: Exception) -> None:
         _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))

@@ -26,6 +26,7 @@ from ..gateway.access import CREDENTIALS
 from ..gateway.errors import GatewayError
 from ..gateway.proxy.pause_state import PAUSE_HEADER
 from ..gateway.version_policy import Order
+from ..runtime.threads import within
 from ..tunnel.answers import is_no_gateway
 from .caller import Caller
 from .workers import Worker
@@ -267,7 +268,7 @@ class FanOut:
                 if len(replies.accepted) >= sum(each.listed for each in awaited.values()) and replies.accepted:
                     deadline_s = min(deadline_s, now_s + STRAGGLER_S + patience * (now_s - began_s))
                 arrived.clear()
-                await _until(arrived, _POLL_S)
+                await within(_POLL_S, arrived.wait())
             for task in tasks:
                 task.cancel()
         known, floor = self._gateways(), confirmed(replies)
@@ -354,11 +355,3 @@ def _matters(target: Target, floor: Order | None) -> bool:
 
 def _serves(target: Target, floor: Order | None) -> bool:
     return floor is not None and target.serving is not None and target.serving >= floor
-
-
-async def _until(event: asyncio.Event, timeout_s: float) -> None:
-    try:
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    except TimeoutError:
-        return

@@ -30,6 +30,7 @@ from ..gateway.errors import InvalidRequestError
 from ..gateway.proxy.generation_control import pause_mode
 from ..gateway.proxy.pause_state import PAUSE_CALL_HEADER, PauseFile, left_s, now_ms
 from ..gateway.version_policy import Order
+from ..runtime.threads import within
 from .caller import Caller
 from .fan_out import FanOut, Replies, Reply, Target
 
@@ -198,9 +199,8 @@ class FleetPause:
 
     async def _exchange_with(self, names: Iterable[str]) -> None:
         targets = self._targets()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_READ_S):
-                await asyncio.gather(*(self._exchange(name, targets[name]) for name in names if name in targets))
+        exchanges = (self._exchange(name, targets[name]) for name in names if name in targets)
+        await within(_READ_S, asyncio.gather(*exchanges))
 
     # -- converging -------------------------------------------------------------------------------------------
 
@@ -236,10 +236,7 @@ class FleetPause:
         return bool(gateway.reads_records or (can_repeat and (state.mode or gateway.may_hold)))
 
     async def _visit(self, name: str, target: Target) -> None:
-        reply = None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_ASK_S):
-                reply = await self._exchange(name, target)
+        reply = await within(_ASK_S, self._exchange(name, target))
         call, state = self._call, self._current
         if (
             reply
@@ -249,10 +246,7 @@ class FleetPause:
             and self._is_behind(name)
             and not self._commands
         ):
-            reply = None
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(10 * _ASK_S):
-                    reply = await self._fan_out.repeat(target, call.request, call.headers)
+            reply = await within(10 * _ASK_S, self._fan_out.repeat(target, call.request, call.headers))
             self._note(name, call.state, reply)
 
     async def _exchange(self, name: str, target: Target) -> Reply | None:

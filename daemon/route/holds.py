@@ -28,6 +28,7 @@ from ..gateway.errors import GatewayError, HoldRefusedError, InvalidRequestError
 from ..gateway.hold_call import HOLD_PATH, HoldCall, HoldState
 from ..gateway.proxy.control_right import refuse_routers_guest
 from ..gateway.proxy.request_body import read_call
+from ..runtime.threads import within
 from .fan_out import STRAGGLER_S, FanOut, NoGatewayError, Reply, Target
 from .workers import Gateway, WorkerSelector
 
@@ -189,10 +190,7 @@ class Holds:
 
     async def _try(self, gateway: Gateway, request: web.Request) -> Reply | None:
         """Send an empty call, which a gateway finds invalid if it accepts the caller."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_VOTE_S):
-                return await self._post(gateway, request, b"{}")
-        return None
+        return await within(_VOTE_S, self._post(gateway, request, b"{}"))
 
     async def _refusal_of_caller(self, request: web.Request) -> Reply | None:
         """Have a few gateways vote on the caller's token, before any answer depends on the host that it names.
@@ -242,10 +240,7 @@ class Holds:
 
     async def _send(self, gateway: Gateway, request: web.Request, call: HoldRequest) -> Reply | None:
         body = msgspec.json.encode(HoldCall(stream=self._stream, version=call.version, wait_s=call.wait_s))
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(call.wait_s + STRAGGLER_S):
-                return await self._post(gateway, request, body)
-        return None
+        return await within(call.wait_s + STRAGGLER_S, self._post(gateway, request, body))
 
     async def _post(self, gateway: Gateway, request: web.Request, body: bytes) -> Reply | None:
         if worker := gateway.worker:

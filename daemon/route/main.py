@@ -28,7 +28,7 @@ from ..gateway.proxy.router_stop import tag_of
 from ..runtime.delivery import until_acknowledged
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop
-from ..runtime.threads import first, ungrouped
+from ..runtime.threads import first, ungrouped, within
 from ..serve.daemon import DaemonSupervisor
 from ..serve.processes import Processes
 from .api import FleetApi, Target
@@ -272,9 +272,7 @@ async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], 
     else:
         await router.stop_accepting()
     _log.info("router stopping", requests=await router.running_requests(), grace_s=config.grace_s)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(config.grace_s):
-            await (_until_quiet if delay_s else _until_idle)(router, config)
+    await within(config.grace_s, (_until_quiet if delay_s else _until_idle)(router, config))
     if delay_s:
         await router.stop_accepting(has_port=False)
     if running := await router.running_requests():

@@ -141,11 +141,12 @@ async def first(*works: Awaitable[T]) -> T:
     return next(task for task in tasks if task in done).result()
 
 
-async def within(timeout_s: float, work: Awaitable[object]) -> None:
-    """Await `work`, but give it up without an error after this long, which may be infinite."""
+async def within(timeout_s: float | None, work: Awaitable[T]) -> T | None:
+    """Return the result of `work`, or cancel it and return None after this long. None and infinity mean no limit."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
-            await work
+            return await work
+    return None
 
 
 async def cancellable(work: Awaitable[T]) -> T:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import IO, Final
 
-from ..runtime.threads import finish
+from ..runtime.threads import finish, within
 from . import keeper
 from .engine_output import Tail, find_cause
 from .patience import WaitLimit
@@ -69,10 +69,7 @@ class Process:
 
     async def wait_for(self, timeout_s: float) -> int | None:
         """Like `wait`, but return None after this time."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                return await self.wait()
-        return None
+        return await within(timeout_s, self.wait())
 
 
 class Processes:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 import time
 from collections.abc import Callable, Mapping
@@ -35,6 +34,7 @@ from ..config.schema import Node
 from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
 from ..replica.replica import Replica
+from ..runtime.threads import within
 from ..telemetry.timeline import Timelines
 from ..tunnel.dialer import LocalGateway
 from .control_rights import ControlRights, controllers
@@ -194,7 +194,7 @@ class FleetService:
             return True
         if served := self.served.latest():
             return stream in served
-        own = self._gossip.nodes.get(self._driver.node)
+        own = self._driver.view.own_record
         return not (own and own.routing)
 
     def _moments(self, stream: str, version: Order | None) -> dict[str, float]:
@@ -208,7 +208,7 @@ class FleetService:
 
     async def status(self, stream: str) -> FleetStatus:
         """List a stream's hosts. Raises UnknownStreamError."""
-        known, own = self._streams(), self._gossip.nodes.get(self._driver.node)
+        known, own = self._streams(), self._driver.view.own_record
         # Before the first publish, a router already needs the gateways, for their other streams.
         awaiting = self._observe(stream) if stream not in known and own and stream in own.routing else []
         if stream not in known and not any(each.report.gateways for each in awaiting):
@@ -333,9 +333,7 @@ class FleetService:
     async def _next_update(self, hosts: int, timeout_s: float) -> None:
         updated = self._updated
         await asyncio.sleep(recheck_s(hosts))
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await updated.wait()
+        await within(timeout_s, updated.wait())
 
     def _wake(self) -> None:
         self._updated.set()

@@ -68,7 +68,7 @@ from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
 from ..replica.schedule import BUSY_RETRY_S
 from ..replica.upkeep.scrubber import Scrubber
-from ..runtime.threads import Reserved, finish
+from ..runtime.threads import Reserved, finish, within
 from ..telemetry.alerts import Alerts
 from ..telemetry.durability import durability
 from ..telemetry.metrics import Metrics
@@ -194,7 +194,7 @@ class NodeService:
         head = self._driver.view.records.head_header(replica.stream)
         if self._publisher.is_publishing(replica.stream):
             return StreamState.PUBLISHING
-        if self._is_seeding(replica.stream):
+        if self._driver.view.is_seeding(replica.stream):
             return StreamState.SEEDING
         if replica.schedule.rebuilding is not None:
             return StreamState.REBUILDING
@@ -272,11 +272,9 @@ class NodeService:
                 left_s = min(left_s, BUSY_RETRY_S)  # an aborted publish sets no event
             if left_s <= 0:
                 return None
-            if self._is_seeding(stream) and self.sharded and self.sharded.remote_head(stream):
+            if self._driver.view.is_seeding(stream) and self.sharded and self.sharded.remote_head(stream):
                 raise _no_copy(stream)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(left_s):
-                    await changed.wait()
+            await within(left_s, changed.wait())
 
     # -- publishing and reading -----------------------------------------------------------------------------
 
@@ -487,7 +485,7 @@ class NodeService:
                     version=number,
                 )
         except SlotGoneError as error:
-            if self._is_seeding(replica.stream):
+            if self._driver.view.is_seeding(replica.stream):
                 raise _no_copy(replica.stream) from None
             require_published(replica.stream, version, self._driver.view.published(replica.stream))
             if version is None and not replica.slots.slots():
@@ -588,9 +586,6 @@ class NodeService:
     def close(self) -> None:
         """Let go of what is kept for readers."""
         self.deltas.close()
-
-    def _is_seeding(self, stream: str) -> bool:
-        return self._driver.view.is_seeding(stream)
 
     def _refuse_if_announced(self, stream: str, error: type[UnknownStreamError | VersionNotReadyError]) -> None:
         """Raise `error` if a followed stream without a replica has versions, so that it is not called unpublished."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable, Mapping
 from typing import Final
@@ -15,6 +14,7 @@ from ..client.errors import InvalidRequestError, UnavailableError
 from ..client.fleet import RouterRegistration, Tunnels
 from ..errors import reason
 from ..net.driver import SwarmDriver
+from ..runtime.threads import within
 from ..tunnel.acceptor import TunnelAcceptor
 from ..tunnel.dialer import LocalGateway, Rights, TunnelDialer
 from .control_rights import controllers
@@ -54,9 +54,7 @@ class Routing:
                     self._acceptor.update({key: node for each in self._wanted.values() for key, node in each.items()})
                     self._dialer.is_draining = self._is_stopping or self._driver.renewal.copies.stands_by
                     is_busy = self._dialer.update(tasks) or self._routers or self._acceptor.tunnels
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(_POLL_S if is_busy else 8 * _POLL_S):
-                            await self._wake.wait()
+                    await within(_POLL_S if is_busy else 8 * _POLL_S, self._wake.wait())
         finally:
             self._acceptor.update({})
 

@@ -28,6 +28,7 @@ from h2.exceptions import H2Error, StreamClosedError, StreamIDTooLowError, TooMa
 from h2.settings import SettingCodes, Settings
 
 from ..pki.tls import Streams
+from ..runtime.threads import within
 from .answers import no_gateway
 
 MAX_STREAMS: Final = 8192
@@ -227,9 +228,7 @@ class Tunnel:
             self._heard.clear()
             self._h2.ping(bytes(8))
             self._wake.set()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(within_s):
-                    await self._heard.wait()
+            await within(within_s, self._heard.wait())
         return self._heard.is_set() and not self._reason
 
     def close(self, reason: str) -> None:

@@ -8,7 +8,6 @@ beside its objects, so a pin outlasts the loss of the state. Only the objects of
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -23,7 +22,7 @@ from ....storage.space import Space
 from ...errors import DaemonError, UnreachableError
 from ...errors.bucket import BucketError, NotThereError, TooLongError
 from ...net.driver import SwarmDriver
-from ...runtime.threads import finish
+from ...runtime.threads import finish, within
 from .. import audit
 from .format import folder_of, seal, unseal
 from .pin_list import PINS, PinList
@@ -77,9 +76,7 @@ class PinMirror:
         self._due.set()
         while self.barrier.is_required() and pin not in self._whole:
             self._progress.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TURN_S):
-                    await self._progress.wait()
+            await within(TURN_S, self._progress.wait())
             if not self._store.has(pin):
                 raise UnreachableError(f"version {pin.version} of {pin.stream} was unpinned meanwhile", remedy="")
             if cause := self._cause(pin) if self._bucket else "the mirror is not in use":
@@ -114,10 +111,8 @@ class PinMirror:
                     self._errors[None] = str(error)
                 self._progress.set()
                 failures, wait_s = failures + 1 if self._errors else 0, audit.interval_s(objects)
-                with contextlib.suppress(TimeoutError):
-                    idle_s = wait_s if self._keys or self._strays else None
-                    async with asyncio.timeout(doubled(TURN_S, failures, wait_s) if failures else idle_s):
-                        await self._due.wait()
+                idle_s = wait_s if self._keys or self._strays else None
+                await within(doubled(TURN_S, failures, wait_s) if failures else idle_s, self._due.wait())
         finally:
             self._bucket, self._whole, self._errors, self._strays = None, set(), {}, []
 

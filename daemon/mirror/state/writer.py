@@ -32,7 +32,7 @@ from ...pki import invites
 from ...pki.identity import Identity
 from ...pki.issuers import issuing_key_of
 from ...pki.state_barrier import WAIT_S
-from ...runtime.threads import finish
+from ...runtime.threads import finish, within
 from .. import audit
 from ..recovery_format import recovery_folder
 from . import roster
@@ -132,9 +132,7 @@ class StateWriter:
                 if not barrier.error:
                     _log.warning("could not mirror the head's state; will retry", reason=str(error))
                 barrier.error, failures = str(error), failures + 1
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(doubled(RETRY_S, failures - 1, POLL_S) if failures else POLL_S):
-                    await barrier.changed.wait()
+            await within(doubled(RETRY_S, failures - 1, POLL_S) if failures else POLL_S, barrier.changed.wait())
 
     async def write(self) -> None:
         """Return once the mirror has the home's present state. Raises DaemonError, StorageError and OSError."""

@@ -38,6 +38,7 @@ from ...client.schemas import ClusterStreams, PublishResult, VersionInfo
 from ...client.text import check_label
 from ...errors import BadInputError
 from ...runtime.signals import on_stop
+from ...runtime.threads import within
 from .. import staging
 from ..errors import StagingError
 from ..file_filter import DEFAULT_EXCLUDES
@@ -162,9 +163,7 @@ class Watcher:
         while not stop.is_set():
             if await self.step():
                 continue
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._options.poll_s):
-                    await stop.wait()
+            await within(self._options.poll_s, stop.wait())
 
     async def step(self) -> bool:
         """Poll once and publish at most one folder. Return whether to poll again at once.
