@@ -6,7 +6,6 @@ Run by scripts/demo inside its environment. Exit code 1 when a node's bytes diff
 from __future__ import annotations
 
 import argparse
-import hashlib
 import json
 import shutil
 import sys
@@ -18,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from local_fleet import CommandError, LocalFleet, Node, termination_as_exit
+from local_fleet import CommandError, LocalFleet, sha256_of_files, termination_as_exit
 from workloads import minilm
 from workloads.trainer import Trainer
 
@@ -86,7 +85,7 @@ class Demo:
                 behind = version - self._plan.stop
                 since = time.monotonic()
                 late.start()
-                wait_for(late, version - 1)
+                late.reach(STREAM, version - 1, WAIT_S)
                 took_s = time.monotonic() - since
                 say(f"{late.name} is started again and has caught up {behind} versions after {took_s:.1f} s")
             row = self._publish(version)
@@ -108,7 +107,7 @@ class Demo:
         nodes = [node for node in self._fleet.nodes.values() if node.running]
         pool = ThreadPoolExecutor(len(nodes))
         try:
-            list(pool.map(wait_for, nodes, [version] * len(nodes)))
+            list(pool.map(lambda node: node.reach(STREAM, version, WAIT_S), nodes))
         finally:
             pool.shutdown(wait=False)  # an interrupted demo stops its daemons, and with them these waits
         row = Row(
@@ -120,7 +119,7 @@ class Demo:
             publish_to_all_s=round(time.monotonic() - since, 3),
         )
         for node in nodes:
-            row.identical[node.name] = holds(node, version, truth)
+            row.identical[node.name] = node.holds(STREAM, version, truth)
         shutil.rmtree(directory)  # a trainer keeps few checkpoints; the fleet reads each once
         return row
 
@@ -147,29 +146,6 @@ def print_line(version: str, *cells: str) -> None:
 def say(text: str) -> None:
     """One line between the rows."""
     print(f"        · {text}", flush=True)
-
-
-def wait_for(node: Node, version: int) -> None:
-    """Return when `node` has committed `version`. Raises TimeoutError."""
-    if node.client.wait(STREAM, version, WAIT_S) is None:
-        raise TimeoutError(f"{node.name} has not committed version {version} after {WAIT_S:.0f} s; see {node.log}")
-
-
-def holds(node: Node, version: int, truth: dict[str, str]) -> bool:
-    """Whether the directory that `node` leases to engines for `version` has exactly the files of `truth`."""
-    with node.client.lease(STREAM, version) as lease:
-        return sha256_of_files(lease.path) == truth
-
-
-def sha256_of_files(directory: Path) -> dict[str, str]:
-    """SHA-256 of every file below `directory`, by relative path; the slot's own state files aside."""
-    sums = {}
-    for path in sorted(directory.rglob("*")):
-        name = path.relative_to(directory).as_posix()
-        if path.is_file() and not name.startswith(".patchswarm"):
-            with path.open("rb") as file:
-                sums[name] = hashlib.file_digest(file, "sha256").hexdigest()
-    return sums
 
 
 def make_fleet(fleet: LocalFleet, rollouts: int) -> None:

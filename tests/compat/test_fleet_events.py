@@ -7,7 +7,7 @@ import pytest
 from compat.mixed_fleet import CURRENT
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
-from local_fleet.served_host import until
+from local_fleet.polling import until
 from support.released import FIFTH, FOURTH, RELEASES, released_command
 from workloads.sharded_trainer import ShardedTrainer, flip_bit
 

@@ -82,7 +82,7 @@ def test_codec_beside_arc(tiny_model, monkeypatch, file):
 def test_an_expert_parallel_rank_reloads_no_experts(engine, monkeypatch, file):
     narrow = {"hidden_size": 256, "vocab_size": 1024, "intermediate_size": 512, "n_routed_experts": 16}
     monkeypatch.setitem(MODELS, "glm-5", Model(MODELS["glm-5"].settings | narrow | {"moe_intermediate_size": 256}, 2))
-    monkeypatch.setattr("benchmarks.models.__main__.isolate", lambda: None)  # its process group opens no socket
-    found = tiny_runs.run("benchmarks.models.__main__", f"--models glm-5 --only {engine} --layers 3", file)
+    monkeypatch.setattr("benchmarks.models.command.isolate", lambda: None)  # its process group opens no socket
+    found = tiny_runs.run("benchmarks.models.command", f"--models glm-5 --only {engine} --layers 3", file)
     indexer = [f"model.layers.self_attn.indexer.wk.{name}" for name in ("weight", "weight_scale_inv")]
     assert found["models"]["glm-5"][engine]["reloaded"] == {"vllm": indexer, "sglang": []}[engine]

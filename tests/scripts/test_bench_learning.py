@@ -30,7 +30,7 @@ def results():
 def test_kept_runs_are_drawn_without_training(results, tmp_path):
     file, picture = tmp_path / "runs.json", tmp_path / "curves.svg"
     file.write_bytes(msgspec.json.encode(results))
-    found = tiny_runs.run("benchmarks.learning.__main__", f"--resume --svg {picture}", file)
+    found = tiny_runs.run("benchmarks.learning.command", f"--resume --svg {picture}", file)
     assert all(each["met"] for each in found["targets"])
     assert msgspec.json.decode(file.read_bytes(), type=Results) == results
     held_out = re.findall(r'points="(.*?)"', picture.read_text())[len(RUNS) :]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from benchmarks.engine_cost import Moe
-from benchmarks.step import __main__ as step
+from benchmarks.step import command as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
 from benchmarks.week import events as week
@@ -76,27 +76,27 @@ def test_a_name_starts_a_module_that_has_a_tiny_run(name, module):
 
 
 def test_end_to_end_streaming(run):
-    found = run("benchmarks.end_to_end.__main__", "--only streaming --size 8MiB --rounds 1")
+    found = run("benchmarks.end_to_end.command", "--only streaming --size 8MiB --rounds 1")
     assert list(values(found)) == ["streamed over not streamed"]
 
 
 def test_end_to_end_on_local_links(run):
-    found = run("benchmarks.end_to_end.__main__", "--only local --size 8MiB --rounds 1 --hosts 1")["figures"]
+    found = run("benchmarks.end_to_end.command", "--only local --size 8MiB --rounds 1 --hosts 1")["figures"]
     assert 0 < found["patchswarm, MB"] < found["delta folder, MB"]
 
 
 @needs_lab
 def test_end_to_end_in_the_wan_lab(run, monkeypatch):
     monkeypatch.setattr("benchmarks.end_to_end.wan.case", tiny_case)
-    found = run("benchmarks.end_to_end.__main__", "--only wan --size 8MiB --rounds 1")
+    found = run("benchmarks.end_to_end.command", "--only wan --size 8MiB --rounds 1")
     assert list(values(found)) == ["T1: faster than deltas over HTTP"]
 
 
 @needs_lab
 def test_wan_lab(run, monkeypatch):
-    monkeypatch.setattr("wanlab.__main__.case", tiny_case)
+    monkeypatch.setattr("wanlab.command.case", tiny_case)
     monkeypatch.setattr("wanlab.experiment._SETTLE_S", 0)
-    assert run("wanlab.__main__", "run T1")["identical"] == {"b1": True}
+    assert run("wanlab.command", "run T1")["identical"] == {"b1": True}
 
 
 @needs_lab
@@ -122,7 +122,7 @@ def test_codec_on_synthetic_weights(run, monkeypatch):
 @pytest.mark.preload("patchswarm.daemon")
 def test_data_path(run, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.runtime.allocator.keep_freed", lambda: None)  # it would outlast the test
-    assert len(run("benchmarks.bulkpath.__main__", "--gb 0.01 --rounds 1")["targets"]) == 2
+    assert len(run("benchmarks.bulkpath.command", "--gb 0.01 --rounds 1")["targets"]) == 2
 
 
 def test_engine_as_a_client(run, monkeypatch):
@@ -140,8 +140,8 @@ def test_inside_an_engine(run, monkeypatch, part):
 
 @forks_torch
 def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(run, monkeypatch):
-    monkeypatch.setattr("benchmarks.models.__main__.isolate", lambda: None)  # its process group opens no socket
-    (found,) = run("benchmarks.models.__main__", "--models gpt-oss-120b --only publish --layers 8")["models"].values()
+    monkeypatch.setattr("benchmarks.models.command.isolate", lambda: None)  # its process group opens no socket
+    (found,) = run("benchmarks.models.command", "--models gpt-oss-120b --only publish --layers 8")["models"].values()
     assert found["fsdp2"]["planned_gb"] == found["megatron"]["planned_gb"] == found["gb"]
 
 
@@ -174,7 +174,7 @@ def test_router(run, monkeypatch):
 @needs_haproxy
 def test_soak(run):
     """These rounds hit both engines, a gateway, the head's daemon, HAProxy, the trainer and two links."""
-    found = run("benchmarks.soak.__main__", "--seed 54343 --rounds 1-2 --hosts 2 --streams 6")
+    found = run("benchmarks.soak.command", "--seed 54343 --rounds 1-2 --hosts 2 --streams 6")
     missed = [each["name"] for each in found["targets"] if not each["met"] and each["unit"] != " s"]
     assert not missed, (found["recovery_s"], found["exits"])
     assert list(found["recovery_s"]) == ["1", "2"]
@@ -182,9 +182,10 @@ def test_soak(run):
 
 @needs_lab
 @pytest.mark.timeout(900)
+@pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")
 @pytest.mark.parametrize("only", ["--only rollback", pytest.param("", marks=pytest.mark.slow)])
-def test_week(run, only):
-    found = run("benchmarks.week.__main__", f"--steps 1 --mib 16 {only}")
+def test_week(run, rank_server, only):
+    found = run("benchmarks.week.command", f"--steps 1 --mib 16 {only}")
     total = found["totals"]["all"]
     assert values(found)["wrong answers or files"] == values(found)["reloads of healthy engines"] == 0
     assert found["checked"] > 2 * total["steps"]
@@ -200,17 +201,17 @@ def test_the_schedule_of_a_week_has_every_event_and_depends_only_on_its_seed():
 
 
 def test_metadata_of_deleted_versions_does_not_pile_up(start):
-    found = start("benchmarks.scale", "--quick --only metadata")
+    found = start("benchmarks.scale.command", "--quick --only metadata")
     assert found["metadata"]["history_growth"] < 1.02
 
 
 @pytest.mark.parametrize(("part", "cases"), [("bytes", ["16 MiB", "64 MiB"]), ("join", ["snapshot", "blocks"])])
 def test_the_parts_with_real_daemons_deliver_the_trainers_bytes(run, part, cases):
-    assert list(run("benchmarks.scale.__main__", f"--quick --only {part}")[part]) == cases
+    assert list(run("benchmarks.scale.command", f"--quick --only {part}")[part]) == cases
 
 
 def test_every_job_of_a_cold_start_is_measured(run):
-    found = run("benchmarks.scale.__main__", "--quick --only cold")["cold"]
+    found = run("benchmarks.scale.command", "--quick --only cold")["cold"]
     assert len(found) == 7
     assert all(0 <= each["gil_s"] < 1.05 * each["cpu_s"] for each in found.values())
 
@@ -247,4 +248,4 @@ def test_step(run, monkeypatch, rank_server, rows):
     # The runs of bench_models and bench_sharded cover these two measurements.
     monkeypatch.setattr(step.trainer_side, "of_ranks", lambda _: {"plan": 0.0, "columns": 0.0})
     arguments, titles = STEP_RUNS[rows]
-    assert titles <= run("benchmarks.step.__main__", f"--only {rows} --steps 1 {arguments}").keys()
+    assert titles <= run("benchmarks.step.command", f"--only {rows} --steps 1 {arguments}").keys()

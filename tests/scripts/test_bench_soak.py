@@ -5,7 +5,7 @@ import contextlib
 import sys
 
 import pytest
-from benchmarks.soak.__main__ import main
+from benchmarks.soak.command import main
 from benchmarks.soak.judge import HUNG, Event, Exchange, breach, judge
 from benchmarks.soak.relay import LOOPBACK, Link, serve
 from benchmarks.soak.report import report

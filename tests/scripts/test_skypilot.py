@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import yaml
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
-from local_fleet.served_host import until
+from local_fleet.polling import until
 from safetensors.numpy import save_file
 from support.engines import stand_in_engine
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from support.timing import PATIENCE_S
-from wanlab import __main__ as command
+from wanlab import command
 from wanlab.baselines import gateways, mesh
 from wanlab.cases import case
 from wanlab.flows import Flows

@@ -6,14 +6,12 @@ head node's CPU time for one report from every host is measured apart and added 
 
 from __future__ import annotations
 
-import argparse
 import gc
 import math
-import sys
 import time
-from pathlib import Path
 from typing import Final
 
+from measuring.options import Parser
 from measuring.targets import Target, close
 from simulator.places import GBIT, Patch, map_of_sites
 from simulator.reporting import ReportingWorld
@@ -96,10 +94,9 @@ def _open(world: ReportingWorld, version: int, barriers: list[tuple[str, Until]]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench_barrier", description=__doc__)
+    parser = Parser("bench barrier", __doc__)
     parser.add_argument("--hosts", type=int, nargs="+", default=[250, 1000], help="fleet sizes, multiples of 50")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--json", type=Path, metavar="FILE")
     arguments = parser.parse_args()
     sizes = sorted(set(arguments.hosts))
     if any(hosts <= 0 or hosts % SITE_HOSTS for hosts in sizes):
@@ -116,7 +113,3 @@ def main() -> int:
     if len(sizes) > 1:
         targets += [Target(f"growth of {name}", large[name] / small[name], 1.25) for name in large if "bytes" in name]
     return close({"hosts": runs}, targets, arguments.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -3,21 +3,20 @@
 The parts are Gaussian weights (synthetic), training steps of all-MiniLM-L6-v2 (real), and steps of SmolLM2 against
 Fireworks' ARC and XOR + zstd (arc). They need about 6 GiB of memory. Rates are for one thread and include planning,
 tables, checksums and framing. Each is the median ratio to np.copyto of the same bytes in the same run.
+The parts real and arc install torch and download two small models. ARC gets a cached environment of its own.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import statistics
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import numpy as np
+from measuring.options import Parser
 from measuring.targets import Target, close
 from workloads import codec_data
 
@@ -286,8 +285,7 @@ def run_full(new: np.ndarray, report: dict[str, Any], targets: list[Target]) -> 
 
 def main() -> int:
     """Run what was asked for."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--json", type=Path, help="also write every figure to this file")
+    parser = Parser("bench codec", __doc__)
     parser.add_argument("--quick", action="store_true", help="256 MiB instead of 1 GiB, two learning rates, two forms")
     parser.add_argument("--only", choices=("synthetic", "real", "arc"), help="run one part")
     arguments = parser.parse_args()
@@ -302,7 +300,3 @@ def main() -> int:
     for target in targets:
         print(f"  {'met   ' if target.met else 'MISSED'} {target}")
     return close(report, targets, arguments.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -10,7 +10,6 @@ import filecmp
 import importlib
 import re
 import shutil
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -20,6 +19,7 @@ from typing import Any
 
 import numpy as np
 import zstandard
+from local_fleet import scratch
 from measuring.targets import Target
 
 from patchswarm.daemon.publish.chunk_sizing import plan_sizes
@@ -245,8 +245,8 @@ def compare(encoders: dict[str, Encoder], old: Path, new: Path, work: Path) -> d
 def run_arc(quick: bool, report: dict[str, Any], targets: list[Target]) -> None:
     """Add the comparison to `report` and `targets`."""
     importlib.import_module("fireworks_delta_compression")  # fail before the training, and keep it out of the times
-    with tempfile.TemporaryDirectory(prefix="arc-", dir="/dev/shm") as folder:
-        work = Path(folder)
+    with scratch() as folder:
+        work = folder
         peaks: list[Any] = []
         for old, new in pairwise(train(work, 1 if quick else 3, peaks)):
             cases = compare(ALL, old / "BF16", new / "BF16", work)

@@ -1,33 +1,37 @@
-"""What an engine on a host waits for: a delta applied in place, a lease, the whole checkpoint over HTTP."""
+"""What an engine on a host waits for: a delta applied in place, a lease, the whole checkpoint over HTTP.
+
+--inside measures the plugin on one of 8 ranks of a MoE: pause, staging, tracing and verification.
+--device counts the bytes that a verification pass downloads from a pretend device. All parts install torch.
+"""
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import logging
 import os
 import platform
 import subprocess
 import sys
-import tempfile
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from local_fleet import LocalFleet, Node, termination_as_exit
-from measuring.targets import Target, close
+from local_fleet import LocalFleet, Node, scratch
+from measuring.options import Parser
+from measuring.targets import Target, close, show
 from rich.console import Console
 from rich.table import Table
 from safetensors.torch import load_file
 from workloads.trainer import Tensor, write_safetensors
 
 from benchmarks import engine_cost, engine_device
+from benchmarks.step.meter import repeating
 from patchswarm.daemon.client.applying import apply_delta
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
 from patchswarm.daemon.client.delta import Delta
@@ -86,7 +90,7 @@ class Bench:
         self.root = root
         self.head = head
         self.rounds = rounds
-        self.rows: list[tuple[str, str]] = []
+        self.rows: dict[str, str] = {}
         self.targets: list[Target] = []
         self._published = 0
 
@@ -94,14 +98,9 @@ class Bench:
         """Publish a model, and keep its directory."""
         self._published += 1
         directory = self.root / f"c{self._published}"
-        directory.mkdir()
         write_safetensors(directory / "model.safetensors", tensors, {})
         self.head.publish(directory, stream)
         return directory
-
-    def say(self, what: str, figure: str) -> None:
-        """A line of the table."""
-        self.rows.append((what, figure))
 
     def apply(self, size_mib: int) -> None:
         """A step's delta, applied to tensors in place, beside loading the whole file and copying it into them."""
@@ -129,8 +128,8 @@ class Bench:
             made_s = time.perf_counter() - begun
             again_s = best_s(fetch, self.rounds)
         size = f"{delta.body.nbytes / MIB:.1f} MiB"
-        self.say(f"{share:.1%} step: delta made and fetched, {size}", f"{made_s * 1e3:.0f} ms")
-        self.say(f"{share:.1%} step: fetched again", f"{again_s * 1e3:.1f} ms")
+        self.rows[f"{share:.1%} step: delta made and fetched, {size}"] = f"{made_s * 1e3:.0f} ms"
+        self.rows[f"{share:.1%} step: fetched again"] = f"{again_s * 1e3:.1f} ms"
         return path, delta
 
     def _apply(self, share: float, after: Model, path: Path, delta: Delta, held: dict[str, torch.Tensor]) -> None:
@@ -145,8 +144,8 @@ class Bench:
         for name, tensor in after.items():
             if not np.array_equal(held[name].view(torch.int16).numpy().view(np.uint16).ravel(), words(tensor)):
                 raise SystemExit(f"error: {name} is not what was published")
-        self.say(f"{share:.1%} step: applied in place", f"{applied_s * 1e3:.1f} ms")
-        self.say(f"{share:.1%} step: load_file + copy of the whole instead", f"{full_s * 1e3:.1f} ms")
+        self.rows[f"{share:.1%} step: applied in place"] = f"{applied_s * 1e3:.1f} ms"
+        self.rows[f"{share:.1%} step: load_file + copy of the whole instead"] = f"{full_s * 1e3:.1f} ms"
         name = f"{share:.1%} step, applied over loaded in full"
         self.targets.append(Target(name, ratio, APPLY[share], unit="x"))
 
@@ -158,10 +157,10 @@ class Bench:
         versions = [step(model(size_mib), 0.01, seed) for seed in (7, 8)]
         directories = [self.root / f"l{number}" for number in range(2)]
         for directory, tensors in zip(directories, versions, strict=True):
-            directory.mkdir()
             write_safetensors(directory / "model.safetensors", tensors, {})
         del versions
-        with self._publishing(directories):
+        turns = itertools.cycle(directories)
+        with repeating(lambda: self.head.publish(next(turns), LARGE), 0):
             self._lease(f"{size_mib} MiB, while it is published", LARGE)
 
     def _lease(self, what: str, stream: str) -> None:
@@ -171,33 +170,9 @@ class Bench:
             raise SystemExit(f"error: no leases: {done.stderr}")
         found = json.loads(done.stdout)
         leases, questions = (np.percentile(np.array(found[what]) * 1e3, [50, 99]) for what in ("leases", "questions"))
-        self.say(f"lease of {what}: p50, p99", f"{leases[0]:.2f}, {leases[1]:.2f} ms")
-        self.say("    a question that touches nothing: p50, p99", f"{questions[0]:.2f}, {questions[1]:.2f} ms")
+        self.rows[f"lease of {what}: p50, p99"] = f"{leases[0]:.2f}, {leases[1]:.2f} ms"
+        self.rows[f"a trivial request beside {what}: p50, p99"] = f"{questions[0]:.2f}, {questions[1]:.2f} ms"
         self.targets.append(Target(f"lease of {what}, p50", float(leases[0]), LEASE_MS, unit=" ms"))
-
-    @contextmanager
-    def _publishing(self, directories: list[Path]) -> Iterator[None]:
-        """Publish these in turns, without a pause."""
-        over, failed = threading.Event(), []
-
-        def publish() -> None:
-            number = 0
-            try:
-                while not over.is_set():
-                    self.head.publish(directories[number % 2], LARGE)
-                    number += 1
-            except Exception as error:
-                failed.append(error)
-
-        thread = threading.Thread(target=publish)
-        thread.start()
-        try:
-            yield
-        finally:
-            over.set()
-            thread.join()
-        if failed:
-            raise SystemExit(f"error: {failed[0]}")
 
     def pull(self) -> None:
         """The whole checkpoint over HTTP into the same reader, from the daemon and from a bare sendfile server."""
@@ -222,7 +197,7 @@ class Bench:
             raise SystemExit(f"error: not the same bytes came: {sizes}")
         rates = {name: sizes[name] / float(np.median([each[name] for each in rounds])) / 1e9 for name in ways}
         ratio = float(np.median([each["bare"] / each["daemon"] for each in rounds]))
-        self.say("checkpoint over HTTP: daemon, bare sendfile", f"{rates['daemon']:.2f}, {rates['bare']:.2f} GB/s")
+        self.rows["checkpoint over HTTP: daemon, bare sendfile"] = f"{rates['daemon']:.2f}, {rates['bare']:.2f} GB/s"
         self.targets.append(Target("HTTP pull over a bare sendfile server", ratio, PULL, at_most=False, unit="x"))
 
 
@@ -253,14 +228,11 @@ def inside(options: argparse.Namespace) -> int:
     print(f"CPU time of one of 8 ranks, one thread, torch {torch.__version__}")
     document = {}
     targets: list[Target] = []
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
+    with scratch() as root, LocalFleet(root) as fleet:
         head = fleet.add_head()
         for name, moe in engine_cost.models(options.scale, options.only).items():
-            figures = document[name] = engine_cost.measure(head, Path(root), moe)
-            table = Table(name, "", box=None)
-            for figure, value in figures.items():
-                table.add_row(figure, f"{value:.4g}")
-            Console(width=110).print(table)
+            figures = document[name] = engine_cost.measure(head, root, moe)
+            show(figures, name)
             targets += engine_cost.targets_of(name, figures)
     return close({"models": document}, targets, options.json)
 
@@ -278,36 +250,26 @@ def device(options: argparse.Namespace) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench engine", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
-    parser.add_argument("--mib", type=int, default=512, help="size of the model (default: 512)")
-    parser.add_argument("--rounds", type=int, default=9, help="runs of each (default: 9)")
+    parser = Parser("bench engine", __doc__)
+    parser.add_number("--mib", 512, "size of the model", least=16)
+    parser.add_number("--rounds", 9, "runs of each")
     parser.add_argument("--inside", action="store_true", help="measure the plugin's cost inside an engine instead")
     parser.add_argument("--only", choices=("many", "large"), help="with --inside, one of its two models")
-    parser.add_argument("--scale", type=float, default=1, help="with --inside, the share of the models' layers")
+    parser.add_number("--scale", 1.0, "with --inside, the share of the models' layers")
     parser.add_argument("--device", action="store_true", help="count what verification downloads instead")
     options = parser.parse_args()
     if options.device:
         return device(options)
     if options.inside:
         return inside(options)
-    if options.mib < 16 or options.rounds < 1:
-        parser.error("--mib takes 16 and more, --rounds 1 and more")
     print(
         f"{options.mib} MiB of BF16, {os.cpu_count()} cores, Python {platform.python_version()}, "
         f"torch {torch.__version__} on the CPU; deltas and files come over the unix socket, warm"
     )
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
-        bench = Bench(Path(root), fleet.add_head(), options.rounds)
+    with scratch() as root, LocalFleet(root) as fleet:
+        bench = Bench(root, fleet.add_head(), options.rounds)
         bench.apply(options.mib)
         bench.lease(options.mib)
         bench.pull()
-    table = Table("what", "figure", box=None)
-    for row in bench.rows:
-        table.add_row(*row)
-    Console(width=100).print(table)
-    return close({"mib": options.mib, "rows": dict(bench.rows)}, bench.targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    show(bench.rows)
+    return close({"mib": options.mib, "rows": bench.rows}, bench.targets, options.json)

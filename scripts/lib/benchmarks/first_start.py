@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
 import statistics
 import subprocess
-import tempfile
 import time
 from pathlib import Path
 
-from local_fleet import LocalFleet, Node, termination_as_exit
+from local_fleet import LocalFleet, Node, scratch
+from local_fleet.polling import until
 from local_fleet.releases import ROOT, python_in
-from measuring.targets import Target, close
+from measuring.options import Parser
+from measuring.processes import children, cpu_s, total
+from measuring.targets import Target, close, show
 
-from .scale.daemons import STREAM, WAIT_S, Trainer, enrol
+from .scale.daemons import STREAM, WAIT_S, Trainer, add
 
 SLOTS = 2
 NOISE_S = 0.05
@@ -34,20 +35,9 @@ def fresh_install(folder: Path) -> tuple[str, ...]:
     return *python, "-m", "patchswarm.daemon"
 
 
-def cpu_s(pid: int) -> tuple[float, float]:
-    """Return the CPU seconds of a daemon, and of its living children that have its priority."""
-    own = children = 0.0
-    for path in Path("/proc").glob("[0-9]*"):
-        try:
-            fields = (path / "stat").read_text().rpartition(")")[2].split()
-        except OSError:  # the process has ended
-            continue
-        used_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        if path.name == str(pid):
-            own = used_s
-        elif int(fields[1]) == pid and int(fields[16]) < 19:
-            children += used_s
-    return own, children
+def urgent_cpu_s(pid: int) -> float:
+    """Return a compiler's CPU seconds, or 0 if it works in the background."""
+    return cpu_s(pid) if os.getpriority(os.PRIO_PROCESS, pid) < 19 else 0.0
 
 
 def wait(host: Node, version: int) -> float:
@@ -76,46 +66,41 @@ def measure(root: Path, size_bytes: int, steps: int) -> dict[str, float]:
     """Start a new host in a fleet that has a model, and return the figures."""
     trainer, figures = Trainer(root / "trainer", size_bytes), {}
     with LocalFleet(root) as fleet:
-        head = enrol(fleet, "head", SLOTS)
-        head.start()
+        head = add(fleet, "head", SLOTS)
         first = head.client.publish(trainer.directory, stream=STREAM).version
-        host = enrol(fleet, "host", SLOTS)
+        host = add(fleet, "host", SLOTS, start=False)
         host.use(fresh_install(root / "install"))
 
         began_s = time.monotonic()
         host.start()
-        figures["ready_cpu_s"] = cpu_s(host.pid)[0]
+        figures["ready_cpu_s"] = cpu_s(host.pid)
         host.command("status")
         figures["status_s"] = time.monotonic() - began_s
         slowest_s = wait(host, first)
         figures["model_s"] = time.monotonic() - began_s
         figures["slowest_answer_s"] = max(slowest_s, wait(host, version := trainer.step(head)))
         figures["model_and_step_s"] = time.monotonic() - began_s
-        figures["daemon_cpu_s"], figures["urgent_compilers_cpu_s"] = cpu_s(host.pid)
+        figures["daemon_cpu_s"] = cpu_s(host.pid)
+        figures["urgent_compilers_cpu_s"] = total(urgent_cpu_s, children(host.pid))
         trainer.check(host, version)
 
         figures["step_while_compiling_s"] = step_s(trainer, head, host, steps)
         if ENDED in host.log.read_text():
             print("The background ended before the steps did, so some of them ran after it.")
-        while BEGAN in (log := host.log.read_text()) and ENDED not in log:
-            if time.monotonic() - began_s > WAIT_S:
-                raise TimeoutError(f"the background has not ended:\n{log[-4000:]}")
-            time.sleep(0.5)
+        until(lambda: BEGAN not in (log := host.log.read_text()) or ENDED in log, "all kernels are compiled", WAIT_S)
         figures["all_compiled_s"] = time.monotonic() - began_s
         figures["step_afterwards_s"] = step_s(trainer, head, host, steps)
     return figures
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench start", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
-    parser.add_argument("--size", type=int, default=64, metavar="MIB", help="size of the BF16 model (64)")
-    parser.add_argument("--steps", type=int, default=9, help="steps during the background work, and after it (9)")
+    parser = Parser("bench start", __doc__)
+    parser.add_number("--size", 64, "size of the BF16 model in MiB")
+    parser.add_number("--steps", 9, "steps during the background work, and after it")
     arguments = parser.parse_args()
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="patchswarm-start-") as folder:
-        figures = measure(Path(folder), arguments.size << 20, arguments.steps)
-    for name, value in figures.items():
-        print(f"{name:<26}{value:8.3f}")
+    with scratch() as folder:
+        figures = measure(folder, arguments.size << 20, arguments.steps)
+    show(figures)
     delay_s = figures["step_while_compiling_s"] - figures["step_afterwards_s"]
     targets = [
         Target("status answers", figures["status_s"], 5, unit=" s"),
@@ -123,7 +108,3 @@ def main() -> int:
         Target("delay of a step by background compilation", delay_s, NOISE_S, unit=" s"),
     ]
     return close({"cores": len(os.sched_getaffinity(0)), "figures": figures}, targets, arguments.json)
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 import os
@@ -10,7 +9,6 @@ import platform
 import re
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,7 +18,9 @@ from typing import cast
 
 import numpy as np
 import uvloop
-from local_fleet import COMMAND, LocalFleet, clean_environment, free_port, termination_as_exit
+from local_fleet import COMMAND, LocalFleet, clean_environment, free_port, scratch
+from measuring.options import Parser
+from measuring.processes import cpu_s
 from measuring.targets import Target, close
 from rich.console import Console
 from rich.table import Table
@@ -132,9 +132,9 @@ async def round_of(port: int, pid: int | None, load: Load) -> Round:
         readers.append(reader)
         await asyncio.sleep(RAMP_S / load.streams)
     await asyncio.sleep(RAMP_S / 4)
-    from_ns, before_s = time.monotonic_ns(), cpu_of(pid)
+    from_ns, before_s = time.monotonic_ns(), cpu_s(pid) if pid else 0.0
     await asyncio.sleep(load.seconds)
-    until_ns, after_s = time.monotonic_ns(), cpu_of(pid)
+    until_ns, after_s = time.monotonic_ns(), cpu_s(pid) if pid else 0.0
     await asyncio.wait_for(asyncio.gather(*(reader.ended for reader in readers)), 60 + 4 * load.seconds)
     expected = load.streams * load.tokens
     if len(tokens) != expected:
@@ -167,14 +167,6 @@ async def measure(ports: dict[str, int], pids: dict[str, int], engine: TokenEngi
             figures.append(float(np.median([each.cpu_us for each in rounds[arm]])))
             rows.append(Row(steps, arm, *figures))
     return rows
-
-
-def cpu_of(pid: int | None) -> float:
-    """Processor seconds that a process has used; 0 for none."""
-    if pid is None:
-        return 0.0
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def targets_of(rows: list[Row]) -> list[Target]:
@@ -257,16 +249,13 @@ def show(rows: list[Row]) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench gateway", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
+    parser = Parser("bench gateway", __doc__)
     parser.add_argument("--quick", action="store_true", help="one short round of each")
-    parser.add_argument("--streams", type=int, default=200, help="concurrent streams (default: 200)")
-    parser.add_argument("--rate", type=float, default=20.0, help="tokens per second of each (default: 20)")
-    parser.add_argument("--seconds", type=float, default=3.0, help="length of a round (default: 3)")
-    parser.add_argument("--rounds", type=int, default=7, help="rounds of each way (default: 7)")
+    parser.add_number("--streams", 200, "concurrent streams")
+    parser.add_number("--rate", 20.0, "tokens per second of each")
+    parser.add_number("--seconds", 3.0, "length of a round")
+    parser.add_number("--rounds", 7, "rounds of each way")
     options = parser.parse_args()
-    if options.streams < 1 or options.rounds < 1 or options.rate <= 0 or options.seconds <= 0:
-        parser.error("--streams, --rate, --seconds and --rounds take numbers above 0")
     load = Load(options.streams, options.rate, options.seconds, options.rounds)
     if options.quick:
         load = Load(load.streams, load.rate, 2.0, 1)
@@ -274,11 +263,7 @@ def main() -> int:
         f"{load.streams} streams of {load.rate:g} tokens/s, {load.rounds} rounds of {load.seconds:g} s, "
         f"{os.cpu_count()} cores, Python {platform.python_version()}, uvloop; engine and clients share one process"
     )
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-gw-") as root:
-        rows = uvloop.run(bench(load, Path(root)))
+    with scratch() as root:
+        rows = uvloop.run(bench(load, root))
     show(rows)
     return close({"load": asdict(load), "rows": [asdict(row) for row in rows]}, targets_of(rows), options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from statistics import mean
 
 import numpy as np
-from local_fleet import LocalFleet, Node, termination_as_exit
+from local_fleet import LocalFleet, Node, scratch, sha256_of_files
+from measuring.options import Parser
+from measuring.processes import cpu_s
 from measuring.targets import Target, close
 from safetensors.numpy import save_file
 
-from .idle import MIB, STREAM, cpu_s, rss_bytes
+from .idle import MIB, STREAM, rss_bytes
 
 ROWS = 20
 WEIGHTS = 2**19
@@ -33,18 +31,10 @@ def usage(node: Node) -> dict[str, float]:
     return {"memory MiB": rss_bytes(node.pid) / MIB, "files": len(sizes), "home MiB": sum(sizes) / MIB}
 
 
-def wait_for(host: Node, version: int) -> None:
-    """Wait until the host has committed a version."""
-    if host.client.wait(STREAM, version, 120) is None:
-        raise SystemExit(f"bench_history: the host did not get version {version}")
-
-
 def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:
     """Yield the figures after each of ROWS equal parts of the run."""
-    head, host = fleet.add_head(), fleet.add("host", "eu-west/b", start=False)
-    config, as_under_serve = host.home / "config.toml", '\n[storage]\nrebuild = "on_demand"\nslots = 1\n'
-    config.write_text(config.read_text().replace("\n[storage]\n", as_under_serve))
-    host.start()
+    as_under_serve = {"storage": {"rebuild": "on_demand", "slots": 1}}
+    head, host = fleet.add_head(), fleet.add("host", "eu-west/b", config=as_under_serve)
     random, file = np.random.default_rng(0), fleet.root / "model" / "model.safetensors"
     weights, version = random.normal(size=WEIGHTS).astype(np.float16), 0
     file.parent.mkdir()
@@ -55,31 +45,23 @@ def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:
             weights.view(np.uint16)[random.integers(WEIGHTS, size=CHANGED)] ^= 1
             save_file({"weight": weights}, file)
             version = head.client.publish(file.parent, stream=STREAM).version
-            wait_for(host, max(version - 1, 1))
-        wait_for(host, version)
+            host.reach(STREAM, max(version - 1, 1))
+        host.reach(STREAM, version)
         figures = {"version": version, "ms per step": 1000 * (time.monotonic() - began_s) / steps}
         for node, used_s in before.items():
             own = {"CPU ms": 1000 * (cpu_s(node.pid) - used_s) / steps} | usage(node)
             figures |= {f"{node.name}, {name}": value for name, value in own.items()}
         yield figures
-    with host.client.lease(STREAM, version) as lease:
-        if (lease.path / file.name).read_bytes() != file.read_bytes():
-            raise SystemExit(f"bench_history: the host's version {version} differs from the trainer's")
+    if not host.holds(STREAM, version, sha256_of_files(file.parent)):
+        raise SystemExit(f"error: the host's version {version} differs from the trainer's")
 
 
 def main() -> int:
     """Compare the means of the run's second and last quarters."""
-    parser = argparse.ArgumentParser(prog="scripts/bench history", description=__doc__)
-    parser.add_argument("--versions", type=int, default=10_000, metavar="N", help="default: 10000")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures")
+    parser = Parser("bench history", __doc__)
+    parser.add_number("--versions", 10_000, "versions to publish", least=ROWS)
     options, rows = parser.parse_args(), []
-    if options.versions < ROWS:
-        parser.error(f"--versions must be at least {ROWS}")
-    with (
-        termination_as_exit(),
-        tempfile.TemporaryDirectory(prefix="patchswarm-history-") as folder,
-        LocalFleet(Path(folder)) as fleet,
-    ):
+    with scratch() as folder, LocalFleet(folder) as fleet:
         for row in measure(fleet, options.versions):
             rows.append(row)
             print("; ".join(f"{name} {round(value, 1)}" for name, value in row.items()), flush=True)
@@ -89,7 +71,3 @@ def main() -> int:
         print(f"{name}, by quarter:", *(f"{each:.1f}" for each in means))
         targets.append(Target(f"{name}, last over second quarter", means[3] / max(means[1], 1), GROWTH))
     return close({"rows": rows}, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,19 +1,19 @@
-"""The idle benchmark: a head with peers, all of them real daemons on this machine, and nothing to do."""
+"""The idle benchmark: a head with peers, all of them real daemons on this machine, and nothing to do.
+
+--engine measures a real engine without requests, which it installs as scripts/suites/engines does.
+"""
 
 from __future__ import annotations
 
-import argparse
 import os
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import numpy as np
-from local_fleet import LocalFleet, Node, termination_as_exit
-from measuring.targets import Target, close
-from rich.console import Console
-from rich.table import Table
+from local_fleet import LocalFleet, Node, scratch
+from measuring.options import Parser
+from measuring.processes import cpu_s, proc_bytes
+from measuring.targets import Target, close, show
 from safetensors.numpy import save_file
 
 from patchswarm.daemon.client.client import Client
@@ -27,14 +27,7 @@ MEETING_S = 15.0
 
 def rss_bytes(pid: int) -> int:
     """Resident memory of a process, without what it shares with checkpoint files."""
-    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines() if ":" in line)
-    return (int(fields["RssAnon"].split()[0]) + int(fields["RssFile"].split()[0])) * 1024
-
-
-def cpu_s(pid: int) -> float:
-    """Processor time that a process has used."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return proc_bytes(pid, "status", "RssAnon", "RssFile")
 
 
 def ready_s(node: Node) -> float:
@@ -54,8 +47,8 @@ def measure(peers: int, seconds: float) -> tuple[dict[str, float], list[Target]]
     """Run the fleet; figures and targets."""
     with (
         ThreadPoolExecutor(os.cpu_count()) as pool,  # a daemon ends with the thread that started it
-        tempfile.TemporaryDirectory(prefix="patchswarm-idle-") as folder,
-        LocalFleet(Path(folder)) as fleet,
+        scratch() as folder,
+        LocalFleet(folder) as fleet,
     ):
         head = fleet.add_head()
         head.stop()
@@ -67,18 +60,15 @@ def measure(peers: int, seconds: float) -> tuple[dict[str, float], list[Target]]
         token = head.invite("--uses", str(peers))
 
         def add(number: int) -> None:
-            node = fleet.nodes[f"n{number}"] = Node(fleet.root, f"n{number}", f"site-{number % 5}")
-            node.join(token)
-            node.start()
+            fleet.enrol(Node(fleet.root, f"n{number}", f"site-{number % 5}"), token=token).start()
 
         list(pool.map(add, range(peers)))
-        model = Path(folder) / "model"
+        model = folder / "model"
         model.mkdir()
         save_file({"weight": np.zeros(4 * MIB, np.float16)}, model / "model.safetensors")
         head.publish(model, STREAM)
-        for name, node in fleet.nodes.items():
-            if node.client.wait(STREAM, 1, SETTLE_S) is None:
-                raise SystemExit(f"bench_idle: {name} has not got the version within {SETTLE_S:.0f} s")
+        for node in fleet.nodes.values():
+            node.reach(STREAM, 1, SETTLE_S)
         time.sleep(MEETING_S)
         before = {name: cpu_s(node.pid) for name, node in fleet.nodes.items()}
         began = time.perf_counter()
@@ -108,29 +98,20 @@ def measure(peers: int, seconds: float) -> tuple[dict[str, float], list[Target]]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench idle", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
-    parser.add_argument("--peers", type=int, default=50, help="daemons beside the head (50)")
-    parser.add_argument("--seconds", type=float, default=30.0, help="how long nothing happens (30)")
+    parser = Parser("bench idle", __doc__)
+    parser.add_number("--peers", 50, "daemons beside the head")
+    parser.add_number("--seconds", 30.0, "how long nothing happens")
     parser.add_argument("--engine", choices=("vllm", "sglang"), help="measure an idle engine instead of a fleet")
-    parser.add_argument("--ranks", type=int, default=1, help="with --engine, its tensor-parallel size (1)")
+    parser.add_number("--ranks", 1, "with --engine, its tensor-parallel size")
     parser.add_argument("--no-plugin", dest="plugin", action="store_false", help="with --engine, leave the plugin out")
     arguments = parser.parse_args()
-    with termination_as_exit():
-        if arguments.engine:
-            from benchmarks import idle_engine  # it needs torch
+    if arguments.engine:
+        from benchmarks import idle_engine  # it needs torch
 
-            figures, targets = idle_engine.measure(
-                arguments.engine, arguments.ranks, arguments.seconds, plugin=arguments.plugin
-            )
-        else:
-            figures, targets = measure(arguments.peers, arguments.seconds)
-    table = Table("figure", "value")
-    for name, value in figures.items():
-        table.add_row(name, f"{value:.4g}")
-    Console(width=100).print(table)
+        figures, targets = idle_engine.measure(
+            arguments.engine, arguments.ranks, arguments.seconds, plugin=arguments.plugin
+        )
+    else:
+        figures, targets = measure(arguments.peers, arguments.seconds)
+    show(figures)
     return close({"figures": figures}, targets, arguments.json)
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

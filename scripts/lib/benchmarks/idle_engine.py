@@ -3,70 +3,44 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import os
-import subprocess
-import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 
-from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
+from local_fleet import COMMAND, CommandError, LocalFleet, clean_environment, free_port, scratch
+from local_fleet.local_servers import running
+from local_fleet.polling import request
+from measuring.processes import cpu_s, family, total
 from measuring.targets import Target
 from real_engines import models
 from real_engines.install import install
 from real_engines.launch import RealEngine, isolate, serve_with
 
 STREAM, KEY = "bench", "engine-key-0123456789"
-START_S = 900.0
 SETTLE_S = 5.0
 """Workers calibrate after their first version, and spin after their last work."""
-
-
-def tree_cpu_s(root: int) -> float:
-    """Return the CPU seconds of a process and its living descendants."""
-    stats, found = {}, [root]
-    for entry in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            stats[int(entry.name)] = (entry / "stat").read_bytes().rpartition(b")")[2].split()
-    for parent in found:
-        found += [pid for pid, fields in stats.items() if int(fields[1]) == parent]
-    return sum(int(stats[pid][11]) + int(stats[pid][12]) for pid in found) / os.sysconf("SC_CLK_TCK")
 
 
 def watch(pids: Sequence[int], log: Path, seconds: float) -> tuple[float, int]:
     """Return the CPU seconds per second of these process trees, and the number of lines that the log gains."""
     time.sleep(SETTLE_S)
-    before_s, size = sum(map(tree_cpu_s, pids)), log.stat().st_size
+    before_s, size = total(cpu_s, chain(*map(family, pids))), log.stat().st_size
     time.sleep(seconds)
-    return (sum(map(tree_cpu_s, pids)) - before_s) / seconds, log.read_bytes()[size:].count(b"\n")
-
-
-def is_ready(port: int) -> bool:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
-    with contextlib.closing(connection), contextlib.suppress(OSError):
-        connection.request("GET", "/health")
-        return connection.getresponse().status == 200
-    return False
+    return (total(cpu_s, chain(*map(family, pids))) - before_s) / seconds, log.read_bytes()[size:].count(b"\n")
 
 
 @contextlib.contextmanager
 def serving(command: str, arguments: Sequence[str], environment: Mapping[str, str], log: Path) -> Iterator[int]:
     """Run `gateway` or `serve`, and yield its process ID once it is ready. It must still be ready afterwards."""
-    port, deadline_s = free_port(), time.monotonic() + START_S
+    port = free_port()
     listen = "--gateway-listen" if command == "serve" else "--listen"
     line = [str(COMMAND), command, listen, f"127.0.0.1:{port}", *arguments]
-    with log.open("ab") as file, subprocess.Popen(line, env=environment, stdout=file, stderr=file) as process:
-        try:
-            while not is_ready(port):
-                if process.poll() is not None or time.monotonic() > deadline_s:
-                    raise SystemExit(f"error: {command} did not start:\n{log.read_text()[-4000:]}")
-                time.sleep(0.5)
-            yield process.pid
-            if not is_ready(port):
-                raise SystemExit(f"error: {command} is no longer ready:\n{log.read_text()[-4000:]}")
-        finally:
-            process.terminate()
+    with running(line, port, log, health="/health", environment=environment) as pid:
+        yield pid
+        if request(port, "/health")[0] != 200:
+            raise CommandError(f"{command} is no longer ready:\n{log.read_text()[-4000:]}")
 
 
 def measure(kind: str, ranks: int, seconds: float, *, plugin: bool) -> tuple[dict[str, float], list[Target]]:
@@ -75,7 +49,7 @@ def measure(kind: str, ranks: int, seconds: float, *, plugin: bool) -> tuple[dic
     isolate()
     parallel, cpus = ["--tensor-parallel-size", str(ranks)], sorted(os.sched_getaffinity(0))
     binding = {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(map(str, (cpus * ranks)[:ranks]))}
-    with tempfile.TemporaryDirectory(prefix="ps-") as scratch, LocalFleet(root := Path(scratch)) as fleet:
+    with scratch() as root, LocalFleet(root) as fleet:
         head, model = fleet.add_head(), models.write_model(root / "model")
         head.publish(model, STREAM)
         common = ["--stream", STREAM, "--socket", str(head.client.socket), "--home", str(root / "none")]

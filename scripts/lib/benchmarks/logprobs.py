@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
-import sys
 import time
 import timeit
 import tracemalloc
 from collections.abc import Callable
-from pathlib import Path
 
+from measuring.options import Parser
 from measuring.targets import Target, close
 
 from patchswarm.daemon.gateway.proxy.request_body import parse_body
@@ -53,9 +51,8 @@ def cost(work: Callable[[bytes], object], data: bytes) -> tuple[float, float]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench logprobs", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
-    parser.add_argument("--megabytes", type=float, default=32.0, help="size of the body (default: 32)")
+    parser = Parser("bench logprobs", __doc__)
+    parser.add_number("--megabytes", 32.0, "size of the body")
     options = parser.parse_args()
     figures, targets = {}, []
     for name, work in WORK.items():
@@ -65,7 +62,3 @@ def main() -> int:
         for what, without, with_one in zip(("CPU time", "memory"), plain, odd, strict=True):
             targets.append(Target(f"{name}: {what} with -Infinity over without", with_one / without, LIMIT, unit="x"))
     return close({"figures": figures}, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,24 +1,22 @@
 """Compare the gateway's delta pause with vLLM's own full reload of the same version, step by step.
 
 With --moe, the model is a random MoE, and the engine takes relative deltas from a host that rebuilds on demand.
+Installs vLLM as scripts/suites/engines does.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import contextlib
-import os
 import statistics
-import sys
-import tempfile
 import time
 import uuid
 from pathlib import Path
 from typing import Any
 
 from huggingface_hub import snapshot_download
-from local_fleet import LocalFleet, Node, termination_as_exit
+from local_fleet import LocalFleet, Node, scratch
+from measuring.options import Parser
+from measuring.processes import family, proc_bytes, total
 from measuring.targets import Target, close
 from real_engines import models
 from real_engines.install import VERSIONS, device, install
@@ -96,28 +94,19 @@ async def reload_s(driver: VllmEngine, folder: Path, version: int) -> float:
     return time.monotonic() - began_s
 
 
-def _anonymous_pages(statm: Path) -> int:
-    try:
-        _, resident, shared, *_ = statm.read_text().split()
-    except (FileNotFoundError, ProcessLookupError):  # the process has ended
-        return 0
-    return int(resident) - int(shared)
+def _heap_bytes(pid: int) -> int:
+    return proc_bytes(pid, "status", "RssAnon")
 
 
 async def memory_growth(engine: RealEngine, work: asyncio.Task[MoveInfo]) -> int:
     """Return the peak growth of the engine's anonymous memory during `work`, sampled every 2 ms."""
     assert engine.process is not None
-    files = []
-    for pid in filter(str.isdecimal, os.listdir("/proc")):  # noqa: PTH208 -- only the names are needed
-        with contextlib.suppress(ProcessLookupError):
-            if os.getpgid(int(pid)) == engine.process.pid:
-                files.append(Path(f"/proc/{pid}/statm"))
-    samples = []
+    pids, samples = family(engine.process.pid), []
     while not work.done():
-        samples.append(sum(map(_anonymous_pages, files)))
+        samples.append(total(_heap_bytes, pids))
         await asyncio.sleep(0.002)
     await work
-    return (max(samples) - samples[0]) * os.sysconf("SC_PAGE_SIZE")
+    return int(max(samples) - samples[0])
 
 
 async def measure(
@@ -149,21 +138,17 @@ async def measure(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("scripts/bench pause", description=__doc__)
+    parser = Parser("bench pause", __doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--moe", type=int, default=0, metavar="LAYERS", help="instead of --model; 100 MB per layer")
-    parser.add_argument("--steps", type=int, default=7)
-    parser.add_argument("--json", type=Path)
+    parser.add_number("--moe", 0, "layers of 100 MB, instead of --model", least=0)
+    parser.add_number("--steps", 7, "measured steps")
     options = parser.parse_args()
-    if options.steps < 1 or options.moe < 0:
-        parser.error("--steps and --moe must be at least 1")
     install("vllm")
     base = options.model
     if not (options.moe or Path(base).is_dir()):
         base = snapshot_download(base, allow_patterns=["*.safetensors", "*config.json", "*.index.json", "tokenizer*"])
     isolate()
-    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-") as scratch:
-        root = Path(scratch)
+    with scratch() as root:
         if options.moe:
             steps, tensor_bytes = random_moe(root, options.moe, options.steps + 1)
             base = str(steps[0][0])
@@ -172,9 +157,7 @@ def main() -> int:
         with LocalFleet(root) as fleet, RealEngine("vllm", Path(base), root / "engine") as engine:
             head = host = fleet.add_head()
             if options.moe:
-                host = fleet.nodes["host"] = Node(root, "host", "local")
-                host.join(head.invite(), "--rebuild", "on_demand")
-                host.start()
+                host = fleet.add("host", "local", "--rebuild", "on_demand")
             rows, growth = asyncio.run(measure(head, host, engine, steps))
     delta_s, full_s = (statistics.median(row[name] for row in rows) for name in ("delta_pause_s", "full_pause_s"))
     print(f"vLLM {VERSIONS['vllm']} on {device()}: median pause {delta_s:.3f} s by delta, {full_s:.3f} s in full")
@@ -186,7 +169,3 @@ def main() -> int:
     print(*targets, sep="\n")
     model = f"a random MoE of {options.moe} layers" if options.moe else options.model
     return close({"model": model, "device": device(), "steps": rows}, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

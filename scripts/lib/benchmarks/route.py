@@ -1,17 +1,14 @@
 """The router benchmark: HAProxy's memory while requests wait, and the delay and CPU time that a tunnel adds.
 
 Real daemons and a real `route` run on loopback. Plain servers, registered as gateways, stand in for the engines.
+Needs HAProxy.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
-import re
 import resource
-import sys
-import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -19,8 +16,10 @@ from pathlib import Path
 import numpy as np
 import uvloop
 from aiohttp import ClientSession, ClientTimeout, TCPConnector, web
-from local_fleet import COMMAND, LocalFleet, Node, free_port
-from measuring.targets import Target, close
+from local_fleet import COMMAND, LocalFleet, Node, free_port, scratch
+from measuring.options import Parser
+from measuring.processes import children, cpu_s, proc_bytes
+from measuring.targets import Target, close, show
 from safetensors.numpy import save_file
 
 from benchmarks.token_engine import TokenEngine
@@ -29,16 +28,14 @@ from patchswarm.daemon.client.fleet import Registration, ServedVersion
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
 
 from .balance import balance
-from .gateway import STREAM, Load, cpu_of, first_line, round_of, running
+from .gateway import STREAM, Load, first_line, round_of, running
 
 LARGE_REQUESTS, LARGE_BYTES = 700, 200_000
 
 
 def haproxy_mib(route: int) -> float:
     """Return the peak resident memory of a router's HAProxy processes."""
-    children = Path(f"/proc/{route}/task/{route}/children").read_text().split()
-    status = "".join(Path(f"/proc/{pid}/status").read_text() for pid in children)
-    return sum(map(int, re.findall(r"VmHWM:\s*(\d+)", status))) / 1024
+    return sum(proc_bytes(pid, "status", "VmHWM") for pid in children(route)) / 2**20
 
 
 @contextlib.asynccontextmanager
@@ -105,10 +102,10 @@ async def tokens(head: Node, direct: Node, tunneled: Node, endpoint: int, load: 
     clock = asyncio.create_task(engine.run())
     for path, host in (("direct", direct), ("tunnel", tunneled)):
         async with registered(head, host, server.sockets[0].getsockname()[1], tunnel=path == "tunnel"):
-            before_s = cpu_of(host.pid)
+            before_s = cpu_s(host.pid)
             result = await round_of(endpoint, head.pid, load)
             figures[f"{path}_p50_ms"], figures[f"{path}_router_daemon_cpu_us"] = result.p50_ms, result.cpu_us
-            figures[f"{path}_host_daemon_cpu_us"] = (cpu_of(host.pid) - before_s) / load.streams / load.tokens * 1e6
+            figures[f"{path}_host_daemon_cpu_us"] = (cpu_s(host.pid) - before_s) / load.streams / load.tokens * 1e6
     clock.cancel()
     server.close()
     return figures
@@ -119,10 +116,7 @@ async def bench(root: Path, requests: int, load: Load) -> dict[str, float]:
     with LocalFleet(root) as fleet:
         head, host, port = fleet.add_head(), fleet.add("host", "eu-west/b"), free_port()
         # The stand-ins do not identify themselves, so the router would prefer a tunnel to them.
-        direct = fleet.add("direct", "eu-west/b", start=False)
-        config = direct.home / "config.toml"
-        config.write_text(config.read_text().replace("[node]\n", "[node]\ntunnel = false\n"))
-        direct.start()
+        direct = fleet.add("direct", "eu-west/b", config={"node": {"tunnel": False}})
         (root / "checkpoint").mkdir()
         save_file({"w": np.zeros(1024, np.float32)}, root / "checkpoint" / "model.safetensors")
         head.publish(root / "checkpoint", STREAM)
@@ -141,8 +135,7 @@ async def bench(root: Path, requests: int, load: Load) -> dict[str, float]:
 def count(json: Path | None) -> int:
     """Measure the balancing, and return the exit code."""
     figures = asyncio.run(balance())
-    for name, value in figures.items():
-        print(f"{name:32}{value:10.1f}")
+    show(figures)
     cases = ("steady", "burst", "burst_two_routers")
     targets = [Target(f"{each}: distance from a ratio of 8", abs(figures[f"{each}_ratio"] - 8), 2) for each in cases]
     targets += [
@@ -152,21 +145,17 @@ def count(json: Path | None) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench route", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
-    parser.add_argument("--requests", type=int, default=3000, help="small requests that wait at once (default: 3000)")
-    parser.add_argument("--streams", type=int, default=200, help="streams of 20 tokens per second (default: 200)")
+    parser = Parser("bench route", __doc__)
+    parser.add_number("--requests", 3000, "small requests that wait at once")
+    parser.add_number("--streams", 200, "streams of 20 tokens per second")
     parser.add_argument("--balance", action="store_true", help="instead, count where the requests go")
     options = parser.parse_args()
-    if options.requests < 1 or options.streams < 1:
-        parser.error("--requests and --streams take numbers above 0")
     raise_open_file_limit()
     if options.balance:
         return count(options.json)
-    with tempfile.TemporaryDirectory(prefix="ps-route-") as root:
-        figures = uvloop.run(bench(Path(root), options.requests, Load(options.streams, 20, 5, 1)))
-    for name, value in figures.items():
-        print(f"{name:32}{value:10.1f}")
+    with scratch() as root:
+        figures = uvloop.run(bench(root, options.requests, Load(options.streams, 20, 5, 1)))
+    show(figures)
     each_kib = (figures["small_mib"] - figures["idle_mib"]) * 1024 / options.requests
     targets = [
         Target("failed requests", figures["failed"], 0),
@@ -174,7 +163,3 @@ def main() -> int:
         Target(f"its added memory for {LARGE_REQUESTS} large requests", figures["large_mib"], 1024, unit=" MiB"),
     ]
     return close(figures, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -10,6 +10,7 @@ Traffic between trainer nodes is all bytes on the loopback interface, headers in
 connections that stay inside a node or lead to the rollout host. So this needs a network namespace of its own.
 
 The case `columns` compares the ranks' CPU for the same BF16 matrices when they are split by columns and by rows.
+Needs iproute2, user namespaces and memory for 11 times the model. It uses the packages of scripts/suites/megatron.
 """
 
 from __future__ import annotations
@@ -20,8 +21,6 @@ import json
 import re
 import struct
 import subprocess
-import sys
-import tempfile
 import time
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,7 +30,9 @@ from typing import Any
 
 import numpy as np
 from blake3 import blake3
-from local_fleet import LocalFleet, Node, termination_as_exit
+from local_fleet import LocalFleet, Node, scratch
+from measuring.options import Parser
+from measuring.processes import wait_until_idle
 from measuring.targets import Target, close
 from safetensors import safe_open
 from workloads.rank_pool import PRELOAD, RankPool
@@ -189,13 +190,7 @@ def publish(job: Any, mode: str) -> tuple[Any, float, float, float]:
 
 def settled_cpu_s(nodes: Sequence[Node]) -> Any:
     """Return each daemon's CPU seconds, once all have finished their background work."""
-    before = np.zeros(len(nodes))
-    while True:
-        now = np.array([time.clock_gettime(~node.pid << 3 | 2) for node in nodes])  # clock_getcpuclockid(3)
-        if (now - before).max() < 0.005:
-            return now
-        before = now
-        time.sleep(0.2)
+    return np.array(wait_until_idle([node.pid for node in nodes], 0.2))
 
 
 def loopback_bytes() -> int:
@@ -245,7 +240,7 @@ def measure(trainer: str, count: int, base: Path, options: argparse.Namespace) -
     """Publish the steps of each mode in turn, from `count` nodes to one rollout host at another site."""
     steps, per_node = options.steps, RANKS_PER_NODE[trainer]
     preload = [*PRELOAD, *["cpu_frameworks.cpu_megatron"] * ("megatron" in options.trainers)]
-    with tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as root, LocalFleet(Path(root)) as fleet:
+    with scratch(options.dir) as root, LocalFleet(root) as fleet:
         nodes = [fleet.add_head("trainers"), *(fleet.add(f"trainer{n}", "trainers") for n in range(1, count))]
         host = fleet.add("host", "rollouts")
         with RankPool([node.home for node in nodes for _ in range(per_node)], preload) as ranks:
@@ -256,8 +251,7 @@ def measure(trainer: str, count: int, base: Path, options: argparse.Namespace) -
             def advance(mode: str) -> list[tuple[Any, float, float, float]]:
                 ranks.run(step, number := next(numbers))
                 results = ranks.run(publish, mode)
-                if host.client.wait(STREAM, number + 1, 600) is None:
-                    raise TimeoutError(f"the host did not get version {number + 1}")
+                host.reach(STREAM, number + 1)
                 return results
 
             ranks.run(build, trainer, base)
@@ -290,7 +284,7 @@ def rank_cpu_by_axis(count: int, world: int, options: argparse.Namespace) -> lis
 
     The weights stay the same, because a rank's work does not depend on them.
     """
-    with tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as root, LocalFleet(Path(root)) as fleet:
+    with scratch(options.dir) as root, LocalFleet(root) as fleet:
         nodes = [fleet.add_head("trainers"), *(fleet.add(f"trainer{n}", "trainers") for n in range(1, count))]
         costs = []
         with RankPool([nodes[rank * count // world].home for rank in range(world)], SLIM_PRELOAD) as ranks:
@@ -341,11 +335,11 @@ def targets_of(name: str, one: Run, four: Run, *, with_storage: bool) -> Iterato
 def compare_nodes(options: argparse.Namespace) -> tuple[dict[str, Any], list[Target]]:
     """Run and print the case `nodes`."""
     runs: dict[str, dict[str, Run]] = {}
-    with tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as base:
-        write_base(Path(base), options.mib)
+    with scratch(options.dir) as base:
+        write_base(base, options.mib)
         for trainer in options.trainers:
             for key, count in (("one", 1), ("four", 4)):
-                for mode, run in zip(options.modes, measure(trainer, count, Path(base), options), strict=True):
+                for mode, run in zip(options.modes, measure(trainer, count, base, options), strict=True):
                     show(name := f"{trainer} {mode}", run)
                     runs.setdefault(name, {})[key] = run
     targets = [
@@ -358,27 +352,19 @@ def compare_nodes(options: argparse.Namespace) -> tuple[dict[str, Any], list[Tar
 
 def main() -> int:
     """Run every configuration and return the exit code."""
-    parser = argparse.ArgumentParser(prog="bench_sharded", description=__doc__)
+    parser = Parser("bench sharded", __doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--trainers", nargs="+", choices=list(RANKS_PER_NODE), default=list(RANKS_PER_NODE))
     parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
-    parser.add_argument("--mib", type=int, default=512, help="approximate size of the model in BF16")
-    parser.add_argument("--steps", type=int, default=6, help="measured steps of each mode")
+    parser.add_number("--mib", 512, "approximate size of the model in BF16")
+    parser.add_number("--steps", 6, "measured steps of each mode")
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="needs room for 8 times the model")  # noqa: S108
-    parser.add_argument("--json", type=Path, metavar="FILE")
     options = parser.parse_args()
-    if options.steps < 1:
-        parser.error("--steps must be at least 1")
     figures: dict[str, Any] = {}
     targets: list[Target] = []
-    with termination_as_exit():
-        for case, compare in zip(CASES, (compare_nodes, compare_axes), strict=True):
-            if case in options.cases:
-                found, held = compare(options)
-                figures, targets = figures | found, targets + held
+    for case, compare in zip(CASES, (compare_nodes, compare_axes), strict=True):
+        if case in options.cases:
+            found, held = compare(options)
+            figures, targets = figures | found, targets + held
     print(*targets, sep="\n")
     return close(figures, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

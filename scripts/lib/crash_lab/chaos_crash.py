@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
-from local_fleet import LocalFleet, Node, termination_as_exit, tmpfs
+from local_fleet import LocalFleet, Node, sha256_of_files, termination_as_exit, tmpfs
 from numpy.typing import NDArray
 from rich.console import Console
 from workloads.trainer import Tensor, write_safetensors
@@ -211,7 +211,7 @@ class Trainer:
             config = {}
             (directory / "notes.txt").write_text("x" * (1 + version // LAYOUT_STEPS))
         (directory / "config.json").write_text(json.dumps(config))
-        self.truth[version] = sums_of(directory)  # before anyone can be given it
+        self.truth[version] = sha256_of_files(directory)  # before anyone can be given it
         self.tensor_truth[version] = tensor_sums({name: tensor.data for name, tensor in self._tensors.items()})
         self._head.client.publish(directory, stream=STREAM, version=version)
         self.newest = version
@@ -268,7 +268,7 @@ class Reader:
 
     def _check_files(self, version: int, directory: Path) -> None:
         self._report.reads += 1
-        self._compare(version, sums_of(directory), self._trainer.truth[version], f"version {version}")
+        self._compare(version, sha256_of_files(directory), self._trainer.truth[version], f"version {version}")
 
     def _compare(self, version: int, found: Sums, truth: Sums, what: str) -> None:
         self._seen.add(version)
@@ -378,15 +378,6 @@ def tensor_sums(tensors: Mapping[str, NDArray[np.uint8]]) -> Sums:
     return {name: hashlib.sha256(data.data).hexdigest() for name, data in tensors.items()}
 
 
-def sums_of(directory: Path) -> Sums:
-    """What a reader may see of a checkpoint."""
-    return {
-        path.name: hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in directory.iterdir()
-        if path.is_file() and not path.name.startswith(".patchswarm")
-    }
-
-
 @dataclass(frozen=True)
 class Killer:
     """Kills the victim's daemon or engine, starts it again, and counts what the kill interrupted."""
@@ -464,19 +455,12 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, m
     report, chance = Report(seed, small_tmpfs, mode=mode), random.Random(seed)  # noqa: S311 - a seed that can be given again
     with contextlib.ExitStack() as stack:
         fleet = stack.enter_context(LocalFleet(root))
-        head = fleet.nodes["head"] = Node(root, "head", "us-east/a")
-        head.init()
-        with (head.home / "config.toml").open("a") as file:
-            file.write(f"\n[stream.{STREAM}]\nbands = {json.dumps(mode.bands)}\n")
-        head.start()
-        victim = fleet.add("victim", "eu-west/b", start=False)
-        settings = ["verify_every_s = 5", f"slots = {mode.slots}", f'verify = "{mode.verify}"']
-        settings.append(f'rebuild = "{mode.rebuild}"')
+        head = fleet.add("head", "us-east/a", config={f"stream.{STREAM}": {"bands": mode.bands}})
+        storage = {"verify_every_s": 5, "slots": mode.slots, "verify": mode.verify, "rebuild": mode.rebuild}
         if small_tmpfs:
             slots = stack.enter_context(small_tmpfs_at(root / "tmpfs"))
-            settings.append(f'slot_dir = "{slots}"')
-        config = victim.home / "config.toml"
-        config.write_text(config.read_text().replace("[storage]", "\n".join(["[storage]", *settings])))
+            storage["slot_dir"] = str(slots)
+        victim = fleet.add("victim", "eu-west/b", start=False, config={"storage": storage})
         (root / "trainer").mkdir()
         trainer = stack.enter_context(Trainer(head, root / "trainer", seed, mode))
         with trainer.leading():
@@ -510,7 +494,9 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, m
         report.caught_up &= answers is None or answers.reaches(trainer.newest)
         if report.caught_up:
             with victim.client.lease(STREAM, trainer.newest) as lease:
-                report.mismatches += differences(sums_of(lease.path), trainer.truth[trainer.newest], "the last version")
+                report.mismatches += differences(
+                    sha256_of_files(lease.path), trainer.truth[trainer.newest], "the last version"
+                )
     return report
 
 
@@ -575,7 +561,7 @@ def filling(place: Path, chance: random.Random, report: Report) -> Iterator[None
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run, print what came of it, and return the exit code."""
-    parser = argparse.ArgumentParser(prog="chaos_crash", description=(__doc__ or "").splitlines()[0])
+    parser = argparse.ArgumentParser(prog="scripts/chaos/crash", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--kills", type=int, default=200)
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     parser.add_argument("--json", type=Path, metavar="FILE")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
 import os
 import signal
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from local_fleet import CommandError, Node, clean_environment, free_port
+from local_fleet.polling import request
 
 PROGRAM = Path(__file__).resolve().parents[3] / "tests/support/engines/plugin_engine.py"
 
@@ -105,14 +105,5 @@ class Engine:
 
     def _request(self, path: str, body: object = None) -> dict[str, Any]:
         """Return the gateway's answer, or nothing unless it has the status 200."""
-        with (
-            contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=60)) as connection,
-            contextlib.suppress(OSError, http.client.HTTPException),
-        ):
-            if body is None:
-                connection.request("GET", path)
-            else:
-                connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
-            if (response := connection.getresponse()).status == http.client.OK:
-                return dict(json.load(response))
-        return {}
+        status, answer = request(self._port, path, body)
+        return json.loads(answer) if status == 200 else {}

@@ -19,7 +19,9 @@ from pathlib import Path
 from typing import Final
 
 from local_fleet import LocalFleet, Node
-from local_fleet.served_host import WAIT_S, Served, until
+from local_fleet.polling import WAIT_S, until
+from local_fleet.served_host import Served
+from measuring.processes import cpu_s
 from workloads.sharded_trainer import ShardedTrainer, flip_bit
 
 from patchswarm.daemon.client.errors import LocalError
@@ -129,16 +131,15 @@ class _Cluster:
     ) -> None:
         """Kill a node's daemon during `work` and start it again, or kill a process. The first time, only measure."""
         pid = victim if isinstance(victim, int) else victim.pid
-        cpu_s = partial(time.clock_gettime, ~pid << 3 | 2)  # clock_getcpuclockid(3)
         future = self._thread.submit(work)
         while not (future.done() or has_begun()):
             time.sleep(0.002)
-        began_s, limit_s = cpu_s(), self._cpu_s.get(self._event, float("inf")) * self._chance.uniform(0.05, 0.95)
-        while not future.done() and cpu_s() - began_s < limit_s:
+        began_s, limit_s = cpu_s(pid), self._cpu_s.get(self._event, float("inf")) * self._chance.uniform(0.05, 0.95)
+        while not future.done() and cpu_s(pid) - began_s < limit_s:
             time.sleep(0.001)
         if future.done():
             future.result()
-            self._cpu_s[self._event] = cpu_s() - began_s
+            self._cpu_s[self._event] = cpu_s(pid) - began_s
             return
         self._report.kills[self._event] += 1
         if isinstance(victim, int):
@@ -160,8 +161,7 @@ class _Cluster:
         )
 
     def _reach(self, host: Node) -> None:
-        if host.client.wait(STREAM, self._trainer.version, WAIT_S) is None:
-            raise TimeoutError(f"{host.name} did not get version {self._trainer.version}")
+        host.reach(STREAM, self._trainer.version, WAIT_S)
 
     def _check_files(self, host: Node) -> None:
         self._reach(host)
@@ -174,17 +174,12 @@ class _Cluster:
             self._report.mismatches.append(f"{self._event}: it is not true that {claim}")
 
     def _add_trainer_node(self) -> Node:
-        return self._add("trainer", self._head.site, self._head.invite("--publish", STREAM))
+        node = Node(self._fleet.root, f"trainer{len(self._fleet.nodes)}", self._head.site)
+        self._fleet.enrol(node, token=self._head.invite("--publish", STREAM)).start()
+        return node
 
     def _add_host(self) -> Node:
-        return self._add("host", "eu-west/b", self._head.invite(), "--rebuild", "on-demand")
-
-    def _add(self, role: str, site: str, *joining: str) -> Node:
-        name = f"{role}{len(self._fleet.nodes)}"
-        node = self._fleet.nodes[name] = Node(self._fleet.root, name, site)
-        node.join(*joining)
-        node.start()
-        return node
+        return self._fleet.add(f"host{len(self._fleet.nodes)}", "eu-west/b", "--rebuild", "on-demand")
 
 
 def _has_weights(folder: Path) -> bool:

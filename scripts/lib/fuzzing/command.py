@@ -16,7 +16,7 @@ from .targets import TARGETS
 
 def main() -> int:
     """Run the targets; 1 when there is a finding."""
-    parser = argparse.ArgumentParser("fuzz", description=__doc__)
+    parser = argparse.ArgumentParser("scripts/chaos/fuzz", description=__doc__)
     runs: Mapping[str, Callable[[float, int], Outcome]] = {
         **{each.name: partial(fuzz, each) for each in TARGETS},
         HTTP: fuzz_http,

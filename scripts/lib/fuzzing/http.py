@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import random
 import socket
-import tempfile
 import time
 from pathlib import Path
 from typing import Final
 
-from local_fleet import LocalFleet
+from local_fleet import LocalFleet, scratch
+from measuring.processes import proc_bytes
 
 from .mutate import Mutator
 from .run import MEMORY_BYTES, Outcome
@@ -41,7 +41,7 @@ _REQUESTS: Final = (
 def fuzz_http(seconds: float, seed: int, most: int | None = None) -> Outcome:
     """Send bent requests to a real daemon for so long, or `most` of them."""
     mutator = Mutator(random.Random(f"{NAME} {seed}"))  # noqa: S311 -- to be repeatable
-    with tempfile.TemporaryDirectory(prefix="psf-") as folder, LocalFleet(Path(folder)) as fleet:
+    with scratch() as folder, LocalFleet(folder) as fleet:
         head = fleet.add_head()
         before, until = _peak_bytes(head.pid), time.monotonic() + seconds
         cases = refused = 0
@@ -76,5 +76,4 @@ def _ask(path: Path, request: bytes) -> bool:
 
 
 def _peak_bytes(pid: int) -> int:
-    text = Path(f"/proc/{pid}/status").read_text()
-    return int(text.split("VmHWM:")[1].split()[0]) * 1024
+    return proc_bytes(pid, "status", "VmHWM")

@@ -26,26 +26,11 @@ SITES: Final = ("us-east/a", "us-east/a", "eu-west/b", "eu-west/b")
 SIZE: Final = (1200, 577)
 
 
-def configure(node: Node, **values: str) -> None:
-    """Set keys that are comments with an empty default in a new config.toml."""
-    path = node.home / "config.toml"
-    text = path.read_text()
-    for key, value in values.items():
-        text = text.replace(f'# {key} = ""', f'{key} = "{value}"', 1)
-    path.write_text(text)
-
-
 def start_fleet(fleet: LocalFleet, page_address: str) -> list[Node]:
     """Start the head and return its hosts. All have names, so that the page does not show this machine's."""
-    head = fleet.nodes["head"] = Node(fleet.root, "head", SITES[0])
-    head.init()
-    configure(head, name="trainer", tcp=page_address)
-    head.start()
-    hosts = [fleet.add(f"rollout-{number}", site, start=False) for number, site in enumerate(SITES, 1)]
-    for host in hosts:
-        configure(host, name=host.name)
-        host.start()
-    return hosts
+    fleet.add("head", SITES[0], config={"node": {"name": "trainer"}, "local": {"tcp": page_address}})
+    sites = {f"rollout-{number}": site for number, site in enumerate(SITES, 1)}
+    return [fleet.add(name, site, config={"node": {"name": name}}) for name, site in sites.items()]
 
 
 def train(fleet: LocalFleet, hosts: list[Node]) -> None:

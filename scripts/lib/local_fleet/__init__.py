@@ -1,14 +1,25 @@
 """Run real daemons, hosts and other servers on this machine."""
 
-from .nodes import COMMAND, READY, CommandError, LocalFleet, Node, clean_environment, free_port, termination_as_exit
+from .nodes import (
+    COMMAND,
+    CommandError,
+    LocalFleet,
+    Node,
+    clean_environment,
+    free_port,
+    scratch,
+    sha256_of_files,
+    termination_as_exit,
+)
 
 __all__ = [
     "COMMAND",
-    "READY",
     "CommandError",
     "LocalFleet",
     "Node",
     "clean_environment",
     "free_port",
+    "scratch",
+    "sha256_of_files",
     "termination_as_exit",
 ]

@@ -6,13 +6,12 @@ import contextlib
 import json
 import signal
 import subprocess
-import time
-import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from .nodes import free_port
+from .nodes import CommandError, free_port
+from .polling import WAIT_S, request, until
 
 S3_BUCKET = "weights"
 S3_ENVIRONMENT = {
@@ -61,25 +60,28 @@ def run_seaweedfs(scratch: Path, host: str = "127.0.0.1") -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def running(command: list[str], port: int, log: Path, stop: int = signal.SIGTERM) -> Iterator[None]:
-    """A server as long as the context lasts, from when it answers."""
-    with log.open("w") as said:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=said, stderr=subprocess.STDOUT)
+def running(
+    command: list[str],
+    port: int,
+    log: Path,
+    stop: int = signal.SIGTERM,
+    *,
+    health: str = "",
+    environment: Mapping[str, str] | None = None,
+) -> Iterator[int]:
+    """Run a server, and yield its process ID once it answers. An engine's path `health` must answer with 200."""
+    with log.open("a") as said:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=said, stderr=said, env=environment)
+
+    def is_up() -> bool:
+        if process.poll() is not None:
+            raise CommandError(f"{command[0]} ended:\n{log.read_text()[-4000:]}")
+        status, _ = request(port, health or "/")
+        return status == 200 if health else status != 0
+
     try:
-        deadline = time.monotonic() + 60
-        while True:
-            assert process.poll() is None, f"{command[0]} ended:\n{log.read_text()}"
-            assert time.monotonic() < deadline, f"{command[0]} does not answer"
-            try:
-                urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=5).close()
-            except urllib.error.HTTPError as error:
-                error.close()
-                break
-            except OSError:
-                time.sleep(0.05)  # no event tells when another program has begun to listen
-            else:
-                break
-        yield
+        until(is_up, f"{command[0]} answers", 1800 if health else 60)
+        yield process.pid
     finally:
         process.send_signal(stop)
-        process.wait(30)
+        process.wait(WAIT_S)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,6 +27,9 @@ COMMAND = Path(sys.executable).parent / "patchswarm"
 
 READY = "ready"
 """What a daemon logs once its sockets answer."""
+
+Settings = Mapping[str, Mapping[str, object]]
+"""Values of a config.toml, by section and key."""
 
 
 class CommandError(Exception):
@@ -87,6 +93,36 @@ class Node:
     def join(self, token: str, *arguments: str) -> None:
         """Enrol this node."""
         self.command("join", token, "--site", self.site, "--listen", self.address, *arguments)
+
+    def configure(self, sections: Settings) -> None:
+        """Set keys in the node's config.toml. A section that it lacks is added."""
+        file = self.home / "config.toml"
+        for section, settings in sections.items():
+            before, _, after = file.read_text().partition(f"\n[{section}]\n")
+            own, *later = re.split(r"(?m)^(?=\[)", after)
+            lines = [f"{key} = {json.dumps(value)}\n" for key, value in settings.items()]
+            lines += [line for line in own.splitlines(keepends=True) if line.partition(" = ")[0] not in settings]
+            file.write_text("".join([before, f"\n[{section}]\n", *lines, *later]))
+
+    def reach(self, stream: str, version: int, timeout_s: float = 600) -> None:
+        """Wait until the node has committed a version. Raises CommandError."""
+        if self.client.wait(stream, version, timeout_s) is None:
+            log = self.log.read_text()[-4000:]
+            raise CommandError(f"{self.name} has not committed version {version} after {timeout_s:.0f} s:\n{log}")
+
+    def holds(self, stream: str, version: int | None, truth: dict[str, str]) -> bool:
+        """Return whether `truth` is the `sha256_of_files` of a version's lease. None is the latest version."""
+        with self.client.lease(stream, version) as lease:
+            return sha256_of_files(lease.path) == truth
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Stop the daemon with SIGSTOP for the duration of the context."""
+        os.kill(self.pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(self.pid, signal.SIGCONT)
 
     def publish(self, directory: Path, stream: str, *arguments: str) -> dict[str, Any]:
         """Publish a checkpoint directory; what `publish --json` says."""
@@ -184,18 +220,43 @@ class LocalFleet:
 
     def add_head(self, site: str = "us-east/a") -> Node:
         """Make the head and start its daemon."""
-        head = self.nodes["head"] = Node(self.root, "head", site)
-        head.init()
-        head.start()
-        return head
+        self.enrol(Node(self.root, "head", site)).start()
+        return self.head
 
-    def add(self, name: str, site: str, *, start: bool = True) -> Node:
-        """Enrol a rollout node and start its daemon."""
-        node = self.nodes[name] = Node(self.root, name, site)
-        node.join(self.head.invite())
+    def add(self, name: str, site: str, *options: str, start: bool = True, config: Settings | None = None) -> Node:
+        """Make a node below the fleet's folder, as `enrol` does, and start its daemon."""
+        node = self.enrol(Node(self.root, name, site), *options, config=config)
         if start:
             node.start()
         return node
+
+    def enrol(self, node: Node, *options: str, token: str = "", config: Settings | None = None) -> Node:
+        """Make a node's home: the head's if that is its name, or else by `join` with these options."""
+        self.nodes[node.name] = node
+        if node.name == "head":
+            node.init()
+        else:
+            node.join(token or self.head.invite(), *options)
+        node.configure(config or {})
+        return node
+
+
+@contextmanager
+def scratch(parent: Path | None = None) -> Iterator[Path]:
+    """Yield a temporary folder. Its name is short, because a socket's path has at most 107 bytes."""
+    with tempfile.TemporaryDirectory(prefix="ps-", dir=parent) as folder:
+        yield Path(folder)
+
+
+def sha256_of_files(directory: Path) -> dict[str, str]:
+    """Return the SHA-256 of every file below `directory` by relative path, apart from a slot's own state files."""
+    sums = {}
+    for path in sorted(directory.rglob("*")):
+        name = path.relative_to(directory).as_posix()
+        if path.is_file() and not name.startswith(".patchswarm"):
+            with path.open("rb") as file:
+                sums[name] = hashlib.file_digest(file, "sha256").hexdigest()
+    return sums
 
 
 def free_port() -> int:

@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
-import http.client
 import json
 import os
 import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
-
-from patchswarm.daemon.client.errors import LocalError
+from typing import Any, Final
 
 from .nodes import CommandError, Node, clean_environment, free_port
+from .polling import request, until
 
-T = TypeVar("T")
-
-WAIT_S: Final = 180.0
 _TESTS: Final = Path(__file__).resolve().parents[3] / "tests"
 _PROGRAM: Final = f"""#!{sys.executable} -P
 import sys
@@ -29,19 +22,6 @@ sys.path.insert(0, {str(_TESTS)!r})
 from support.engines.served_engine import main
 main()
 """
-
-
-def until(find: Callable[[], T | None], what: str, within_s: float = WAIT_S) -> T:
-    """Return the first result that is true, also if a daemon is away for a time. Raises TimeoutError."""
-    deadline_s, last = time.monotonic() + within_s, ""
-    while time.monotonic() < deadline_s:
-        try:
-            if found := find():
-                return found
-        except LocalError as error:
-            last = f": {error}"
-        time.sleep(0.05)
-    raise TimeoutError(f"timed out waiting until {what}{last}")
 
 
 class Served:
@@ -114,12 +94,5 @@ class Served:
     def _request(self, path: str, body: object) -> dict[str, Any]:
         if self._process.poll() is not None:
             raise CommandError(f"serve has ended on {self.node.name}:\n{self.node.log.read_text()[-4000:]}")
-        connection = http.client.HTTPConnection("127.0.0.1", self._port)
-        with contextlib.closing(connection), contextlib.suppress(OSError, http.client.HTTPException):
-            connection.sock = self._new_socket()
-            connection.sock.settimeout(WAIT_S)
-            connection.sock.connect(("127.0.0.1", self._port))
-            connection.request("POST", path, json.dumps(body).encode(), {"Content-Type": "application/json"})
-            if (response := connection.getresponse()).status == http.client.OK:
-                return dict(json.load(response))
-        return {}
+        status, answer = request(self._port, path, body, self._new_socket)
+        return json.loads(answer) if status == 200 else {}

@@ -39,6 +39,14 @@ def summary(targets: Sequence[Target]) -> str:
     return f"{line}; missed: {'; '.join(missed)}" if missed else line
 
 
+def show(figures: Mapping[str, object], title: str = "") -> None:
+    """Print named figures in two columns."""
+    width = max(map(len, figures), default=0)
+    print(title)
+    for name, value in figures.items():
+        print(f"  {name:{width}}  {f'{value:.4g}' if isinstance(value, float) else value}", flush=True)
+
+
 def close(document: Mapping[str, Any], targets: Sequence[Target], json_path: Path | None) -> int:
     """End such a script: `document` and its targets go to `json_path`, if there is one; returns the exit code."""
     if json_path is not None:

@@ -31,7 +31,7 @@ from .world import Options, World
 
 def parser() -> argparse.ArgumentParser:
     """The command line."""
-    found = argparse.ArgumentParser("simulate", description=__doc__)
+    found = argparse.ArgumentParser("scripts/simulate/swarm", description=__doc__)
     found.add_argument("--sites", type=int, default=8)
     found.add_argument("--nodes", type=int, default=64, help="hosts in all, the head included")
     found.add_argument("--patch", type=Size.parse, default=Size.parse("500MB"))

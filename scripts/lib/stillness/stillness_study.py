@@ -4,6 +4,8 @@ The optimizers see the same batches. Muon takes the hidden matrices, with its up
 said to have (torch's `match_rms_adamw`: 0.2 x rate), and AdamW the rest, which is the usual recipe; so one rate means
 about the same for both. Their real RMS differs all the same, so the last step is also looked at with its update scaled
 to exactly that RMS: what then differs is the kind of update alone.
+Each rate and optimizer takes 16 steps: five minutes of one core in all, or one with --quick, and 4 GiB of memory.
+The environment, with torch, is .study/venv or $PATCHSWARM_STUDY_VENV.
 """
 
 from __future__ import annotations
@@ -218,7 +220,7 @@ def _percent(share: float) -> float:
 
 def main() -> int:
     """Run what was asked for."""
-    parser = argparse.ArgumentParser(prog="scripts/bench stillness", description=__doc__.split("\n", maxsplit=1)[0])
+    parser = argparse.ArgumentParser(prog="scripts/bench stillness", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write every figure to this file")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="also draw it: .png, .svg or .pdf")
     parser.add_argument(
@@ -241,7 +243,3 @@ def main() -> int:
     if arguments.plot:
         draw(arguments.plot, runs)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -10,7 +10,6 @@ import argparse
 import asyncio
 import json
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -23,7 +22,7 @@ import aiohttp
 import openai
 import torch
 from benchmarks.gateway import first_line, running
-from local_fleet import COMMAND, LocalFleet, Node, free_port
+from local_fleet import COMMAND, LocalFleet, Node, free_port, scratch
 from rich.console import Console
 from rich.table import Table
 from torch import nn
@@ -85,15 +84,7 @@ class Run:
 def engine(model: Path) -> Iterator[str]:
     """A running reference engine; its address."""
     port = free_port()
-    command: list[str | Path] = [
-        sys.executable,
-        "-Pm",
-        "tiny_engine.reference_engine",
-        "--model-path",
-        model,
-        "--port",
-        str(port),
-    ]
+    command = sys.executable, "-P", "-m", "tiny_engine.reference_engine", "--model-path", model, "--port", str(port)
     with running(*command, "--custom-weight-loader", sglang_loader.LOADER) as process:
         first_line(process, "ready")
         yield f"http://127.0.0.1:{port}"
@@ -267,12 +258,12 @@ def main() -> int:
     torch.set_num_threads(1)  # as the engine
     begun_s = time.monotonic()
     run, different = Run(), list[str]()
-    with tempfile.TemporaryDirectory(prefix="ps-e2e-") as root, LocalFleet(Path(root)) as fleet:
+    with scratch() as root, LocalFleet(root) as fleet:
         fleet.add_head()
         for name in NODES:
             fleet.add(name, f"{name}/a")
         try:
-            asyncio.run(follow(run, Path(root), fleet, options.steps, options.seed))
+            asyncio.run(follow(run, root, fleet, options.steps, options.seed))
         except* DifferentError as group:
             different = [str(error) for error in leaves(group)]
     show(run)

@@ -11,12 +11,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from local_fleet import sha256_of_files
+
 from .beside import Beside
 from .cases import Case, Fault
 from .lab import Lab
 from .machine import Busy, Meter, ahead_of_others, touch_memory
 from .plan import HEAD
-from .swarm import Swarm, Watch, sha256_of_files
+from .swarm import Swarm, Watch
 
 STEP_S = 0.5
 _SETTLE_S = 4.0

@@ -6,7 +6,6 @@ with it, one way of being hostile after the other. Each time the last honest hos
 
 from __future__ import annotations
 
-import argparse
 import shutil
 import statistics
 import subprocess
@@ -18,7 +17,9 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from local_fleet import CommandError, clean_environment, termination_as_exit
+from local_fleet import CommandError, clean_environment, sha256_of_files, termination_as_exit
+from measuring.options import Parser
+from measuring.processes import proc_bytes
 from measuring.targets import Target, close
 from rich.console import Console
 from rich.table import Table
@@ -32,7 +33,7 @@ from .lab import running
 from .member import LIES
 from .namespaces import LabError, missing
 from .plan import MBIT, Host, Plan, Site
-from .swarm import STREAM, Swarm, sha256_of_files
+from .swarm import STREAM, Swarm
 from .witness import Witnesses
 
 MIB = 2**20
@@ -219,10 +220,7 @@ class _Memory(Beside):
 
 def anonymous_bytes(pid: int) -> int:
     """Resident memory of a process that is no file's (proc_pid_status(5))."""
-    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith("RssAnon:"):
-            return int(line.split()[1]) * 1024
-    return 0
+    return proc_bytes(pid, "status", "RssAnon")
 
 
 @contextmanager
@@ -274,13 +272,10 @@ def text(rounds: Sequence[Round], honest: int) -> Table:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/chaos/hostile", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
-    parser.add_argument("--seed", type=int, default=1, metavar="N", help="of the lab (default: 1)")
-    parser.add_argument("--mib", type=int, default=24, metavar="N", help="size of each version (default: 24)")
-    parser.add_argument(
-        "--quiet", type=int, default=3, metavar="N", help="rounds without, before and after (default: 3)"
-    )
+    parser = Parser("chaos/hostile", __doc__)
+    parser.add_number("--seed", 1, "of the lab", least=0)
+    parser.add_number("--mib", 24, "size of each version")
+    parser.add_number("--quiet", 3, "rounds without the member, before and after")
     parser.add_argument(
         "--only",
         choices=[way.name for way in WAYS],

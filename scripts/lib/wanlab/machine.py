@@ -113,9 +113,3 @@ def _busy_s() -> float:
     """Processor seconds that all cores were not idle, since boot (proc_stat(5)); stolen time is somebody's work too."""
     user, nice, system, _, _, irq, soft, steal, *_ = map(int, Path("/proc/stat").read_text().split(None, 11)[1:11])
     return (user + nice + system + irq + soft + steal) / _TICKS
-
-
-def cpu_s_of(pid: int) -> float:
-    """Processor seconds, user and system, of a process (proc_pid_stat(5))."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS

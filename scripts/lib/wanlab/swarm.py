@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import threading
 import time
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Self
 
 from local_fleet import CommandError, LocalFleet, Node
+from local_fleet.polling import until
+from measuring.processes import cpu_s
 
 from patchswarm import LocalError
 
 from .lab import Lab
-from .machine import cpu_s_of
 from .plan import HEAD
 
 STREAM = "lab"
@@ -44,56 +42,37 @@ class Announced:
     """Sealed chunks of the transition: what each host has to get."""
 
 
-class Swarm:
+class Swarm(LocalFleet):
     """Daemons on some or all hosts of a lab, below one folder. Leaving the context stops them.
 
     `prepare` is called with each node before it is enrolled.
     """
 
     def __init__(self, lab: Lab, root: Path, prepare: Callable[[Node], None] = lambda _: None) -> None:
+        super().__init__(root)
         self.lab = lab
         self._prepare = prepare
-        self._fleet = LocalFleet(root)
-        self._stack = ExitStack()
         # A daemon ends when the thread that started it does: these live as long as the swarm.
-        self._threads = self._stack.enter_context(ThreadPoolExecutor(32, thread_name_prefix="swarm"))
-        self._stack.enter_context(self._fleet)
-
-    def __enter__(self) -> Self:
-        return self
+        self._threads = ThreadPoolExecutor(32, thread_name_prefix="swarm")
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._stack.__exit__(kind, error, trace)
-
-    @property
-    def nodes(self) -> dict[str, Node]:
-        """Every node that was made, by the name of its host."""
-        return self._fleet.nodes
-
-    @property
-    def head(self) -> Node:
-        """The head."""
-        return self.nodes[HEAD]
+        with self._threads:
+            super().__exit__(kind, error, trace)
 
     def start(self, names: Iterable[str]) -> None:
         """Make the head, enrol these hosts, start their daemons, and wait until all are connected with all."""
-        self._node(HEAD).init()
-        self._threads.submit(self.head.start).result()
+        self.join(HEAD)
         names = [name for name in names if name != HEAD]
         token = self.head.invite("--uses", str(len(names) + 16))
-        for name in names:
-            self._node(name)
-        for done in as_completed([self._threads.submit(self._join, name, token) for name in names]):
-            done.result()
+        nodes = [self._node(name) for name in names]
+        list(self._threads.map(lambda node: self.enrol(node, token=token).start(), nodes))
         self.await_connected()
 
     def join(self, name: str) -> None:
         """Enrol one host more and start its daemon."""
-        token = self.head.invite()
-        self._node(name)
-        self._threads.submit(self._join, name, token).result()
+        self._threads.submit(self.enrol(self._node(name)).start).result()
 
     def restart(self, name: str) -> None:
         """Start a daemon that was stopped or killed."""
@@ -102,26 +81,19 @@ class Swarm:
     def _node(self, name: str) -> Node:
         host = self.lab.plan.host(name)
         namespace = self.lab.hosts[name]
-        node = Node(self._fleet.root, name, f"site-{host.site}", f"{namespace.address}:{PORT}", namespace.enter)
+        node = Node(self.root, name, f"site-{host.site}", f"{namespace.address}:{PORT}", namespace.enter)
         self.nodes[name] = node
         self._prepare(node)
         return node
 
-    def _join(self, name: str, token: str) -> None:
-        self.nodes[name].join(token)
-        self.nodes[name].start()
-
     def await_connected(self) -> None:
-        """Return when every running node has a link to every other. Raises CommandError after a minute."""
-        deadline = time.monotonic() + _CONNECT_S
+        """Return when every running node has a link to every other. Raises TimeoutError after a minute."""
         running = [node for node in self.nodes.values() if node.running]
-        while True:
-            links = {node.name: sum(peer.connected for peer in node.client.peers()) for node in running}
-            if all(count >= len(running) - 1 for count in links.values()):
-                return
-            if time.monotonic() > deadline:
-                raise CommandError(f"not all nodes have found each other after {_CONNECT_S:.0f} s: {links}")
-            time.sleep(_POLL_S)
+
+        def is_connected(node: Node) -> bool:
+            return sum(peer.connected for peer in node.client.peers()) >= len(running) - 1
+
+        until(lambda: all(map(is_connected, running)), "all nodes have found each other", _CONNECT_S)
 
     def id_of(self, name: str) -> str:
         """Id of a node, as another one that is connected knows it."""
@@ -152,12 +124,11 @@ class Swarm:
 
     def holds(self, name: str, version: int, truth: dict[str, str]) -> bool:
         """Whether the directory that a node leases for a version has exactly the files of `truth`."""
-        with self.nodes[name].client.lease(STREAM, version) as lease:
-            return sha256_of_files(lease.path) == truth
+        return self.nodes[name].holds(STREAM, version, truth)
 
     def cpu_s(self) -> float:
         """Processor seconds that the running daemons have used."""
-        return sum(cpu_s_of(node.pid) for node in self.nodes.values() if node.running)
+        return sum(cpu_s(node.pid) for node in self.nodes.values() if node.running)
 
 
 class Watch:
@@ -211,14 +182,3 @@ class Watch:
 
     def _left_s(self) -> float:
         return max(self._deadline_s - time.monotonic(), 0.0)
-
-
-def sha256_of_files(directory: Path) -> dict[str, str]:
-    """SHA-256 of every file below `directory`, by relative path; the slot's own state files aside."""
-    sums = {}
-    for path in sorted(directory.rglob("*")):
-        name = path.relative_to(directory).as_posix()
-        if path.is_file() and not name.startswith(".patchswarm"):
-            with path.open("rb") as file:
-                sums[name] = hashlib.file_digest(file, "sha256").hexdigest()
-    return sums

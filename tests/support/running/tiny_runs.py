@@ -36,7 +36,7 @@ def run(module, arguments, file):
 
 def start(module, arguments, file):
     """Run a module in a process of its own, for one that counts or changes its process's memory. Return its JSON."""
-    command = [sys.executable, "-P", "-m", module, *arguments.split(), "--json", file]
+    command = [sys.executable, "-P", "-m", "measuring", module, *arguments.split(), "--json", file]
     environment = os.environ | {"PYTHONPATH": str(Path(targets.__file__).parents[1])}
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)
     return checked(done.returncode, done.stdout, file)

@@ -9,21 +9,21 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from local_fleet import COMMAND, LocalFleet, free_port
+from local_fleet import COMMAND, LocalFleet, free_port, scratch
+from local_fleet.local_servers import running
+from measuring.processes import cpu_s, family, proc_bytes, total
 from measuring.targets import Target
 from real_engines import models
 from real_engines.install import install
@@ -106,24 +106,9 @@ def _logprobs(url: str, constraint: dict[str, Any]) -> object:
     return _call(f"{url}/v1/completions", body | constraint)["choices"][0]["logprobs"]
 
 
-def _family(pid: int) -> Iterator[int]:
-    yield pid
-    for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            for child in children.read_text().split():
-                yield from _family(int(child))
-
-
 def _memory_bytes(pid: int) -> int:
     """Return the memory of a process and its descendants that no file on a disk backs."""
-    text = "".join(Path(f"/proc/{each}/smaps_rollup").read_text() for each in _family(pid))
-    return sum(map(int, re.findall(r"Pss_(?:Anon|Shmem): +(\d+)", text))) << 10
-
-
-def _cpu_s(pid: int) -> float:
-    """Return the CPU time of a process and its descendants."""
-    stats = (Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split() for each in _family(pid))
-    return sum(int(each[11]) + int(each[12]) for each in stats) / os.sysconf("SC_CLK_TCK")
+    return sum(proc_bytes(each, "smaps_rollup", "Pss_Anon", "Pss_Shmem") for each in family(pid))
 
 
 def _theirs(stack: contextlib.ExitStack, root: Path, model: Path) -> _Side:
@@ -149,20 +134,13 @@ def _ours(stack: contextlib.ExitStack, root: Path, model: Path) -> _Side:
     head = stack.enter_context(LocalFleet(root)).add_head()
     trainer = _Trainer(stack, "patchswarm", model, head.home / "patchswarm.sock")
     trainer.do("publish")
-    (arguments, environment), address, log = serve_with("vllm", root), f"127.0.0.1:{free_port()}", root / "host.log"
+    (arguments, environment), port, log = serve_with("vllm", root), free_port(), root / "host.log"
+    address = f"127.0.0.1:{port}"
     line = [str(COMMAND), "serve", "--home", str(root / "host"), "--join", head.invite(), "--site", head.site]
     line += ["--listen", f"127.0.0.1:{free_port()}", "--stream", "policy", "--gateway-listen", address, *arguments]
-    output, environment = stack.enter_context(log.open("w")), environment | {"XDG_CACHE_HOME": str(root / "cache")}
-    serve = stack.enter_context(subprocess.Popen(line, env=environment, stdout=output, stderr=output))
-    stack.callback(serve.terminate)
-    url, deadline_s = f"http://{address}", time.monotonic() + _TIMEOUT_S
-    while True:
-        with contextlib.suppress(OSError):
-            _call(f"{url}/health")
-            break
-        if serve.poll() is not None or time.monotonic() > deadline_s:
-            raise SystemExit(f"serve did not start:\n{log.read_text()[-4000:]}")
-        time.sleep(0.5)
+    environment |= {"XDG_CACHE_HOME": str(root / "cache")}
+    pid = stack.enter_context(running(line, port, log, health="/health", environment=environment))
+    url = f"http://{address}"
 
     def update(step: int) -> dict[str, Any]:
         return {"weight_version": {"min_version": step + 1, "wait_s": 300}}
@@ -177,7 +155,7 @@ def _ours(stack: contextlib.ExitStack, root: Path, model: Path) -> _Side:
         return {"reloaded": move["checked_share"], "rebuilt": float(bool(move["files_reason"]))}
 
     settled_s = time.monotonic() + IDLE_S + RETENTION_S
-    return _Side(trainer, [Meter.of(head)], head.home, url, serve.pid, update, pause_s, first_check, settled_s)
+    return _Side(trainer, [Meter.of(head)], head.home, url, pid, update, pause_s, first_check, settled_s)
 
 
 def _step(side: _Side, number: int) -> tuple[Figures, object]:
@@ -187,16 +165,16 @@ def _step(side: _Side, number: int) -> tuple[Figures, object]:
         return sum(each.read().cpu_s for each in meters), sum(each.written_bytes() for each in meters)
 
     side.trainer.do("step")
-    (cpu_s, written), host_s, began_s = used(), _cpu_s(side.host_pid), time.monotonic()
+    (trainer_s, written), host_s, began_s = used(), total(cpu_s, family(side.host_pid)), time.monotonic()
     figures = {"patch, MB": side.trainer.do("publish") / 1e6, "publish, s": time.monotonic() - began_s}
     logprobs = _logprobs(side.url, side.update(number))
     figures["first token, s"] = time.monotonic() - began_s
-    figures["host CPU until then, s"] = _cpu_s(side.host_pid) - host_s
+    figures["host CPU until then, s"] = total(cpu_s, family(side.host_pid)) - host_s
     began_s = time.monotonic()
     _logprobs(side.url, {})
     figures["a token alone, s"] = time.monotonic() - began_s
     time.sleep(_REST_S)
-    figures |= {"trainer CPU, s": used()[0] - cpu_s, "written, MB": (used()[1] - written) / 1e6}
+    figures |= {"trainer CPU, s": used()[0] - trainer_s, "written, MB": (used()[1] - written) / 1e6}
     return figures | {"pause, s": side.pause_s()}, logprobs
 
 
@@ -241,8 +219,8 @@ def engine(kind: str, size_bytes: int, rounds: int, disk: Path, say: Callable[[s
     is_large = size_bytes >= 256 << 20
     hidden = (512 if kind == "moe" else 2048) if is_large else 128
     layers = max(1, round(size_bytes / hidden**2 / (388 if kind == "moe" else 16)))
-    with tempfile.TemporaryDirectory(prefix="ps-", dir=disk) as scratch:
-        root, found = Path(scratch), []
+    with scratch(disk) as root:
+        found = []
         model = models.write_model(root / "model", moe=kind == "moe", hidden=hidden, layers=layers, experts=32)
         size_bytes = (model / "model.safetensors").stat().st_size
         for start in _theirs, _ours:

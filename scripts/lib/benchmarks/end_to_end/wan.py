@@ -5,19 +5,19 @@ from __future__ import annotations
 import hashlib
 import shutil
 import statistics
-import tempfile
 import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from local_fleet import scratch, sha256_of_files
 from measuring.targets import Target
 from wanlab import baselines
 from wanlab.cases import case
 from wanlab.lab import Lab, running
 from wanlab.machine import ahead_of_others
 from wanlab.plan import HEAD, Plan
-from wanlab.swarm import STREAM, Swarm, sha256_of_files
+from wanlab.swarm import STREAM, Swarm
 
 from . import rivals
 from .local import MEMORY, SHARE, Say, settle
@@ -35,8 +35,7 @@ def wan(size: int, rounds: int, slowed: int, say: Say) -> list[Target]:
     With the network `slowed` so many times, seconds are counted as so many times fewer: hosts that are faster beside
     it, for the cores of this machine are shared by nine here.
     """
-    with tempfile.TemporaryDirectory(dir=MEMORY, prefix="e2e-") as made, running(_slowed(slowed)) as lab:
-        root = Path(made)
+    with scratch(MEMORY) as root, running(_slowed(slowed)) as lab:
         trainer = Model(root / "trainer", size)
         ours = _ours(lab, trainer, root / "fleet", rounds, say)
         shutil.rmtree(root / "fleet")
@@ -88,7 +87,7 @@ def _ours(lab: Lab, trainer: Model, root: Path, rounds: int, say: Say) -> list[f
         truth = sha256_of_files(trainer.directory)
         wrong = [name for name in names if not swarm.holds(name, announced.version, truth)]
         if wrong:
-            raise SystemExit(f"bench_end_to_end: {', '.join(wrong)} hold other bytes than the trainer")
+            raise SystemExit(f"error: {', '.join(wrong)} hold other bytes than the trainer")
     return found
 
 
@@ -106,7 +105,7 @@ def _deltas(lab: Lab, trainer: Model, root: Path, rounds: int) -> list[float]:
         given = [rivals.__name__, "give", str(old), str(trainer.directory), str(folder)]
         found.append(_on_lab(lab, hosts, given).last_s)
         if not all(same(trainer.directory, directory) for directory in hosts.values()):
-            raise SystemExit("bench_end_to_end: after XOR + zstd, a host holds other bytes than the trainer")
+            raise SystemExit("error: after XOR + zstd, a host holds other bytes than the trainer")
         shutil.rmtree(old)
         shutil.copytree(trainer.directory, old)
     for directory in (old, *hosts.values()):

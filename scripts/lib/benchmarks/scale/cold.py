@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import signal
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, scratch
+from measuring.processes import wait_until_idle
 
 from ..step import meter
-from .daemons import STREAM, WAIT_S, Trainer, enrol
+from .daemons import STREAM, WAIT_S, Trainer, add
 
 _QUIET_S = 0.5
 
@@ -27,22 +25,22 @@ def costs(root: Path, size_bytes: int, *, count_gil: bool) -> Costs:
     @contextmanager
     def measured(job: str, node: Node) -> Iterator[None]:
         clocks = meter.Meter.of(node)
-        meter.wait_until_idle([clocks], _QUIET_S)
+        wait_until_idle([clocks.pid], _QUIET_S)
         before = clocks.read()
         yield
-        meter.wait_until_idle([clocks], _QUIET_S)
+        wait_until_idle([clocks.pid], _QUIET_S)
         after = clocks.read()
         found[job] = {"cpu_s": (after.cpu_s - before.cpu_s) / gib, "gil_s": (after.gil_s - before.gil_s) / gib}
 
     for way in ("a snapshot", "blocks"):
-        with tempfile.TemporaryDirectory(dir=root) as homes, LocalFleet(Path(homes)) as fleet:
-            head = enrol(fleet, "head", 1)
+        with scratch(root) as homes, LocalFleet(homes) as fleet:
+            head = add(fleet, "head", 1, start=False)
             meter.start(head, count_gil=count_gil)
             with measured("register a base" if way == "blocks" else "encode a snapshot", head):
                 version = head.client.publish(trainer.directory, stream=STREAM, base=way == "blocks").version
-            host = enrol(fleet, "host", 1)
+            host = add(fleet, "host", 1, start=False)
             # The host starts before it can reach the head, so that its start-up is not counted.
-            with _stopped(head):
+            with head.suspended():
                 meter.start(host, count_gil=count_gil)
                 joining = ExitStack()
                 joining.enter_context(measured(f"send {way}", head))
@@ -53,12 +51,3 @@ def costs(root: Path, size_bytes: int, *, count_gil: bool) -> Costs:
             with measured("verify a slot", host):
                 host.client.verify(STREAM)
     return found
-
-
-@contextmanager
-def _stopped(node: Node) -> Iterator[None]:
-    os.kill(node.pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(node.pid, signal.SIGCONT)

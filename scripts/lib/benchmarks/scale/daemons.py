@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import filecmp
-import json
 import shutil
 import statistics
 import threading
@@ -13,8 +12,8 @@ from pathlib import Path
 
 import numpy as np
 from local_fleet import LocalFleet, Node
-
-from ..idle import cpu_s
+from measuring.processes import proc_bytes, wait_until_idle
+from workloads.trainer import Tensor, write_safetensors
 
 STREAM = "scale"
 TENSOR_BYTES = 2 << 20
@@ -29,23 +28,11 @@ class Trainer:
         self.directory, self.file = directory, directory / "model.safetensors"
         self._random = np.random.default_rng(1)
         count, elements = size_bytes // TENSOR_BYTES, TENSOR_BYTES // 2
-        entries = {
-            f"layers.{at}.weight": {
-                "dtype": "BF16",
-                "shape": [elements],
-                "data_offsets": [at * TENSOR_BYTES, (at + 1) * TENSOR_BYTES],
-            }
-            for at in range(count)
-        }
-        header = json.dumps(entries).encode()
-        header += b" " * (-len(header) % 8)
         values = (self._random.normal(0, 0.02, 8 * elements).astype(np.float32).view(np.uint32) >> 16).astype(np.uint16)
-        directory.mkdir(parents=True)
-        with self.file.open("wb") as file:
-            file.write(len(header).to_bytes(8, "little") + header)
-            for at in range(count):
-                file.write(values[at % 8 * elements :][:elements].tobytes())
-        self._weights = np.memmap(self.file, np.uint16, "r+", 8 + len(header), (count, elements))
+        tensors = [Tensor("BF16", (elements,), each.view(np.uint8)) for each in np.split(values, 8)]
+        write_safetensors(self.file, {f"layers.{at}.weight": tensors[at % 8] for at in range(count)}, {})
+        header_bytes = self.file.stat().st_size - count * TENSOR_BYTES
+        self._weights = np.memmap(self.file, np.uint16, "r+", header_bytes, (count, elements))
 
     def step(self, head: Node) -> int:
         """Change a share of the weights by one unit and publish them. Returns the version."""
@@ -56,7 +43,7 @@ class Trainer:
 
     def check(self, host: Node, version: int) -> None:
         """Raise AssertionError unless the host gets the trainer's current bytes as `version`."""
-        _wait(host, version)
+        host.reach(STREAM, version, WAIT_S)
         with host.client.lease(STREAM, version) as lease:
             assert filecmp.cmp(self.file, lease.path / self.file.name, shallow=False), f"{host.name} has other bytes"
 
@@ -69,17 +56,18 @@ def step_cost(root: Path, size_bytes: int, slots: int) -> dict[str, float]:
     """
     trainer = Trainer(root / "trainer", size_bytes)
     with LocalFleet(root) as fleet:
-        nodes = _add(fleet, "head", slots), _add(fleet, "host", slots)
-        _wait(nodes[1], fleet.head.client.publish(trainer.directory, stream=STREAM).version)
+        nodes = add(fleet, "head", slots), add(fleet, "host", slots)
+        nodes[1].reach(STREAM, fleet.head.client.publish(trainer.directory, stream=STREAM).version, WAIT_S)
         readings = []
         for _ in range(5):  # the first two steps fill the other slots
             version = trainer.step(fleet.head)
-            _wait(nodes[1], version)
-            readings.append([*map(_cpu_when_idle, nodes), _written_bytes(nodes[1]) / 2**30])
+            nodes[1].reach(STREAM, version, WAIT_S)
+            cpu_s = wait_until_idle([node.pid for node in nodes], 1.0)
+            readings.append([*cpu_s, proc_bytes(nodes[1].pid, "io", "write_bytes") / 2**30])
         began_s = time.monotonic()
         nodes[1].kill()
         nodes[1].start()
-        _wait(nodes[1], version)
+        nodes[1].reach(STREAM, version, WAIT_S)
         with nodes[1].client.lease(STREAM, version):
             restart_s = time.monotonic() - began_s
         trainer.check(nodes[1], version)
@@ -95,18 +83,18 @@ def join_times(root: Path, size_bytes: int, slots: int, *, by_blocks: bool, roun
     trainer = Trainer(root / "trainer", size_bytes)
     times: dict[str, list[float]] = {"idle_s": [], "busy_s": [], "step_interval_s": []}
     with LocalFleet(root) as fleet, ThreadPoolExecutor(1) as pool:
-        head = _add(fleet, "head", slots)
+        head = add(fleet, "head", slots)
         head.client.publish(trainer.directory, stream=STREAM, base=by_blocks)
         version = trainer.step(head)
         for number, kind in enumerate(["idle_s", "busy_s"] * rounds):
-            _cpu_when_idle(head)
-            host, joined = _add(fleet, f"host{number}", slots), threading.Event()
+            wait_until_idle([head.pid], 1.0)
+            host, joined = add(fleet, f"host{number}", slots), threading.Event()
             began_s = time.monotonic()
             training = (
                 pool.submit(_train, trainer, head, joined, times["step_interval_s"]) if kind == "busy_s" else None
             )
             try:
-                _wait(host, version)
+                host.reach(STREAM, version, WAIT_S)
             finally:
                 joined.set()
             times[kind].append(time.monotonic() - began_s)
@@ -126,38 +114,6 @@ def _train(trainer: Trainer, head: Node, stop: threading.Event, intervals: list[
             return version
 
 
-def enrol(fleet: LocalFleet, name: str, slots: int) -> Node:
-    """Add the head, or a host, that keeps `slots` slots. Its daemon is not started."""
-    node = fleet.nodes[name] = Node(fleet.root, name, "a")
-    if name == "head":
-        node.init()
-    else:
-        node.join(fleet.head.invite())
-    config = node.home / "config.toml"
-    config.write_text(config.read_text().replace("[storage]\n", f"[storage]\nslots = {slots}\nmin_interval_s = 0\n"))
-    return node
-
-
-def _add(fleet: LocalFleet, name: str, slots: int) -> Node:
-    node = enrol(fleet, name, slots)
-    node.start()
-    return node
-
-
-def _wait(host: Node, version: int) -> None:
-    if host.client.wait(STREAM, version, WAIT_S) is None:
-        raise TimeoutError(f"{host.name} did not get version {version}")
-
-
-def _written_bytes(node: Node) -> int:
-    """Return the bytes of the pages that a daemon has dirtied on a block device (proc_pid_io(5))."""
-    fields = dict(line.split(": ") for line in Path(f"/proc/{node.pid}/io").read_text().splitlines())
-    return int(fields["write_bytes"])
-
-
-def _cpu_when_idle(node: Node) -> float:
-    while True:
-        before_s = cpu_s(node.pid)
-        time.sleep(1.0)
-        if cpu_s(node.pid) - before_s < 0.025:
-            return cpu_s(node.pid)
+def add(fleet: LocalFleet, name: str, slots: int, *, start: bool = True) -> Node:
+    """Add the head, or a host, that keeps `slots` slots."""
+    return fleet.add(name, "a", start=start, config={"storage": {"slots": slots, "min_interval_s": 0}})

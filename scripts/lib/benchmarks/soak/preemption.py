@@ -19,13 +19,13 @@ from typing import Any
 import aiohttp
 import numpy as np
 from local_fleet import COMMAND, CommandError, LocalFleet, Node, clean_environment, free_port
+from measuring.processes import children, cpu_s, proc_bytes
 from measuring.targets import Target
 
-from ..gateway import cpu_of
 from .clients import ask
 from .engine import SoakEngine
 from .judge import judge
-from .process import NOTICE_S, children
+from .process import NOTICE_S
 from .weights import STREAM, write_checkpoint
 
 RATE = 2.0
@@ -156,9 +156,9 @@ class Soak:
     async def add(self, *, dials_out: bool) -> None:
         """Start a host, and wait until its engine has a version."""
         name = next(self._names)
-        node = self.fleet.nodes[name] = Node(self.fleet.root, name, "eu-west/b")
+        node = Node(self.fleet.root, name, "eu-west/b")
         node.address = "" if dials_out else node.address
-        await asyncio.to_thread(lambda: node.join(self.fleet.head.invite()))
+        await asyncio.to_thread(self.fleet.enrol, node)
         await asyncio.to_thread(node.start)
         engine, stack = SoakEngine(RATE, self.fleet.root, name), contextlib.AsyncExitStack()
         server = await asyncio.get_running_loop().create_server(engine.connection, "127.0.0.1", 0, backlog=4096)
@@ -205,14 +205,14 @@ class Soak:
             processes |= {f"{kind} host's daemon": [host.node.pid], f"{kind} host's gateway": [host.gateway.pid]}
         engines: set[SoakEngine] = set()
         metered = processes | {"clients and engines": [os.getpid()]}
-        before_s = {name: sum(map(cpu_of, pids)) for name, pids in metered.items()}
+        before_s = {name: sum(map(cpu_s, pids)) for name, pids in metered.items()}
         while self.goes_on:
             for name, pids in processes.items():
-                self.memory[name].append(sum(map(_resident_bytes, pids)))
+                self.memory[name].append(sum(proc_bytes(pid, "status", "VmRSS") for pid in pids))
             engines |= {host.engine for host in self.hosts}
             self.generating.append(sum(len(engine.streams) for engine in engines))
             await asyncio.sleep(1)
-        self.cpu_s = {name: sum(map(cpu_of, pids)) - before_s[name] for name, pids in metered.items()}
+        self.cpu_s = {name: sum(map(cpu_s, pids)) - before_s[name] for name, pids in metered.items()}
 
 
 async def _until(condition: Callable[[], bool], failure: str) -> None:
@@ -221,10 +221,6 @@ async def _until(condition: Callable[[], bool], failure: str) -> None:
         if time.monotonic() > deadline_s:
             raise CommandError(f"{failure} within {START_S:g} s; run again with --keep to see the logs")
         await asyncio.sleep(0.1)
-
-
-def _resident_bytes(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 def quarters_mib(samples: list[int]) -> list[float]:

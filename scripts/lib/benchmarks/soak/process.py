@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from local_fleet import CommandError
+from measuring.processes import children
 
 from .relay import Address, dial
 
@@ -18,15 +19,6 @@ NOTICE_S: Final = 30.0
 """How long a process lives after SIGTERM."""
 _RESTART_S: Final = 0.5
 _START_S: Final = 240.0
-
-
-def children(pid: int) -> list[int]:
-    """Return the IDs of a process's children."""
-    found: list[int] = []
-    for file in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
-            found += map(int, file.read_text().split())
-    return found
 
 
 class Process:

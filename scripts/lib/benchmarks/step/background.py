@@ -6,13 +6,13 @@ import json
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
-from local_fleet import LocalFleet
+from local_fleet import LocalFleet, scratch
+from measuring.processes import wait_until_idle
 from numpy.typing import NDArray
 
 from patchswarm.daemon.client.client import Client
@@ -29,14 +29,13 @@ TARGETS: dict[str, tuple[float | None, str]] = {
     "one bare copy per GiB": (None, " s"),
     "daemon CPU per GiB": (None, " s"),
 }
-RATIOS = {"trainer CPU per GiB": 0.4}
 
 
 def run(setup: Setup, steps: int) -> Figures:
     """Return the means per step. The trainer and the daemon both run `setup.python`."""
-    with tempfile.TemporaryDirectory(prefix="step-", dir=setup.disk) as folder, LocalFleet(Path(folder)) as fleet:
+    with scratch(setup.disk) as folder, LocalFleet(folder) as fleet:
         head = enrol(fleet, "head", setup, {})
-        meter.start(head, count_gil=False)
+        head.start()
         library, arguments = str(Path(__file__).parents[2]), (str(head.home), head.pid, setup.size_bytes, setup.share)
         code = f"import sys; sys.path.append({library!r}); from {__name__} import train; train(*{arguments}, {steps})"
         figures: Figures = json.loads(subprocess.check_output([*setup.python, "-c", code]))
@@ -69,7 +68,7 @@ def train(home: str, daemon_pid: int, size_bytes: int, share: float, steps: int)
         footprint.write_back(Path(home))  # so that no two steps share a write
         before = read()
         version = publisher.publish_async(state).result()
-        meter.wait_until_idle([daemon], 0.15)
+        wait_until_idle([daemon.pid], 0.15)
         if step >= 0:
             for name, value in read().items():
                 figures[name] += (value - before[name]) / steps

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import os
-import re
-import signal
 import statistics
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, scratch
+from measuring.processes import wait_until_idle
 from workloads.rank_pool import RankPool
 
 from patchswarm.daemon.client.delta import Delta
@@ -54,46 +48,41 @@ class Setup:
     """The folder for whatever must be on a disk."""
 
 
-class Fleet:
-    """A head, further trainer nodes and one rollout host, with the model's first version everywhere."""
+@contextlib.contextmanager
+def training(setup: Setup) -> Iterator[Training]:
+    """Run the daemons and the ranks, and check the host's files in the end."""
+    with contextlib.ExitStack() as stack:
+        yield (run := Training(stack, setup))
+        with run.host.client.lease(STREAM, run.version) as lease:
+            run.model.check_files(lease.path)
 
-    def __init__(self, setup: Setup) -> None:
+
+class Training:
+    """Steps from a head and further trainer nodes to one rollout host, which starts with the first version."""
+
+    def __init__(self, stack: contextlib.ExitStack, setup: Setup) -> None:
         self._setup = setup
         self._ranks: RankPool | None = None
-        self._version = 0
-        with contextlib.ExitStack() as stack:
-            disk = setup.disk if setup.disk.is_dir() else None
-            homes = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=disk)))
-            self._memory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=setup.folder)))
-            self._reader = stack.enter_context(ThreadPoolExecutor(1))
-            self._fleet = stack.enter_context(LocalFleet(homes))
-            self.model = Model(self._memory / "trainer", setup.size_bytes, setup.share)
-            trainers = [self._add(f"trainer{n}" if n else "head") for n in range(setup.trainers)]
-            self.host = self._add("host")
-            if len(trainers) > 1:
-                self._ranks = stack.enter_context(RankPool([node.home for node in trainers], ranks.PRELOAD))
-                self._ranks.run(ranks.load, STREAM, self.model.file, self.model.count)
-            self._publish()
-            reach(self.host, self._version)
-            self._resources = stack.pop_all()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if kind is None:
-            self._resources.callback(self._check_files)
-        self._resources.__exit__(kind, error, trace)
+        self.version = 0
+        homes = stack.enter_context(scratch(setup.disk if setup.disk.is_dir() else None))
+        self._memory = stack.enter_context(scratch(setup.folder))
+        self._reader = stack.enter_context(ThreadPoolExecutor(1))
+        self._fleet = stack.enter_context(LocalFleet(homes))
+        self.model = Model(self._memory / "trainer", setup.size_bytes, setup.share)
+        trainers = [self._add(f"trainer{n}" if n else "head") for n in range(setup.trainers)]
+        self.host = self._add("host")
+        if len(trainers) > 1:
+            self._ranks = stack.enter_context(RankPool([node.home for node in trainers], ranks.PRELOAD))
+            self._ranks.run(ranks.load, STREAM, self.model.file, self.model.count)
+        self._publish()
+        self.host.reach(STREAM, self.version)
 
     def restart(self, names: list[str], **sections: dict[str, object]) -> None:
         """Restart daemons with other settings, given by section."""
         for name in reversed(names):
             self._fleet.nodes[name].stop()
         for name in names:
-            for section, settings in sections.items():
-                configure(self._fleet.nodes[name], section, settings)
+            self._fleet.nodes[name].configure(sections)
             meter.start(self._fleet.nodes[name], count_gil=self._setup.count_gil)
 
     def steps(self, count: int) -> Figures:
@@ -125,14 +114,14 @@ class Fleet:
         self._step()
         self._settle(0.5)
         host = Meter.of(self.host)
-        with _suspended(self.host):
+        with self.host.suspended():
             for _ in range(missed):
                 self.model.step()
                 self._publish()
             self._settle(0.5)
             began = host.read()
-        reach(self.host, self._version)
-        with self.host.client.lease(STREAM, self._version):
+        self.host.reach(STREAM, self.version)
+        with self.host.client.lease(STREAM, self.version):
             used = spent("host", began, host.read())
         return used | {"bytes": self.model.size_bytes, "read": statistics.fmean(self.model.read_s() for _ in range(5))}
 
@@ -151,7 +140,7 @@ class Fleet:
         return sum(each.written_bytes() for name, each in self._meters().items() if name != "host")
 
     def _settle(self, quiet_s: float) -> None:
-        meter.wait_until_idle(list(self._meters().values()), quiet_s)
+        wait_until_idle([node.pid for node in self._fleet.nodes.values()], quiet_s)
 
     def _step(self) -> Figures:
         self.model.step()
@@ -159,11 +148,11 @@ class Fleet:
         self._settle(0.15)
         host = Meter.of(self.host)
         before, began = host.read(), time.time()
-        pending = self._reader.submit(self._fetch_delta, self._version)
+        pending = self._reader.submit(self._fetch_delta, self.version)
         result, published = self._publish()
         returned = time.time()
         delta, at_delta = pending.result()
-        reach(self.host, self._version)
+        self.host.reach(STREAM, self.version)
         figures = spent("host until delta", before, at_delta) | {
             "head wall": returned - began,
             "host wall": time.time() - returned,
@@ -185,57 +174,24 @@ class Fleet:
         published = self._ranks.run(ranks.publish) if self._ranks else []
         head = self._fleet.head.client
         result = published[0].result if published else head.publish(self.model.file.parent, stream=STREAM)
-        self._version = result.version
+        self.version = result.version
         return result, published
 
     def _fetch_delta(self, start: int) -> tuple[Delta, Usage]:
         """Return the next delta, and the host's clocks on its arrival."""
         return self.host.client.delta(STREAM, start, start + 1, wait_s=TIMEOUT_S), Meter.of(self.host).read()
 
-    def _check_files(self) -> None:
-        with self.host.client.lease(STREAM, self._version) as lease:
-            self.model.check_files(lease.path)
-
 
 def enrol(fleet: LocalFleet, name: str, setup: Setup, storage: dict[str, object], root: Path | None = None) -> Node:
     """Make a node's home below `root` or the fleet's folder, without starting its daemon."""
-    node = fleet.nodes[name] = Node(root or fleet.root, name, "local")
+    node = Node(root or fleet.root, name, "local")
     node.use((*setup.python, "-m", "patchswarm.daemon"))
-    if name == "head":
-        node.init()
-    else:
-        node.join(fleet.head.invite())
-    configure(node, "storage", storage)
-    return node
-
-
-def reach(host: Node, version: int, timeout_s: float = TIMEOUT_S) -> None:
-    """Wait until a host has committed a version."""
-    if host.client.wait(STREAM, version, timeout_s) is None:
-        raise SystemExit(f"the host did not reach version {version}:\n{host.log.read_text()[-4000:]}")
+    return fleet.enrol(node, config={"storage": storage})
 
 
 def spent(name: str, before: Usage, after: Usage, steps: int = 1) -> Figures:
     """Return the CPU time per step between two readings, and its part under the GIL."""
     return {name: (after.cpu_s - before.cpu_s) / steps, f"{name} GIL": (after.gil_s - before.gil_s) / steps}
-
-
-def configure(node: Node, section: str, settings: dict[str, object]) -> None:
-    """Set keys in one section of a node's config.toml."""
-    config = node.home / "config.toml"
-    text = re.sub(rf"(?m)^({'|'.join(settings)}) = .*\n", "", config.read_text())
-    lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
-    before, _, after = text.partition(f"\n[{section}]\n")
-    config.write_text(f"{before}\n[{section}]\n{lines}{after}")
-
-
-@contextlib.contextmanager
-def _suspended(node: Node) -> Iterator[None]:
-    os.kill(node.pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(node.pid, signal.SIGCONT)
 
 
 def _stored_bytes(node: Node, since: float, until: float) -> int:

@@ -5,19 +5,15 @@ Its files are synced every second, as the kernel does all the time with a model 
 
 from __future__ import annotations
 
-import contextlib
-import filecmp
 import shutil
-import tempfile
-import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, scratch, sha256_of_files
+from measuring.processes import wait_until_idle
 
 from . import footprint, meter
-from .fleet import STREAM, TIMEOUT_S, Figures, Setup, configure, enrol, reach
+from .fleet import STREAM, Figures, Setup, enrol
 from .meter import Meter
 from .model import Model
 
@@ -56,23 +52,17 @@ class _Trainer:
         """Exit unless a host's files of a version are the published ones. Versions must not fall from call to call."""
         for _ in range(self._followed, version):
             self._follower.step()
-        self._followed, file = version, self._follower.file
-        filecmp.clear_cache()
-        with host.client.lease(STREAM, version, ttl_s=TIMEOUT_S) as lease:
-            if not filecmp.cmp(lease.path / file.name, file, shallow=False):
-                raise SystemExit(f"{host.name} has other bytes than were published as version {version}")
+        self._followed = version
+        if not host.holds(STREAM, version, sha256_of_files(self._follower.file.parent)):
+            raise SystemExit(f"{host.name} has other bytes than were published as version {version}")
 
 
 def run(setup: Setup, steps: int) -> Figures:
     """Let a host join from each source in turn. Up to `steps` steps arrive during each join, and two after it."""
-    with (
-        tempfile.TemporaryDirectory(prefix="step-", dir=setup.folder) as memory,
-        tempfile.TemporaryDirectory(prefix="step-", dir=setup.disk) as disk,
-        LocalFleet(Path(disk)) as nodes,
-    ):
-        head = enrol(nodes, "head", setup, {"slot_dir": f"{memory}/slots"}, Path(memory))
+    with scratch(setup.folder) as memory, scratch(setup.disk) as disk, LocalFleet(disk) as nodes:
+        head = enrol(nodes, "head", setup, {"slot_dir": f"{memory}/slots"}, memory)
         head.start()
-        trainer = _Trainer(head, setup, Path(memory))
+        trainer = _Trainer(head, setup, memory)
         base = shutil.copytree(trainer.model.file.parent, Path(memory, "base"))
         for _ in range(BACKLOG_STEPS):
             trainer.step()
@@ -80,7 +70,7 @@ def run(setup: Setup, steps: int) -> Figures:
         for number, source in enumerate(_SOURCES):  # the second host finds the first one's copy at its site
             host = enrol(nodes, f"host{number}", setup, _AS_SERVE)
             if source == "a base":
-                configure(host, f"stream.{STREAM}", {"base": str(base)})
+                host.configure({f"stream.{STREAM}": {"base": str(base)}})
             figures |= {f"from {source}: {name}": value for name, value in _join(host, trainer, steps).items()}
             log = host.log.read_text()
             found = "blocks" if "fetching blocks" in log else "a base" if "local base matches" in log else "a snapshot"
@@ -94,20 +84,20 @@ def _join(host: Node, trainer: _Trainer, steps: int) -> Figures:
     size_bytes, first = trainer.model.size_bytes, trainer.version
     host.start()
     used = Meter.of(host)
-    began_s = used.read().cpu_s
-    with _every(_SYNC_S, lambda: footprint.write_back(host.home, host.pid)), meter.sampling(used.heap_bytes) as heap:
-        with _every(_STEP_S, lambda: trainer.step() if trainer.version < first + steps else None):
-            reach(host, first)
+    began_s, write_back = used.read().cpu_s, partial(footprint.write_back, host.home, host.pid)
+    with meter.repeating(write_back, _SYNC_S), meter.sampling(used.heap_bytes) as heap:
+        with meter.repeating(lambda: trainer.step() if trainer.version < first + steps else None, _STEP_S):
+            host.reach(STREAM, first)
         for _ in range(2):
             trainer.step()
-        reach(host, trainer.version)
+        host.reach(STREAM, trainer.version)
         files = host.client.status(STREAM).files
         if files is None or files.version is None:
             raise SystemExit(f"{host.name} has no files that are rebuilt on demand")
         trainer.check(host, files.version)
         for version in range(files.version, trainer.version):
             host.client.delta(STREAM, version, version + 1, relative=True)
-        meter.wait_until_idle([used], 0.5)
+        wait_until_idle([used.pid], 0.5)
         figures = {
             "written": used.written_bytes() / size_bytes,
             "host CPU": used.read().cpu_s - began_s,
@@ -115,21 +105,3 @@ def _join(host: Node, trainer: _Trainer, steps: int) -> Figures:
         }
         trainer.check(host, trainer.version)
     return figures | {"written by a later rebuild": used.written_bytes() / size_bytes - figures["written"]}
-
-
-@contextlib.contextmanager
-def _every(pause_s: float, work: Callable[[], object]) -> Iterator[None]:
-    ended = threading.Event()
-
-    def repeat() -> None:
-        work()
-        while not ended.wait(pause_s):
-            work()
-
-    with ThreadPoolExecutor(1) as pool:
-        repeating = pool.submit(repeat)
-        try:
-            yield
-        finally:
-            ended.set()
-            repeating.result()

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from local_fleet import Node
+from measuring.processes import cpu_s, proc_bytes
 
-_IDLE_SHARE = 0.03
-_LONGEST_WAIT_S = 600.0
 _SAMPLE_S = 0.01
 
 
@@ -43,7 +40,7 @@ class Meter(NamedTuple):
     def read(self) -> Usage:
         """Return the usage so far, including that of threads that have ended. Without `count_gil`, `gil_s` is 0."""
         gil_ns = int.from_bytes(self.counter.read_bytes(), sys.byteorder) if self.counter.exists() else 0
-        return Usage(time.clock_gettime(~self.pid << 3 | 2), gil_ns / 1e9)  # clock_getcpuclockid(3)
+        return Usage(cpu_s(self.pid), gil_ns / 1e9)
 
     def system_s(self) -> float:
         """Return the part of the CPU time so far that was spent in the kernel."""
@@ -51,41 +48,47 @@ class Meter(NamedTuple):
 
     def heap_bytes(self) -> int:
         """Return the resident memory that no file backs."""
-        return self._field("status", "RssAnon") << 10
+        return proc_bytes(self.pid, "status", "RssAnon")
 
     def resident_bytes(self) -> int:
         """Return all resident memory, including mapped files."""
-        return self._field("status", "VmRSS") << 10
+        return proc_bytes(self.pid, "status", "VmRSS")
 
     def read_bytes(self) -> int:
         """Return the bytes read from disks so far. Reads from the page cache do not count."""
-        return self._field("io", "read_bytes")
+        return proc_bytes(self.pid, "io", "read_bytes")
 
     def written_bytes(self) -> int:
         """Return the bytes of the pages made dirty so far, including those of files that were deleted again."""
-        return self._field("io", "write_bytes")
-
-    def _field(self, file: str, name: str) -> int:
-        return int(re.findall(rf"(?m)^{name}:\s+(\d+)", Path(f"/proc/{self.pid}/{file}").read_text())[0])
+        return proc_bytes(self.pid, "io", "write_bytes")
 
 
 @contextmanager
 def sampling(read: Callable[[], int]) -> Iterator[list[int]]:
     """Yield a list that receives a reading at the start, every 10 ms, and at the end."""
-    samples, ended = [read()], threading.Event()
+    samples = [read()]
+    with repeating(lambda: samples.append(read()), _SAMPLE_S):
+        yield samples
+    samples.append(read())
 
-    def sample() -> None:
-        while not ended.wait(_SAMPLE_S):
-            samples.append(read())
-        samples.append(read())
+
+@contextmanager
+def repeating(work: Callable[[], object], pause_s: float) -> Iterator[None]:
+    """Call `work` in a thread again and again, at least once. Its error is raised when the context ends."""
+    ended = threading.Event()
+
+    def repeat() -> None:
+        work()
+        while not ended.wait(pause_s):
+            work()
 
     with ThreadPoolExecutor(1) as pool:
-        sampler = pool.submit(sample)
+        repeater = pool.submit(repeat)
         try:
-            yield samples
+            yield
         finally:
             ended.set()
-            sampler.result()
+            repeater.result()
 
 
 def counting_gil(counter: Path) -> tuple[str, ...]:
@@ -109,15 +112,3 @@ def start(node: Node, *, count_gil: bool) -> None:
     used = Meter.of(node).read()
     if count_gil and not 0 < used.gil_s < 1.05 * used.cpu_s:
         raise SystemExit("the GIL meter does not work with this Python: pass --no-gil")
-
-
-def wait_until_idle(meters: Sequence[Meter], quiet_s: float) -> None:
-    """Wait until each daemon has used less than 3% of a core for `quiet_s`."""
-    deadline, before = time.monotonic() + _LONGEST_WAIT_S, [meter.read().cpu_s for meter in meters]
-    while time.monotonic() < deadline:
-        time.sleep(quiet_s)
-        now = [meter.read().cpu_s for meter in meters]
-        if all(late - early < _IDLE_SHARE * quiet_s for late, early in zip(now, before, strict=True)):
-            return
-        before = now
-    raise SystemExit(f"a daemon is still busy after {_LONGEST_WAIT_S:.0f} s")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +12,8 @@ from functools import partial
 from pathlib import Path
 
 import numpy as np
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, scratch
+from measuring.processes import wait_until_idle
 
 from patchswarm import Publisher
 from patchswarm.daemon.client.applying import apply_delta
@@ -27,7 +27,7 @@ from patchswarm.protocol.dtypes import Kind
 from patchswarm.storage.files import Files
 
 from . import fleet, footprint, meter
-from .fleet import STREAM, Figures, Setup, configure, enrol, reach
+from .fleet import STREAM, Figures, Setup, enrol
 from .meter import Meter
 from .model import SHAPE, TENSOR_BYTES, Generator
 
@@ -58,17 +58,17 @@ class _Pair:
         tensors = {name: Raw("BF16", SHAPE, view) for name, view in model.views.items()}
         shard_bytes = model.size_bytes // _FILES
         self._publish = partial(Publisher(STREAM, client=head.client, shard_bytes=shard_bytes).publish, tensors)
-        with tempfile.TemporaryDirectory(dir=host.home.parent) as base:  # it is gone before the host needs the space
-            _write(DirectCheckpoint(export_tensors(tensors, Cast()), Reader(), shard_bytes), Path(base))
+        with scratch(host.home.parent) as base:  # it is gone before the host needs the space
+            _write(DirectCheckpoint(export_tensors(tensors, Cast()), Reader(), shard_bytes), base)
             began = time.monotonic()
             self.version = head.client.publish(base, stream=STREAM, base=True).version
             self.base_s = time.monotonic() - began
         began = time.monotonic()
         host.start()
-        reach(host, self.version, _LONG_S)
+        host.reach(STREAM, self.version, _LONG_S)
         self.join_s = time.monotonic() - began
         self.meter = Meter.of(host)
-        self._meters = [self.meter, Meter.of(head)]
+        self._pids = [host.pid, head.pid]
 
     def step(self) -> Delta:
         """Publish a step, and return the delta that a waiting reader got. The host's files are written back."""
@@ -85,7 +85,7 @@ class _Pair:
         self.version = self._publish()
         self.totals.publish_s += time.monotonic() - began
         delta, after_s = pending.result()
-        reach(self.host, self.version, _LONG_S)
+        self.host.reach(STREAM, self.version, _LONG_S)
         self.model.check(delta, relative=self._on_demand)
         self.totals.steps += 1
         self.totals.changes += delta.elements
@@ -95,7 +95,7 @@ class _Pair:
 
     def settle(self) -> None:
         """Wait until the daemons are idle, and write the host's files back."""
-        meter.wait_until_idle(self._meters, 0.15)
+        wait_until_idle(self._pids, 0.15)
         footprint.write_back(self.host.home, self.host.pid)
 
     def files_version(self) -> int | None:
@@ -125,14 +125,10 @@ def _write(checkpoint: DirectCheckpoint, folder: Path) -> None:
 @contextlib.contextmanager
 def _running(setup: Setup, *, on_demand: bool, head_on_disk: bool) -> Iterator[_Pair]:
     """Run both daemons. The head's home is in RAM, where a snapshot of a model larger than that finds no room."""
-    with (
-        tempfile.TemporaryDirectory(prefix="step-", dir=setup.folder) as memory,
-        tempfile.TemporaryDirectory(prefix="step-", dir=setup.disk) as disk,
-        LocalFleet(Path(disk)) as nodes,
-    ):
+    with scratch(setup.folder) as memory, scratch(setup.disk) as disk, LocalFleet(disk) as nodes:
         slot_dir = Path(disk if head_on_disk else memory, "head-slots")
-        head = enrol(nodes, "head", setup, {"slots": 1, "slot_dir": str(slot_dir)}, Path(memory))
-        configure(head, f"stream.{STREAM}", {"anchor_every": 0})
+        head = enrol(nodes, "head", setup, {"slots": 1, "slot_dir": str(slot_dir)}, memory)
+        head.configure({f"stream.{STREAM}": {"anchor_every": 0}})
         head.start()
         host = enrol(nodes, "host", setup, {"slots": 1, "rebuild": "on_demand"} if on_demand else {"slots": 2})
         yield _Pair(Generator(setup.size_bytes, setup.share), head, host, on_demand=on_demand)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
-from pathlib import Path
 
-from local_fleet import LocalFleet
+from local_fleet import LocalFleet, scratch
+from measuring.processes import wait_until_idle
 from workloads.rank_pool import RankPool
 
 from . import footprint, meter, ranks
-from .fleet import STREAM, WARM_UP_STEPS, Figures, Setup, enrol, reach
+from .fleet import STREAM, WARM_UP_STEPS, Figures, Setup, enrol
 from .meter import Meter
 from .model import Model
 
@@ -24,7 +23,6 @@ TARGETS: dict[str, tuple[float | None, str]] = {
     "written per step, with a host": (0.02, " models"),
     "daemon per step, with a host": (None, _CPU),
 }
-RATIOS = {"daemon per step, alone": 0.4, "daemon per step, with a host": 0.4}
 
 
 def run(setup: Setup, steps: int) -> Figures:
@@ -32,19 +30,15 @@ def run(setup: Setup, steps: int) -> Figures:
 
     The host rebuilds on demand, as under `serve`, so the patches then have one band instead of four.
     """
-    with contextlib.ExitStack() as stack:
-        homes, memory = (
-            Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=folder)))
-            for folder in (setup.disk, setup.folder)
-        )
+    with scratch(setup.disk) as homes, scratch(setup.folder) as memory, contextlib.ExitStack() as stack:
         head = enrol(fleet := stack.enter_context(LocalFleet(homes)), "head", setup, {})
-        meter.start(head, count_gil=False)
+        head.start()
         daemon, model = Meter.of(head), Model(memory / "trainer", setup.size_bytes, setup.share)
         pool = stack.enter_context(RankPool([head.home] * RANKS, ranks.PRELOAD))
         pool.run(ranks.load, STREAM, model.file, model.count)
 
         def used() -> tuple[float, float]:
-            meter.wait_until_idle([daemon], 0.5)
+            wait_until_idle([daemon.pid], 0.5)
             return daemon.written_bytes() / model.size_bytes, daemon.read().cpu_s * 2**30 / model.size_bytes
 
         def used_since(before: tuple[float, float], count: int = 1) -> list[float]:
@@ -67,9 +61,9 @@ def run(setup: Setup, steps: int) -> Figures:
         publish(1 + WARM_UP_STEPS)
         alone = publish(steps) + lease()
         meter.start(host := enrol(fleet, "host", setup, {"rebuild": "on_demand"}), count_gil=False)
-        reach(host, 1 + WARM_UP_STEPS + steps)
+        host.reach(STREAM, 1 + WARM_UP_STEPS + steps)
         publish(WARM_UP_STEPS)
         with_host = publish(steps)
-        reach(host, 1 + 2 * (WARM_UP_STEPS + steps))
+        host.reach(STREAM, 1 + 2 * (WARM_UP_STEPS + steps))
         lease()
         return dict(zip(TARGETS, alone + with_host, strict=True))

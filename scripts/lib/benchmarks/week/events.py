@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from local_fleet import Node
-from local_fleet.served_host import until
+from local_fleet.polling import until
 from workloads.sharded_trainer import flip_bit
 
 from .fleet import ALONE, PAIR, STREAM, Fleet, Member

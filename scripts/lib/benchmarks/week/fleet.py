@@ -13,6 +13,7 @@ from typing import Final
 
 from local_fleet import Node
 from local_fleet.served_host import Served
+from measuring.processes import proc_bytes
 from workloads.sharded_trainer import ShardedTrainer
 
 from patchswarm.daemon.client.errors import LocalError
@@ -59,8 +60,7 @@ class Member(Node):
     def costs(self) -> Counter[str]:
         """Return the totals of its whole life."""
         with contextlib.suppress(OSError, ValueError):  # no daemon runs
-            fields = Path(f"/proc/{self.pid}/io").read_text().split()
-            self._written[self.pid] = int(fields[fields.index("write_bytes:") + 1])
+            self._written[self.pid] = proc_bytes(self.pid, "io", "write_bytes")
         return Counter(
             {
                 "across": self.machine.received_bytes("wan"),

@@ -6,14 +6,14 @@ import contextlib
 import shutil
 import socket
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, scratch
+from measuring.processes import wait_until_idle
 
 from benchmarks import engine_cost
 from benchmarks.engine_cost import Moe, Rank
@@ -24,7 +24,7 @@ from patchswarm.storage.slots.disk.integrity import SlotTree
 from patchswarm.storage.slots.disk.state import Phase, SlotState, write_layout, write_state
 
 from .. import footprint, meter
-from ..fleet import STREAM, TIMEOUT_S, Figures, Setup, enrol, reach, spent
+from ..fleet import STREAM, TIMEOUT_S, Figures, Setup, enrol, spent
 from ..meter import Meter
 from ..model import typical_steps
 from . import head, synthetic
@@ -63,7 +63,7 @@ def steps(setup: Setup, layers: int) -> list[Figures]:
     """Return the figures of two steps. The first includes what each process prepares once for a layout."""
     moe = LAYER._replace(layers=layers)
     with contextlib.ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=setup.disk)))
+        root = stack.enter_context(scratch(setup.disk))
         fleet = stack.enter_context(LocalFleet(root))
         synthetic.write_zeros(zeros := root / "zeros", moe)
         with scan(zeros) as source:
@@ -82,7 +82,7 @@ def steps(setup: Setup, layers: int) -> list[Figures]:
         slot = _plant_slot(host, moe, layout, start)
         shutil.copytree(fleet.head.home / "chunks", host.home / "chunks", dirs_exist_ok=True)  # its metadata
         meter.start(host, count_gil=setup.count_gil)
-        reach(host, start.version)
+        host.reach(STREAM, start.version)
         stack.enter_context(_untouched(slot, host))
 
         counter = root / "rank.gil"
@@ -117,15 +117,14 @@ def _untouched(slot: Path, host: Node) -> Iterator[None]:
     """Kill a host that begins to rebuild its slot, before it fills the disk. Exit if it has used the slot."""
     before = footprint.cached_bytes(slot), footprint.allocated_bytes(slot)
 
-    def watch() -> int:
+    def watch() -> None:
         if not slot.exists():  # a slot is renamed before it is written
             try:
                 raise SystemExit(f"the host began to rebuild: {host.client.status(STREAM).files}")
             finally:
                 host.kill()
-        return 0
 
-    with meter.sampling(watch):
+    with meter.repeating(watch, 0.01):
         yield
     if footprint.cached_bytes(slot) > before[0] or footprint.allocated_bytes(slot) > before[1]:
         raise SystemExit("the host has read or written its slot")
@@ -134,7 +133,7 @@ def _untouched(slot: Path, host: Node) -> Iterator[None]:
 def _follow(host: Node, seeder: _Head, end: Made, changes: synthetic.Changes) -> Figures:
     """Announce a version, and measure the host while a reader waits for its delta."""
     clocks, versions = Meter.of(host), (STREAM, end.version - 1, end.version)
-    meter.wait_until_idle([clocks], _QUIET_S)
+    wait_until_idle([clocks.pid], _QUIET_S)
     with meter.sampling(clocks.heap_bytes) as heap, meter.sampling(clocks.resident_bytes) as resident:
         before, began, began_cpu_s = clocks.read(), time.monotonic(), time.thread_time()
         system_s, seeded = clocks.system_s(), seeder.clocks.read()
@@ -144,8 +143,8 @@ def _follow(host: Node, seeder: _Head, end: Made, changes: synthetic.Changes) ->
         figures = spent("host until delta", before, clocks.read()) | spent("seeder", seeded, seeder.clocks.read())
         figures["host system"] = clocks.system_s() - system_s
         figures |= {"wall": time.monotonic() - began - _QUIET_S, "reader": time.thread_time() - began_cpu_s}
-        reach(host, end.version)
-        meter.wait_until_idle([clocks], _QUIET_S)
+        host.reach(STREAM, end.version)
+        wait_until_idle([clocks.pid], _QUIET_S)
         figures |= spent("host", before, clocks.read())
     changes.check(delta)
     return figures | _peak("host heap", heap) | _peak("host resident", resident) | {"delta bytes": delta.body.size}

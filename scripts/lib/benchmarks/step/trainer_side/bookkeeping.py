@@ -8,14 +8,14 @@ from __future__ import annotations
 import contextlib
 import json
 import secrets
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, scratch
+from measuring.processes import wait_until_idle
 
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
@@ -36,8 +36,8 @@ _CHUNKS = 64
 
 def second_step(setup: Setup, cuts: Cuts) -> Figures:
     """Return the seconds of `begin`, `seal` and `join` on 64 cores, and their CPU time as "X CPU"."""
-    with tempfile.TemporaryDirectory(prefix="step-", dir=setup.disk) as root, LocalFleet(Path(root)) as fleet:
-        head, notes = enrol(fleet, "head", setup, {"slot_dir": f"{root}/slots"}), Path(root) / "notes"
+    with scratch(setup.disk) as root, LocalFleet(root) as fleet:
+        head, notes = enrol(fleet, "head", setup, {"slot_dir": f"{root}/slots"}), root / "notes"
         preload = meter.counting_gil(head.log.with_suffix(".gil"))
         head.daemon = (*preload, f"{hollow.NOTES}={notes}", *PYTHON, "-m", hollow.__name__, "daemon")
         head.start()
@@ -89,7 +89,7 @@ class _Job:
 
     @contextlib.contextmanager
     def _timing(self, name: str, ranks: int = 1) -> Iterator[None]:
-        meter.wait_until_idle([self._meter], 0.3)
+        wait_until_idle([self._meter.pid], 0.3)
         self._notes.write_text("")
         before, began = self._meter.read(), time.thread_time()
         yield

@@ -1,17 +1,15 @@
-"""The command line of scripts/bench path: the bulk path from one process to the next, on loopback.
+"""Measure what a GB costs on the bulk path between two processes on loopback, beside plain sockets and TLS.
 
 Chunks lie where a daemon's do: in files on a disk, of which the system keeps in memory what was just written.
+Needs two idle cores.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +17,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from local_fleet import scratch
+from measuring.options import Parser
 from measuring.targets import Target, close
 
 from patchswarm.daemon.config.home import Home
@@ -165,28 +165,20 @@ def table(found: dict[str, float]) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench path", description=__doc__)
-    parser.add_argument("--gb", type=float, default=2.0, metavar="N", help="to move in each measurement (default: 2)")
-    parser.add_argument(
-        "--chunk-kib", type=int, default=CHUNK_KIB, metavar="N", help="size of a chunk (default: %(default)s)"
-    )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
+    parser = Parser("bench path", __doc__)
+    parser.add_number("--gb", 2.0, "to move in each measurement")
+    parser.add_number("--chunk-kib", CHUNK_KIB, "size of a chunk")
     parser.add_argument(
         "--folder", type=Path, metavar="DIR", help="where chunks are kept (default: with temporary files)"
     )
-    parser.add_argument(
-        "--rounds", type=int, default=ROUNDS, metavar="N", help="means are taken of so many (default: %(default)s)"
-    )
+    parser.add_number("--rounds", ROUNDS, "means are taken of so many")
     options = parser.parse_args()
     allocator.keep_freed()  # as the daemon does
     size = options.chunk_kib * 1024
     chunks = max(int(options.gb * GB / size), distinct(size))
-    folder = Path(tempfile.mkdtemp(prefix="bench-path-", dir=options.folder))
-    try:
+    with scratch(options.folder) as folder:
         load = os.getloadavg()[0]
         rounds = [measure(chunks, size, folder / str(number)) for number in range(options.rounds)]
-    finally:
-        shutil.rmtree(folder)
     found = {name: fmean(each[name] for each in rounds) for name in rounds[0]}
     targets = [
         Target(
@@ -204,7 +196,3 @@ def main() -> int:
         f"\ncpu: {found['relay']:.3f} s per GB relayed; end to end {found['needed'] / found['whole']:.2f}x by CPU alone"
     )
     return close(found | {"rounds": rounds, "chunk_bytes": size, "load": load}, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,7 @@
-"""Load real daemons, gateways and HAProxy, while hosts are preempted or while a seeded schedule of faults plays."""
+"""Load real daemons, gateways and HAProxy, while hosts are preempted or while a seeded schedule of faults plays.
+
+Needs HAProxy. With --seed, a trainer works while every process and connection fails in turn.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +10,13 @@ import asyncio
 import os
 import re
 import signal
-import sys
-import tempfile
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, TypeVar
 
+from local_fleet import scratch
+from measuring.options import Parser
 from measuring.targets import Target, close
 
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
@@ -39,8 +42,7 @@ async def _stoppable(work: Awaitable[T]) -> T:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="scripts/bench soak", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
+    parser = Parser("bench soak", __doc__)
     parser.add_argument("--streams", type=int, help="concurrent requests (default: 1000, or 24 with --seed)")
     parser.add_argument("--hosts", type=int, default=4, help="rollout hosts; every other one dials out (default: 4)")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the homes and logs in DIR, which must not exist")
@@ -102,12 +104,8 @@ def main() -> int:
         parser.error(f"--keep {options.keep} exists")
     run = _preemption(parser, options) if options.seed is None else _faults(parser, options)
     raise_open_file_limit()
-    with tempfile.TemporaryDirectory(prefix="ps-soak-") as scratch:
-        root = (options.keep or Path(scratch)).absolute()
+    with scratch() as folder:
+        root = (options.keep or folder).absolute()
         root.mkdir(exist_ok=True, parents=True)
         figures, targets = run(root)
     return close(figures, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

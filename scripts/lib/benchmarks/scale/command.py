@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import argparse
 import shutil
-import sys
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from local_fleet import termination_as_exit
-from measuring.targets import Target, close
+from local_fleet import scratch
+from measuring.options import Parser
+from measuring.targets import Target, close, show
 
 from . import cold, daemons, metadata
 
@@ -22,30 +19,27 @@ Result = tuple[dict[str, Any], list[Target]]
 
 def main() -> int:
     parts = {"metadata": _metadata, "bytes": _bytes, "join": _join, "cold": _cold}
-    parser = argparse.ArgumentParser(prog="scripts/bench scale", description=__doc__)
+    parser = Parser("bench scale", __doc__)
     parser.add_argument("--only", choices=parts, action="append", help="run only this part; may be repeated")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to check that the benchmark works")
     parser.add_argument("--slots", type=int, choices=(1, 2), default=2, help="slots per daemon (default: 2)")
     parser.add_argument("--dir", type=Path, help="where the daemons keep their files; needs up to 32 GiB")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     options = parser.parse_args()
     document: dict[str, Any] = {"quick": options.quick, "slots": options.slots}
     targets: list[Target] = []
-    with termination_as_exit():
-        for name, run in parts.items():
-            if name in (options.only or parts):
-                document[name], found = run(options)
-                targets += found
+    for name, run in parts.items():
+        if name in (options.only or parts):
+            document[name], found = run(options)
+            targets += found
     return close(document, targets, options.json)
 
 
 def _metadata(options: argparse.Namespace) -> Result:
     size, tensors, versions = (10**9, 1000, 30) if options.quick else (10**12, 150_000, 2000)
-    with _scratch(options) as root:
+    with scratch(options.dir) as root:
         found = metadata.measure(root, size, tensors, versions)
-    _show(
-        f"no payloads: {size / 1e9:g} GB, {tensors:,} tensors, {metadata.THREADS} threads, {versions:,} versions",
-        found,
+    show(
+        found, f"no payloads: {size / 1e9:g} GB, {tensors:,} tensors, {metadata.THREADS} threads, {versions:,} versions"
     )
     return found, [
         Target("head bookkeeping per step", found["head_step_cpu_s"], 5, unit=" CPU s"),
@@ -59,9 +53,9 @@ def _metadata(options: argparse.Namespace) -> Result:
 def _bytes(options: argparse.Namespace) -> Result:
     found = {}
     for size in (16, 64) if options.quick else (400, 4096):
-        with _scratch(options) as root:
+        with scratch(options.dir) as root:
             found[f"{size} MiB"] = daemons.step_cost(root, size * MIB, options.slots)
-        _show(f"real bytes, {size} MiB (head and host in CPU s per GiB and step)", found[f"{size} MiB"])
+        show(found[f"{size} MiB"], f"real bytes, {size} MiB (head and host in CPU s per GiB and step)")
     small, large = found.values()
     return found, [
         *(
@@ -76,9 +70,9 @@ def _join(options: argparse.Namespace) -> Result:
     size, rounds = (16, 1) if options.quick else (240, 3)
     found = {}
     for way in ("snapshot", "blocks"):
-        with _scratch(options) as root:
+        with scratch(options.dir) as root:
             found[way] = daemons.join_times(root, size * MIB, options.slots, by_blocks=way == "blocks", rounds=rounds)
-        _show(f"join by {way}, {size} MiB", found[way])
+        show(found[way], f"join by {way}, {size} MiB")
     return found, [
         Target(f"join by {way}, busy over idle", each["busy_s"] / each["idle_s"], 1.5, unit="x")
         for way, each in found.items()
@@ -87,27 +81,11 @@ def _join(options: argparse.Namespace) -> Result:
 
 def _cold(options: argparse.Namespace) -> Result:
     size, count_gil = 16 if options.quick else 512, shutil.which("cc") is not None
-    with _scratch(options) as root:
+    with scratch(options.dir) as root:
         found = cold.costs(root, size * MIB, count_gil=count_gil)
-    _show(f"cold start, {size} MiB, one slot: CPU s per GiB", {job: each["cpu_s"] for job, each in found.items()})
+    show({job: each["cpu_s"] for job, each in found.items()}, f"cold start, {size} MiB, one slot: CPU s per GiB")
     if count_gil:
-        _show("of these, under the GIL", {job: each["gil_s"] for job, each in found.items()})
+        show({job: each["gil_s"] for job, each in found.items()}, "of these, under the GIL")
     else:
         print("the time under the GIL was not measured: that needs a C compiler")
     return found, []
-
-
-@contextmanager
-def _scratch(options: argparse.Namespace) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="scale-", dir=options.dir) as root:
-        yield Path(root)
-
-
-def _show(title: str, figures: dict[str, Any]) -> None:
-    print(title)
-    for name, value in figures.items():
-        print(f"  {name.replace('_', ' '):28}{round(value, 3) if isinstance(value, float) else value:>12}", flush=True)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

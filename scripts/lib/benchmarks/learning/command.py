@@ -1,13 +1,15 @@
-"""Train a tiny model on TRL's own generation and on real vLLM hosts, and draw the learning curves."""
+"""Train a tiny model on TRL's own generation and on real vLLM hosts, and draw the learning curves.
+
+Needs HAProxy, 10 GB of RAM and what scripts/suites/engines needs. The JSON file is written after each run.
+The README's picture is docs/images/learning.svg.
+"""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
@@ -15,12 +17,11 @@ from pathlib import Path
 from statistics import mean, median
 
 import msgspec
-from local_fleet import CommandError, termination_as_exit
 from measuring import targets
+from measuring.options import Parser
 from real_engines.install import install
-from real_engines.launch import ROOT, LaunchError, isolate
+from real_engines.launch import ROOT, isolate
 
-from patchswarm.daemon.errors import DaemonError
 from patchswarm.daemon.route.haproxy import find_haproxy
 
 from .picture import draw
@@ -28,8 +29,7 @@ from .results import MISMATCH, RUNS, STEPS, Results, Run, faults_of, reward, tar
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench learning", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results, also after each run")
+    parser = Parser("bench learning", __doc__)
     parser.add_argument("--resume", action="store_true", help="keep the runs that the JSON file already has")
     parser.add_argument("--svg", type=Path, metavar="FILE", help="draw the curves")
     parser.add_argument("--only", nargs="+", choices=RUNS, default=RUNS, metavar="RUN", help=", ".join(RUNS))
@@ -65,7 +65,7 @@ def _train(names: Sequence[str], results: Results, json_path: Path | None) -> No
     commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
     root, cluster = Path(tempfile.mkdtemp(prefix="patchswarm-")), None
     print(f"logs are in {root}, and stay there after a failure", flush=True)
-    with termination_as_exit(), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
         for name in names:
             arm, seed = name.split("-")
             run = Run(arm, int(seed), commit)
@@ -101,10 +101,3 @@ def _describe(name: str, run: Run) -> None:
         print(f"  step {each.step}: {each.different} of {each.count} logprobs differ from a fresh engine's ({control})")
     for fault in faults_of(run):
         print(f"  FAILED: {fault}")
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except (CommandError, DaemonError, LaunchError) as error:
-        sys.exit(f"error: {error}")

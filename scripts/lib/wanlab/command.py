@@ -1,4 +1,8 @@
-"""The command line of scripts/bench wan."""
+"""Run real daemons in network namespaces, which are joined by links with a rate, a delay, a queue and loss.
+
+Needs root and /dev/net/tun, and --baselines needs libtorrent. Nothing leaves the machine or touches its own network.
+The exit code is 0 if every target is met, 3 if one is missed, and 4 if the lab cannot run here.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from local_fleet import CommandError, termination_as_exit, tmpfs
+from local_fleet import CommandError, tmpfs
 from measuring.targets import close
 
 from patchswarm import LocalError
@@ -68,7 +72,7 @@ def _run(chosen: Case, options: argparse.Namespace) -> int:
     document: dict[str, object] = {"case": chosen.name, "ok": False}
     done = False
     try:
-        with termination_as_exit(), running(chosen.plan, options.congestion) as lab:
+        with running(chosen.plan, options.congestion) as lab:
             outcome = run(chosen, lab, root)
             print(report.text(outcome), flush=True)
             if options.timeline:
@@ -103,7 +107,3 @@ def _save_logs(root: Path) -> Path:
     for log in root.rglob("*.log"):
         shutil.copy(log, saved)
     return saved
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,14 +1,13 @@
 """Play a week of a fleet in small, and compare what its events cost with the least that they need.
 
 docs/internals/benchmarks.md defines the events and the figures. Sizes are printed in model sizes.
+Needs iproute2, user namespaces, and room on a disk for 30 times the model.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import random
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -17,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from local_fleet import termination_as_exit
+from measuring.options import Parser
 from measuring.targets import Target, close
 
 from .events import KINDS, OF_TRAINER, OVERLAP, QUIET, play, schedule
@@ -105,19 +104,18 @@ def targets_of(fleet: Fleet, periods: Sequence[Period], totals: dict[str, Counte
 
 def main() -> int:
     """Run the week and return the exit code."""
-    parser = argparse.ArgumentParser(prog="bench_week", description=__doc__)
-    parser.add_argument("--steps", type=int, default=2000, help="a run takes more if its events need them")
+    parser = Parser("bench week", __doc__)
+    parser.add_number("--steps", 2000, "a run takes more if its events need them")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--only", nargs="+", choices=KINDS, default=KINDS, metavar="EVENT", help=", ".join(KINDS))
-    parser.add_argument("--mib", type=int, default=128, help="size of the model")
+    parser.add_number("--mib", 128, "size of the model")
     parser.add_argument("--dir", type=Path, default=Path("/var/tmp"), help="a folder on a disk")  # noqa: S108
     parser.add_argument("--keep", action="store_true", help="keep the logs in that folder")
-    parser.add_argument("--json", type=Path, metavar="FILE")
     options = parser.parse_args()
-    if not 0 < options.steps <= 10_000 or options.mib < 1:
-        parser.error("--steps must be from 1 to 10,000, and --mib at least 1")
+    if options.steps > 10_000:
+        parser.error("--steps must be at most 10,000")
     model_bytes, periods = options.mib << 20, []
-    with termination_as_exit(), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
         if options.keep:
             print("logs:", root := tempfile.mkdtemp(prefix="ps-", dir=options.dir))
         else:
@@ -144,7 +142,3 @@ def main() -> int:
     document |= {"totals": totals, "periods": list(map(vars, periods))}
     document["rewrites"] = {host.name: host.rewrites for host in fleet.members if host.engines}
     return close(document, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,17 +1,19 @@
-"""Plan the publish of the largest open models, and trace them in vLLM and SGLang, at full size and without weights."""
+"""Plan the publish of the largest open models, and trace them in vLLM and SGLang, at full size and without weights.
+
+Needs 6 GB of memory and sparse temporary files. Installs the engines as scripts/suites/engines does.
+"""
 
 from __future__ import annotations
 
-import argparse
 import json
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from local_fleet import termination_as_exit
+from local_fleet import scratch
+from measuring.options import Parser
 from measuring.targets import Target, close
 from real_engines.install import install, library_sources
 from real_engines.launch import ROOT, engine_environment, isolate, python_path
@@ -56,11 +58,10 @@ def targets_of(name: str, figures: dict[str, Any]) -> Iterator[Target]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("scripts/bench models", description=__doc__)
+    parser = Parser("bench models", __doc__)
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--only", nargs="+", choices=("publish", *ENGINES), default=["publish", *ENGINES])
     parser.add_argument("--layers", type=int, help="build only this many layers, for a quick run")
-    parser.add_argument("--json", type=Path)
     options = parser.parse_args()
     if options.layers is not None and options.layers < 2:
         parser.error("--layers must be at least 2")
@@ -76,8 +77,7 @@ def main() -> int:
         tensors = model.tensors()
         found = document[name] = {"tensors": len(tensors), "gb": sum(size_bytes(*t) for t in tensors.values()) / 1e9}
         print(f"{name}: {found['tensors']} tensors, {found['gb']:.0f} GB", flush=True)
-        with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-") as scratch:
-            folder = Path(scratch)
+        with scratch() as folder:
             plan = {"model": name, "settings": model.settings, "ranks": model.engine_ranks, "tensors": tensors}
             plan |= {"full": str(model.write_config(folder / "full")), **sources}
             plan["short"] = str(model.with_layers(2).write_config(folder / "short"))
@@ -88,7 +88,3 @@ def main() -> int:
                 print(f"  {part}: {', '.join(shown)}", flush=True)
                 targets += targets_of(f"{name}, {part}", figures)
     return close({"models": document}, targets, options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

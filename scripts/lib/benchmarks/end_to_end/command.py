@@ -1,20 +1,20 @@
-"""Time a step up to vLLM's first token beside its own sparse updates, and up to the hosts' files beside XOR + zstd."""
+"""Time a step up to vLLM's first token beside its own sparse updates, and up to the hosts' files beside XOR + zstd.
+
+Installs vLLM as scripts/suites/engines does. The part wan is skipped where `scripts/bench wan` cannot run.
+"""
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
 import sys
 from pathlib import Path
 from typing import Final
 
-from local_fleet import termination_as_exit
-from measuring.targets import Target, close
+from measuring.options import Parser
+from measuring.targets import Target, close, show
 from real_engines.install import install
 from real_engines.launch import isolate
-from rich.console import Console
-from rich.table import Table
 from wanlab.namespaces import missing
 
 from patchswarm.daemon.config.sizing import is_on_disk
@@ -37,24 +37,17 @@ HOST_ROOM: Final = 3
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/bench end-to-end", description=__doc__)
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
+    parser = Parser("bench end-to-end", __doc__)
     parser.add_argument("--size", default="2GiB", help="size of the model (2GiB); a quarter of it in the WAN lab")
-    parser.add_argument("--rounds", type=int, default=6, help="steps of each kind (6)")
+    parser.add_number("--rounds", 6, "steps of each kind")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="folder on a disk, for the parts with vLLM")  # noqa: S108
     parser.add_argument("--only", choices=PARTS, help="this part alone")
-    parser.add_argument("--hosts", type=int, default=2, help="hosts on local links (2)")
-    parser.add_argument(
-        "--slowed",
-        type=int,
-        default=1,
-        metavar="N",
-        help="slow the WAN lab's network down N times and count its seconds as N times fewer (1)",
-    )
+    parser.add_number("--hosts", 2, "hosts on local links")
+    parser.add_number("--slowed", 1, "slow the WAN lab's network down N times and count its seconds as N times fewer")
     arguments = parser.parse_args()
     size = int(Size.parse(arguments.size)) // (1 << 20) * (1 << 20)
-    if min(size, arguments.rounds, arguments.hosts, arguments.slowed) < 1:
-        parser.error("--size takes 1MiB or more, and --rounds, --hosts and --slowed take 1 or more")
+    if size < 1:
+        parser.error("--size takes 1MiB or more")
     parts = [arguments.only] if arguments.only else list(PARTS)
     room = ROOM | {"local": ROOM["local"] + HOST_ROOM * arguments.hosts}
     need = max(room.get(part, 0) for part in parts) * size
@@ -68,31 +61,21 @@ def main() -> int:
         install("vllm")
         isolate()
     figures: dict[str, object] = {}
-    table = Table("figure", "value")
-
-    def say(name: str, value: object) -> None:
-        figures[name] = value
-        table.add_row(name, f"{value:.3g}" if isinstance(value, float) else str(value))
-
+    say = figures.__setitem__
     targets: list[Target] = []
-    with termination_as_exit():
-        for kind in with_engine:
-            from .engine import engine  # brings torch
+    for kind in with_engine:
+        from .engine import engine  # brings torch
 
-            targets += engine(kind, size, arguments.rounds, arguments.disk, say)
-        if "streaming" in parts:
-            targets += streaming(size, arguments.rounds, say)
-        if "local" in parts:
-            targets += local(size, arguments.hosts, arguments.rounds, say)
-        if "wan" in parts:
-            lacking = os.environ.get(_LACKING) or missing()
-            if lacking:
-                say("T1 of the WAN lab", f"skipped: the lab needs {lacking}")
-            else:
-                targets += wan(size // WAN_SHARE, arguments.rounds, arguments.slowed, say)
-    Console(width=120).print(table)
+        targets += engine(kind, size, arguments.rounds, arguments.disk, say)
+    if "streaming" in parts:
+        targets += streaming(size, arguments.rounds, say)
+    if "local" in parts:
+        targets += local(size, arguments.hosts, arguments.rounds, say)
+    if "wan" in parts:
+        lacking = os.environ.get(_LACKING) or missing()
+        if lacking:
+            say("T1 of the WAN lab", f"skipped: the lab needs {lacking}")
+        else:
+            targets += wan(size // WAN_SHARE, arguments.rounds, arguments.slowed, say)
+    show(figures)
     return close({"figures": figures}, targets, arguments.json)
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

@@ -22,17 +22,16 @@ rows:
   large        a model of --large-gib from end to end, with real bytes
   against      step with 1% changed, for this checkout and the one that --against names
 
-With --against, the rows from one-machine to join, trainer and project also run on the other checkout.
+With --against, the rows from one-machine to join also run on the other checkout.
+Needs free memory for four times the model, or seven times with two slots. Measuring the GIL needs a C compiler.
+The row terabyte needs up to 20 GB of disk, and the row large twice its model.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import subprocess
-import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -40,21 +39,22 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
-from local_fleet import releases, termination_as_exit
+from local_fleet import releases, scratch
+from measuring.options import Parser
 from measuring.targets import Target, close
 
 from patchswarm.daemon.config.schema import Storage
 from patchswarm.storage.files import Files
 
 from . import on_disk
-from .fleet import Figures, Fleet, Setup
+from .fleet import Figures, Setup, Training, training
 from .model import TENSOR_BYTES
 from .projection import TRAINERS, Projection, host_stages
 from .terabyte import measurement
 from .trainer_side import measurement as trainer_side
 
 CASES = ("one-machine", "background", "join")
-"""Rows with a module of their own, which has `run`, `TARGETS` and perhaps `RATIOS`, the targets under `--against`."""
+"""Rows with a module of their own, which has `run` and `TARGETS`."""
 ROWS = (
     "step",
     "on_read",
@@ -123,42 +123,42 @@ class Report:
     def ordinary(self) -> None:
         """Run the rows that share a fleet under the main conditions."""
         rows, figures = self._rows, {}
-        with Fleet(self._setup) as fleet:
+        with training(self._setup) as run:
             if rows & {"step", "gil"}:
-                figures = self._step("step", fleet.steps(self._steps), judged=True)
+                figures = self._step("step", run.steps(self._steps), judged=True)
             if "on_read" in rows:
-                self._on_read("on_read", fleet, judged=True)
+                self._on_read("on_read", run, judged=True)
             if "threads" in rows:
-                self._threads(fleet)
+                self._threads(run)
         if "gil" in rows:
-            with Fleet(replace(self._setup, size_bytes=self._setup.size_bytes // 4)) as fleet:
-                self._gil("gil", ("head", "host"), fleet.steps(self._steps), figures)
+            with training(replace(self._setup, size_bytes=self._setup.size_bytes // 4)) as run:
+                self._gil("gil", ("head", "host"), run.steps(self._steps), figures)
 
     def rates(self) -> None:
         """Run steps that change less and more."""
         for share in OTHER_SHARES:
-            with Fleet(replace(self._setup, share=share)) as fleet:
-                self._step(f"step at {share:.2%}", fleet.steps(self._side_steps))
-                self._on_read(f"on_read at {share:.2%}", fleet)
+            with training(replace(self._setup, share=share)) as run:
+                self._step(f"step at {share:.2%}", run.steps(self._side_steps))
+                self._on_read(f"on_read at {share:.2%}", run)
 
     def catch_up(self) -> None:
         """Run a host that misses steps."""
-        with Fleet(replace(self._setup, size_bytes=self._setup.size_bytes // 2)) as fleet:
-            figures = self._heading("catch-up", fleet.catch_up(MISSED_STEPS))
+        with training(replace(self._setup, size_bytes=self._setup.size_bytes // 2)) as run:
+            figures = self._heading("catch-up", run.catch_up(MISSED_STEPS))
         self._reads(f"a host that missed {MISSED_STEPS} steps, until it serves", figures, "host", 10)
 
     def sharded(self) -> None:
         """Run a stream with two trainer nodes, and project from it."""
         setup = replace(self._setup, trainers=2)
-        with Fleet(setup) as fleet:
-            large = self._step("sharded", fleet.steps(self._side_steps), judged=True)
+        with training(setup) as run:
+            large = self._step("sharded", run.steps(self._side_steps), judged=True)
             if _is_disk(setup.disk):
                 self._line("sharded: written per step by the trainer nodes", large["written"], 0.02, " models")
             if "sharded" in self._rows:
-                self._on_read("sharded on_read", fleet, judged=True)
+                self._on_read("sharded on_read", run, judged=True)
         if "project" in self._rows:
-            with Fleet(replace(setup, size_bytes=setup.size_bytes // 4)) as fleet:
-                small = fleet.steps(self._side_steps)
+            with training(replace(setup, size_bytes=setup.size_bytes // 4)) as run:
+                small = run.steps(self._side_steps)
             self._gil("sharded gil", ("trainer1", "host"), small, large)
             ranks = self.document["trainer ranks"] = trainer_side.of_ranks(setup)
             projection = Projection(small, large, setup.trainers, self._full, self._daemons, ranks)
@@ -208,8 +208,6 @@ class Report:
             theirs = self.document[f"{row}, against"] = module.run(replace(setup, python=other), self._side_steps)
         for name, (limit, unit) in module.TARGETS.items():
             self._line(f"{row}: {name}", figures[name], limit, unit, f"against {theirs[name]:.3f}" if theirs else "")
-        for name, limit in getattr(module, "RATIOS", {}).items() if theirs else ():
-            self._line(f"{row}: {name}, over the other checkout", figures[name] / theirs[name], limit, "x")
 
     def terabyte(self, layers: int) -> None:
         """Run a host and a rank with steps of a synthetic model."""
@@ -255,8 +253,8 @@ class Report:
         """Run the same dense steps with another checkout's daemons."""
         runs = []
         for title, python in ((f"{name} at 1%", other), ("this checkout at 1%", self._setup.python)):
-            with Fleet(replace(self._setup, share=0.01, python=python)) as fleet:
-                runs.append(self._step(title, fleet.steps(self._side_steps)))
+            with training(replace(self._setup, share=0.01, python=python)) as run:
+                runs.append(self._step(title, run.steps(self._side_steps)))
         for row in ("host until delta", "host", "head"):
             self._line(f"{row} at 1%, over {name}", runs[1][row] / runs[0][row], 1.0, "x")
 
@@ -281,17 +279,17 @@ class Report:
                 self.targets.append(Target(f"copies on the {node}", copies, 1.1))
         return figures
 
-    def _on_read(self, title: str, fleet: Fleet, *, judged: bool = False) -> None:
-        fleet.restart(["host"], storage={"verify": "on_read"})
-        figures = self._heading(title, fleet.steps(self._side_steps))
+    def _on_read(self, title: str, run: Training, *, judged: bool = False) -> None:
+        run.restart(["host"], storage={"verify": "on_read"})
+        figures = self._heading(title, run.steps(self._side_steps))
         prefix = "sharded: " if "rank" in figures else ""
         self._reads(f'{prefix}host in all, verify = "on_read"', figures, "host", 1.0 if judged else None)
 
-    def _threads(self, fleet: Fleet) -> None:
+    def _threads(self, run: Training) -> None:
         runs = []
         for threads in (1, 2):
-            fleet.restart(["head", "host"], limits={"threads": threads}, storage={"verify": Storage().verify})
-            runs.append(self._heading(f"threads = {threads}", fleet.steps(min(self._steps, 3))))
+            run.restart(["head", "host"], limits={"threads": threads}, storage={"verify": Storage().verify})
+            runs.append(self._heading(f"threads = {threads}", run.steps(min(self._steps, 3))))
             print(f"  wall time: head {runs[-1]['head wall']:.3f} s, then host {runs[-1]['host wall']:.3f} s")
         for node in ("head", "host"):
             ratio = runs[1][f"{node} wall"] / runs[0][f"{node} wall"]
@@ -331,10 +329,10 @@ class Report:
 @contextmanager
 def other_build(name: str) -> Iterator[tuple[str, ...]]:
     """Yield the command line of a Python that runs a checkout's directory, or a commit."""
-    with tempfile.TemporaryDirectory(prefix="step-") as folder:
+    with scratch() as folder:
         if (Path(name) / "daemon").is_dir():
-            (Path(folder) / "patchswarm").symlink_to(Path(name).resolve())
-            releases.compile_kernels(python := releases.python_in(Path(folder)))
+            (folder / "patchswarm").symlink_to(Path(name).resolve())
+            releases.compile_kernels(python := releases.python_in(folder))
         else:
             git = ["git", "-C", str(releases.ROOT), "rev-parse", "--short=7", "--verify", f"{name}^{{commit}}"]
             commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
@@ -344,42 +342,23 @@ def other_build(name: str) -> Iterator[tuple[str, ...]]:
         yield python
 
 
-def run_on(build: tuple[str, ...], rows: set[str]) -> object:
-    """Run some rows with these scripts and another checkout's package, in every process. Return their figures."""
-    package = subprocess.check_output([*build, "-c", "import patchswarm; print(*patchswarm.__path__)"], text=True)
-    with tempfile.TemporaryDirectory(prefix="step-") as name:
-        folder = Path(name)
-        for path in (Path(package.strip()), *Path(releases.__file__).parents[1].iterdir()):
-            (folder / path.name).symlink_to(path)
-        options = "--against=", f"--only={','.join(rows)}", f"--json={(output := folder / 'figures.json')}"
-        subprocess.run([*releases.python_in(folder), "-m", "benchmarks.step", *sys.argv[1:], *options], check=False)
-        if not output.exists():
-            raise SystemExit("the benchmark failed on the other checkout")
-        return json.loads(output.read_text())
-
-
 def parse() -> argparse.Namespace:
     """Return the arguments, with `only` as the set of rows to run."""
-    parser = argparse.ArgumentParser("bench_step", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = Parser("bench step", __doc__)
     parser.add_argument("--only", metavar="ROW,...", help="run only these rows")
-    parser.add_argument("--size-mib", type=int, default=4096, help="size of the model (default: 4096)")
-    parser.add_argument("--changed", type=float, default=0.15, help="percent changed per step (default: 0.15)")
-    parser.add_argument("--steps", type=int, default=16, help="steps of the rows step and gil (default: 16)")
+    parser.add_number("--size-mib", 4096, "size of the model")
+    parser.add_number("--changed", 0.15, "percent changed per step")
+    parser.add_number("--steps", 16, "steps of the rows step and gil")
     parser.add_argument("--slots", type=int, choices=(1, 2), default=1, help="slots per node (default: 1)")
     parser.add_argument("--against", metavar="COMMIT|DIR", help="also compare with these daemons (0.2.0 or later)")
     parser.add_argument("--no-gil", action="store_true", help="do not measure the GIL, and print no projection")
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="a tmpfs to work in")  # noqa: S108
     parser.add_argument("--disk", type=Path, default=Setup.disk, help="a folder on a disk (default: %(default)s)")
-    parser.add_argument("--disk-mib", type=int, default=1024, help="model size from disk to join (default: 1024)")
-    parser.add_argument("--cycle-steps", type=int, default=1024, help="most steps of the row disk (default: 1024)")
-    parser.add_argument("--layers", type=int, default=365, help="layers of the row terabyte (default: 365, for 1 TB)")
-    parser.add_argument("--large-gib", type=float, default=0, help="size of the row large's model")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="also write every figure to this file")
+    parser.add_number("--disk-mib", 1024, "model size from disk to join")
+    parser.add_number("--cycle-steps", 1024, "most steps of the row disk")
+    parser.add_number("--layers", 365, "layers of the row terabyte; 365 make 1 TB")
+    parser.add_number("--large-gib", 0.0, "size of the row large's model", least=0)
     arguments = parser.parse_args()
-    if min(arguments.steps, arguments.size_mib, arguments.changed) <= 0:
-        parser.error("--steps, --size-mib and --changed must be positive")
-    if min(arguments.disk_mib, arguments.cycle_steps, arguments.layers) <= 0 or arguments.large_gib < 0:
-        parser.error("--disk-mib, --cycle-steps, --layers and --large-gib must be positive")
     asked = set(arguments.only.split(",")) if arguments.only else set()
     if asked - set(ROWS):
         parser.error(f"--only takes {', '.join(ROWS)}")
@@ -399,7 +378,7 @@ def parse() -> argparse.Namespace:
         if applies and asked & unusable:
             parser.error(f"the row {min(asked & unusable)} {reason}")
         rows = rows - unusable if applies else rows
-    arguments.only = rows | {"against"} if arguments.against and not rows & {*CASES, "trainer", "project"} else rows
+    arguments.only = rows | {"against"} if arguments.against and not rows & set(CASES) else rows
     return arguments
 
 
@@ -415,7 +394,7 @@ def main() -> int:
     setup = replace(setup, disk=arguments.disk)
     print(f"BF16, slots = {setup.slots}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
     report = Report(setup, arguments.steps, rows)
-    with termination_as_exit(), other_build(arguments.against) if arguments.against else nullcontext() as build:
+    with other_build(arguments.against) if arguments.against else nullcontext() as build:
         if build and "against" in rows:
             report.against(arguments.against, build)
         if rows & {"step", "on_read", "gil", "threads"}:
@@ -436,12 +415,4 @@ def main() -> int:
             report.trainer(arguments.layers)
         if rows & {"sharded", "project"}:
             report.sharded()
-        if build and (again := rows & {"trainer", "project"}):
-            close(report.document, report.targets, arguments.json)  # in case the other checkout fails
-            print(f"The same on {arguments.against}:", flush=True)
-            report.document[arguments.against] = run_on(build, again)
     return close(report.document, report.targets, arguments.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
