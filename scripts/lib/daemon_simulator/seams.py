@@ -13,7 +13,6 @@ import select
 import sys
 import threading
 import time
-import typing
 from collections import UserDict, defaultdict
 from collections.abc import Callable, Iterator, MutableMapping
 from concurrent.futures import Future
@@ -80,20 +79,12 @@ def load() -> None:
     applying._compiled_scatter()(np.empty(0, np.uint16), np.empty(0, np.int32), np.empty(0, np.uint16), 0)  # noqa: SLF001
     sigbus._compiled()  # noqa: SLF001
     importlib.import_module("cryptography.hazmat.backends.openssl.backend")
-    # Evaluating the configuration's annotations would be most of a daemon's start.
-    _replace(typing, "get_type_hints", cache(typing.get_type_hints))
-    _replace(msgspec.structs, "fields", _by_class(msgspec.structs.fields))
     _replace(signatures, "verify", lru_cache(256)(signatures.verify))  # every node checks the same records
-    schema.Config.parse(schema.render({}), Home.at(root))
+    schema.Config.parse(schema.render({}), Home.at(root))  # fills the parser's caches
     for kind in _classes():
         if issubclass(kind, msgspec.Struct):
             with suppress(NameError, TypeError):  # some are never decoded
                 serialization.decoder_of(kind)
-
-
-def _by_class(describe: Callable[[Any], object]) -> Callable[[Any], object]:
-    cached = cache(describe)
-    return lambda given: cached(given if isinstance(given, type) else type(given))
 
 
 def install(world: World, store: Store) -> None:
