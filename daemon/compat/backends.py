@@ -47,6 +47,13 @@ def driver(engine: object) -> object:
     return _completed(engine, defaults | commands | {"limits": EngineLimits()})
 
 
+def loader(given: object) -> object:
+    """Return a loader that has a profile of its engine."""
+    from ..gateway.core.profile import EngineProfile
+
+    return given and _completed(given, {"profile": EngineProfile()})
+
+
 def limits(given: object) -> object:
     """Return `EngineLimits` for the number of seconds that a load may take."""
     from ..gateway.drivers.limits import EngineLimits

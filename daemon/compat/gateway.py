@@ -53,7 +53,8 @@ class FollowerMembers(Follower):
 
     def withdrew(self, applied: Applied) -> bool:
         """Return whether the daemon's version is older than the engine's."""
-        return not self.failure and self.status is not None and (self.current is None or self.current < applied.order)
+        view = self.view
+        return not view.failure and view.status is not None and (view.current is None or view.current < applied.order)
 
 
 class Machine:

@@ -314,13 +314,20 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         "UpdateCalls": _Old(arguments="timeout_s=limits", adapters="limits=limits"),
     },
     "daemon.gateway.update.follower": {
-        "Follower": _Old(extras="daemon.compat.gateway.FollowerMembers withdrew"),
+        "Follower": _Old(
+            members="status=view.status held=view.held failure=view.failure head=view.head current=view.current "
+            "find=view.find on_its_way=view.on_its_way",
+            extras="daemon.compat.gateway.FollowerMembers withdrew",
+        ),
+    },
+    "daemon.gateway.update.loader": {
+        "Loader": _Old(members="mode=profile.mode"),
     },
     "daemon.gateway.update.updater": {
         "Updater": _Old(
             members="look=monitor.look mistrust=monitor.mistrust verify=verifier.verify",
             extras="daemon.compat.gateway.UpdaterMembers engine_failure failure target moves machine",
-            adapters="engine=driver",
+            adapters="engine=driver loader=loader",
         ),
     },
     "daemon.mirror.parts": {

@@ -25,6 +25,7 @@ from ..runtime.delivery import serve_http
 from ..runtime.threads import within
 from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access, has_token
 from .admission import PARTIAL_S, AdmissionGate
+from .core.profile import UpdateMode
 from .core.state import RUNNING
 from .drivers.base import Engine, EngineError
 from .drivers.limits import STALL_S
@@ -71,7 +72,7 @@ from .update.group_lease import (
     SlotQuery,
 )
 from .update.links import SOCKET, Links
-from .update.loader import Loader, UpdateMode
+from .update.loader import Loader
 from .update.updater import WATCH_S, Updater
 from .version_policy import Staleness
 
@@ -327,9 +328,10 @@ async def _leader(
         )
     )
     for follower in followers.values():
-        follower.holder = config.holder
+        follower.view.holder = config.holder
         if config.hold is not None and not follower.target.adapter:
-            follower.start_held(config.hold)
+            follower.view.initial_hold = config.hold
+            updater.wake()
         tasks.create_task(follower.run())
     tasks.create_task(updater.run())
     tasks.create_task(right.run())
@@ -348,7 +350,7 @@ async def _leader(
             | ({"checksums": r.checksums} if r.checksums else {})
             for r in replies
         ]
-        layout, match = updater.loader.layout, not any(r.mismatched for r in replies)
+        layout, match = gate.state.profile.layout, not any(r.mismatched for r in replies)
         unused = {"unused": layout and layout.unused, "unused_bytes": layout and layout.unused_bytes}
         return web.json_response({"version": version, "match": match, "ranks": ranks, **unused})
 

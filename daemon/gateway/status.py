@@ -148,7 +148,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             engine_url=engine_url,
             state=first.phase.value,
             commit_mode="quiesce" if quiesce else "in_place",
-            update=mover.loader.mode,
+            update=state.profile.mode,
             applied=AppliedInfo.of(state.model.applied),
             target=next((each.target.version for each in updates if each.target), None),
             active_requests=gate.active,
@@ -163,7 +163,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             note=mover.delay(),
             restarting=gate.restarting and not gate.stopping,
             turn=mover.turn(),
-            layout=mover.loader.layout,
+            layout=state.profile.layout,
             check=mover.loader.shared_check.result,
             settings={each.stream: mover.settings.report(each.stream) for each in streams},
             replicas=mover.context.engine.ranks,
@@ -204,12 +204,14 @@ def _holding(gate: AdmissionGate, mover: Updater) -> str:
 
 def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> StreamInfo:
     """Describe a stream, with only its own reasons."""
-    stream, status = mover.state.streams[follower.target.stream], follower.status
+    stream, status = mover.state.streams[follower.target.stream], follower.view.status
     applied, lag = stream.applied, status.lag if status else 0
-    if applied is not None and follower.current is not None and follower.current > applied.order:
-        lag += max(1, sum(applied.order < (each.epoch, each.version) <= follower.current for each in follower.known))
+    if applied is not None and follower.view.current is not None and follower.view.current > applied.order:
+        lag += max(
+            1, sum(applied.order < (each.epoch, each.version) <= follower.view.current for each in follower.view.known)
+        )
     lag_s = max(status.lag_s if status else 0.0, follower.waiting_s(applied))
-    unknown = follower.failure and f"its lag is unknown: {follower.failure}"
+    unknown = follower.view.failure and f"its lag is unknown: {follower.view.failure}"
     stale = staleness.reason(lag, lag_s) or (unknown if staleness.versions or staleness.seconds else "")
     if stream.hold is not None:
         lag, lag_s, stale = 0, 0.0, ""
@@ -218,14 +220,14 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
         stream=stream.name,
         adapter=stream.adapter,
         applied=AppliedInfo.of(applied),
-        held=sorted(each.version for each in follower.held),
+        held=sorted(each.version for each in follower.view.held),
         head=status.head.version if status and status.head else None,
         lag=lag,
         lag_s=lag_s,
         hold=stream.hold,
-        on_its_way=follower.on_its_way(),
+        on_its_way=follower.view.on_its_way(),
         refusal=mover.refusal(follower),
         state=stream.phase.value,
         settings_problem=refusal.args[0] if refusal else "",
-        reasons=stream.reasons(stale if applied else follower.failure, is_blocked=bool(mover.state.blocked)),
+        reasons=stream.reasons(stale if applied else follower.view.failure, is_blocked=bool(mover.state.blocked)),
     )

@@ -6,11 +6,15 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
+from ...storage.checkpoint.file_kinds import matches
 from ..client.schemas import VersionInfo
 from .constraint import Constraint
 
 ANNOUNCE_S: Final = 2.0
 """How long a version that nobody has announced is waited for when the request does not say."""
+_VERBATIM: Final = ("*.py", "*.model", "*.model.v*", "*.tiktoken", "*.spm", "tekken.json", "merges.txt", "vocab.txt")
+_PROCESSORS: Final = ("*processor_config.json", "vocab.json", "hf_quant_config.json")
+_PARSED: Final = ("config.json", "generation_config.json", "tokenizer*.json", "chat_template.json", "*.jinja")
 
 Order = tuple[int, int]
 """(epoch, version): the order of versions."""
@@ -36,6 +40,11 @@ class Applied:
 def identity(version: VersionInfo) -> Applied:
     """Return the fields by which the gateway identifies a version."""
     return Applied(version.epoch, version.version, version.manifest, version.label)
+
+
+def is_read_at_start(path: str) -> bool:
+    """Return whether engines read the file with this relative path when they start, and never again."""
+    return matches(path, (*_VERBATIM, *_PROCESSORS, *_PARSED))
 
 
 def next_version(applied: Order | None, held: Collection[Order], waiting: Collection[Constraint]) -> Order | None:

@@ -303,7 +303,7 @@ class EngineSupervisor:
         self._has_come_up = self._is_up = True
         await self._note_served()  # a newer version may take the engine down again at once
         await release(holds)
-        if problem := self._updater.loader.plugin_problem:
+        if problem := self._updater.state.profile.plugin_problem:
             remedy = "use a supported release of the engine, with patchswarm in its environment"
             _log.warning("every update will be a full reload", reason=problem, remedy=remedy)
         return await first(self._outdated(), self._hung())

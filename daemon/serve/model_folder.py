@@ -27,7 +27,7 @@ from ...storage.errors import StorageError
 from ..config.home import SERVE, Home
 from ..engines import tensor_names
 from ..errors import BadInputError
-from ..gateway.update.startup_files import is_read_at_start
+from ..gateway.version_policy import is_read_at_start
 
 _SAMPLES: Final = 1024
 _SAMPLE_BYTES: Final = 16384

@@ -23,7 +23,7 @@ from ..client.schemas import Backlog, VersionInfo
 from ..engines import tensor_names
 from ..errors import BadInputError
 from ..gateway.core import events
-from ..gateway.update.old_files import only_weights_change
+from ..gateway.core.planning import old_files_will_do, only_weights_change, takes_relative
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
 from ..gateway.version_policy import Applied, identity
@@ -126,8 +126,8 @@ class VersionChoice:
 
         If the engine has to catch up by deltas before it serves, this sets `least`. Raises LocalError.
         """
-        self.least, policy, model = None, self._updater.old_files, self._updater.context.model
-        await model.look()
+        self.least, state, model = None, self._updater.state, self._updater.state.model.view
+        await self._updater.context.model.look()
         if model.hold_target:
             return msgspec.structs.replace(model.hold_target, on_demand=True)
         if model.hold is not None:
@@ -140,8 +140,8 @@ class VersionChoice:
         backlog = own if number == own.start.version else await self._updater.context.model.backlog(number)
         if backlog is None:
             return None
-        if policy.takes_relative(has_plugin=await asyncio.to_thread(self._has_plugin)):
-            if not policy.will_do(backlog):
+        if takes_relative(state, has_plugin=await asyncio.to_thread(self._has_plugin)):
+            if not old_files_will_do(state, backlog):
                 return None
             self.least = backlog.end
         elif not (is_blocked and only_weights_change(backlog)) or identity(backlog.start).order < self._last_served:
@@ -160,7 +160,7 @@ class VersionChoice:
     async def check(self, lease: AsyncLease) -> None:
         """Look at the version that is about to start. Raises BadInputError if it cannot fit, and OSError."""
         self._survey = await asyncio.to_thread(survey, lease.path)
-        if self._last and self._updater.loader.plugin_problem:  # SGLang would keep random values for a renamed tensor
+        if self._last and self._updater.state.profile.plugin_problem:  # SGLang would leave a renamed tensor random
             files, last = self._last
             problem = tensor_names.find_problem(self._survey.shapes, last.shapes, {})
             if problem and not await asyncio.to_thread(files.change_in, lease.path):
@@ -207,7 +207,7 @@ class VersionChoice:
         """
         refused = {}
         if failure is not None:
-            held = map(identity, self._updater.context.model.held)
+            held = map(identity, self._updater.state.model.view.held)
             between = [each for each in held if older and older.order < each.order < failure.version.order]
             refused = {each.manifest: failure.why for each in (failure.version, *between)}
         self._updater.gate.dispatch(events.starts_failed(refused))

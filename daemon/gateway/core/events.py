@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Concatenate, Final, Literal, NamedTuple, ParamSpec
 
+from ....protocol.gossip.turns import Restart
+from ...client.errors import UnknownVersionError
 from ...client.schemas import VersionInfo
 from ..drivers.base import Condition, Running
+from ..errors import GroupRefusedError
 from ..version_policy import Applied, Order
-from . import transitions
-from .state import RUNNING, STUCK, Check, Doubter, Fault, Finding, GatewayState, Pause, Stream
+from .profile import EngineProfile
+from .state import NOT_CHECKED_YET, RUNNING, STUCK, Check, Doubter, Fault, Finding, GatewayState, Pause, Stream
 from .transitions import MOVING, State, after
+from .transitions import Event as Step
+from .view import HostView
 
 SUMS_RETRY_S: Final = 6 * 3600.0
 """How long the files are used before the sums get another try, which can cost one more reload."""
@@ -71,6 +76,13 @@ def _snapshot(state: GatewayState) -> object:
 
 
 @_event
+def attached(state: GatewayState, profile: EngineProfile) -> None:
+    """The gateway has got an engine, which serves nothing until its first poll."""
+    state.profile = profile
+    _set_fault(state, Fault.UNCHECKED, NOT_CHECKED_YET)
+
+
+@_event
 def diagnosed(state: GatewayState, fault: Fault, why: str = "") -> None:
     """The engine has a fault or, without a cause, no longer has it."""
     _set_fault(state, fault, why)
@@ -105,6 +117,7 @@ def ticked(state: GatewayState, overdue: str, cut_s: float) -> Effects:
 @_event
 def stopped(state: GatewayState, why: str) -> Effects:
     """The supervised process has ended or is about to. Its weights, caches, pauses and faults end with it."""
+    state.needed_restart()  # the weights that it has confirmed are about to be forgotten
     _forget_all(state, "the engine has restarted")
     state.model.lost, state.unsalted = "", frozenset()
     state.faults = {Fault.DOWN: Finding(why, state.now_s)}
@@ -121,7 +134,15 @@ def started(state: GatewayState, why: str) -> Effects:
         if each.failure:
             each.failure, each.target, each.failed_moves = None, None, 0
         each.phase = State.IDLE if each.phase is State.ERROR else each.phase
-    return stopped(why)(state)
+    state.postponed.clear()
+    return stopped(why)(state) or []
+
+
+@_event
+def restart_needed(state: GatewayState, restart: Restart) -> None:
+    """A version changes a file that the engine reads only at its start."""
+    state.restarts.need(restart)
+    state.postponed.append(restart.manifest)
 
 
 @_event
@@ -172,10 +193,10 @@ def pause_sent(state: GatewayState, pause: Pause, failure: str = "", *, rejected
 
 
 @_event
-def followed(state: GatewayState, name: str, adapter: str = "") -> None:
+def followed(state: GatewayState, name: str, adapter: str = "", view: HostView | None = None) -> None:
     """The gateway follows a stream, as the model's own weights or as an adapter."""
     stream = state.streams.get(name) or Stream(name)
-    state.streams, stream.adapter = {**state.streams, name: stream}, adapter
+    state.streams, stream.adapter, stream.view = {**state.streams, name: stream}, adapter, view or stream.view
 
 
 @_event
@@ -183,6 +204,9 @@ def hold_changed(state: GatewayState, name: str, version: int | None) -> Effects
     """A stream is held at a version or, with None, follows the latest again."""
     stream = state.streams[name]
     stream.hold, stream.goal = version, None
+    if not stream.adapter:  # the version that needed a restart may no longer be wanted
+        state.restarts.needed = None
+        state.postponed.clear()
     if version is None:
         return [Log("info", "hold released", {"stream": name})]
     return [Log("info", "held", {"stream": name, "version": version})]
@@ -328,11 +352,32 @@ def _about(stream: Stream, why: str, **more: object) -> Mapping[str, object]:
 
 
 @_event
-def stepped(state: GatewayState, name: str, step: transitions.Event, target: VersionInfo | None = None) -> None:
-    """A stream's update has taken one step of `transitions`. An attempt begins with the one that has a `target`."""
+def waited(state: GatewayState, name: str, *, has_version: bool) -> None:
+    """A stream has no version to load, or may not load it yet."""
     stream = state.streams[name]
-    stream.phase, stream.target = after(stream.phase, step), target or stream.target
-    if step is transitions.Event.RESUMED:
+    stream.phase = after(stream.phase, Step.ANNOUNCED if has_version or stream.is_behind else Step.GONE)
+    if stream.hold is None and stream.applied and stream.view.current and stream.applied.order >= stream.view.current:
+        stream.view.is_apart = False
+
+
+@_event
+def began(state: GatewayState, target: VersionInfo) -> None:
+    """An attempt to reach a version has begun."""
+    stream = state.streams[target.stream]
+    stream.phase, stream.target = after(stream.phase, Step.COMMITTED), target
+    if not stream.adapter:
+        state.began_on_demand = stream.view.on_demand
+        state.lag = target.version - stream.applied.version if stream.applied else 0
+        if stream.applied and stream.view.on_demand:
+            state.took_relative = not state.profile.relative_problem
+
+
+@_event
+def stepped(state: GatewayState, name: str, step: Step) -> None:
+    """A stream's update has taken one step of `transitions`."""
+    stream = state.streams[name]
+    stream.phase = after(stream.phase, step)
+    if step is Step.RESUMED:
         stream.failure, stream.failed_moves, stream.lost = None, 0, "" if stream.applied else stream.lost
 
 
@@ -340,9 +385,22 @@ def stepped(state: GatewayState, name: str, step: transitions.Event, target: Ver
 def files_needed(state: GatewayState, name: str, reason: str, *, waits: bool = False) -> None:
     """An update needs files on a host that rebuilds on demand, for this reason if any, and may be waiting for them."""
     stream = state.streams[name]
-    stream.files_reason, stream.awaits_files = reason, waits
-    if waits:
+    stream.files_reason, stream.awaits_files = (reason, waits) if stream.view.on_demand else ("", False)
+    if stream.awaits_files:
         _settle(stream)
+
+
+@_event
+def moved(state: GatewayState, method: str, *, was_stop: bool, checked: bool) -> None:
+    """The model has been updated. It stops less and less often on the way while it loads every version in full."""
+    state.lag_before_stop = state.lag if was_stop and not checked else 0
+    if method == "delta":
+        state.failed_stops = state.loads_without_stop = 0
+    elif was_stop:
+        state.loads_without_stop = 2**state.failed_stops
+        state.failed_stops += 1
+    else:
+        state.loads_without_stop = max(state.loads_without_stop - 1, 0)
 
 
 @_event
@@ -351,28 +409,31 @@ def ended(state: GatewayState, name: str) -> None:
     stream = state.streams[name]
     stream.target = None
     if stream.phase in MOVING:
-        stream.phase = after(stream.phase, transitions.Event.ABANDONED)
+        stream.phase = after(stream.phase, Step.ABANDONED)
 
 
 @_event
-def failed(state: GatewayState, version: VersionInfo, why: str, *, superseded: bool = False) -> Effects:
+def failed(state: GatewayState, version: VersionInfo, error: Exception) -> Effects:
     """An attempt has failed. The delay before the next one doubles if this one has disturbed requests."""
-    stream = state.streams[version.stream]
+    stream, why, superseded = state.streams[version.stream], str(error), isinstance(error, UnknownVersionError)
+    if isinstance(error, GroupRefusedError) and not stream.adapter:
+        state.not_held = version.manifest
     is_news = stream.phase in MOVING or not (superseded or (stream.failure and stream.failure.why == why))
     stream.failure = Finding(why, state.now_s)
     _settle(stream)
     if stream.phase in MOVING:
-        stream.phase, stream.failed_moves = after(stream.phase, transitions.Event.FAILED), stream.failed_moves + 1
+        stream.phase, stream.failed_moves = after(stream.phase, Step.FAILED), stream.failed_moves + 1
     return [Log("warning", "update failed", _about(stream, why, version=version.version))] * is_news
 
 
 @_event
-def refused(state: GatewayState, version: VersionInfo, why: str, known: Collection[str]) -> Effects:
-    """The engine cannot load a version. Refusals are kept for the manifests that the daemon has `known`."""
+def refused(state: GatewayState, version: VersionInfo, why: str) -> Effects:
+    """The engine cannot load a version. Refusals are kept for the manifests that the daemon still knows."""
     stream = state.streams[version.stream]
     _settle(stream)
     if stream.catches_up:  # it would never serve, and a full load may work where a delta is refused
         return _lose(state, stream, f"the engine cannot catch up: {why}")
+    known = {each.manifest for each in stream.view.known}
     kept = {manifest: cause for manifest, cause in stream.refused.items() if manifest in known}
     stream.refused, stream.last_refused = kept | {version.manifest: why}, (version, why)
     stream.failure = Finding(why, state.now_s)

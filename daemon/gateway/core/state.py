@@ -1,6 +1,6 @@
 """Hold what the gateway knows of its engine, and derive from it what is served and whether the engine is paused.
 
-Anybody may read the state. Only `events` writes it.
+Anybody may read the state. Only `events` writes it, but for the parts that a follower and the loader fill in.
 
 Invariant: a stream has a label only while the engine is known to hold those weights. A pause lasts until its holder
 ends it. An adapter's trouble stays with that adapter, while the model's reaches all, because they run on its weights.
@@ -8,16 +8,20 @@ ends it. An adapter's trouble stays with that adapter, while the model's reaches
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import Final, Literal, NamedTuple
 
 from ....protocol.backoff import doubled
+from ....protocol.gossip.turns import Restart, Restarts
 from ...client.schemas import VersionInfo
 from ...engines.plugin_protocol import Reply
 from ..version_policy import Applied, Order, identity
+from .profile import EngineProfile
 from .transitions import MOVING, State
+from .view import HostView
 
 RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 60.0
@@ -82,6 +86,7 @@ class Stream:
 
     name: str
     adapter: str = ""
+    view: HostView = field(default_factory=HostView)
     applied: Applied | None = None
     """The label of its responses."""
     labels: dict[int, str] = field(default_factory=dict)
@@ -112,12 +117,11 @@ class Stream:
     hold: int | None = None
     """The version at which it is held."""
 
-    def may_move(self, before: Applied, after: Applied) -> bool:
-        """Return whether an update leads towards the held version or, without a hold, forwards."""
-        if self.hold is None or (before.epoch != after.epoch and after.version != self.hold):
-            return after.order > before.order
-        low, high = sorted((before.version, self.hold))
-        return after != before and low <= after.version <= high
+    @property
+    def is_behind(self) -> bool:
+        """Whether it follows the latest version, and the fleet has announced a newer one."""
+        head = self.view.head
+        return self.hold is None and head is not None and (self.applied is None or head > self.applied.order)
 
     @property
     def catches_up(self) -> bool:
@@ -137,12 +141,13 @@ class Stream:
 
 @dataclass
 class GatewayState:
-    """One engine. Collections are replaced and never changed, so that a shallow copy shows what an event did."""
+    """One engine. A change wakes the tasks only if a shallow copy shows it, so most collections are replaced."""
 
     now_s: float = 0.0
     """The time of the last event."""
     streams: Mapping[str, Stream] = field(default_factory=dict)
     faults: Mapping[Fault, Finding] = field(default_factory=dict)
+    profile: EngineProfile = field(default_factory=EngineProfile)
     workers: tuple[Reply, ...] = ()
     """How the workers last described themselves."""
     holds: Mapping[object, Pause] = field(default_factory=dict)
@@ -163,6 +168,50 @@ class GatewayState:
     """Why the files are used instead of the signed sums."""
     failed_starts: Mapping[str, str] = field(default_factory=dict)
     """Why the engine did not start on a version of the model, by manifest."""
+    postponed: deque[str] = field(default_factory=lambda: deque(maxlen=256))
+    """The manifests of the last versions that need a restart. Changed in place, so the attempt ends before a wake."""
+    took_relative: bool | None = None
+    """Whether the engine could take relative deltas at its last update. It outlasts the engine's process."""
+    not_held: str = ""
+    """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
+    failed_stops: int = 0
+    """How many stops on the way to a later version have ended in a full load since the last delta."""
+    loads_without_stop: int = 0
+    """How many full loads of the latest version come before the next stop."""
+    began_on_demand: bool = False
+    """Whether the host rebuilt on demand when the model's last attempt began. A new hold changes that."""
+    lag: int = 0
+    """How many versions the model was behind then."""
+    lag_before_stop: int = 0
+    """The same for its last update, if that was a stop."""
+
+    def __post_init__(self) -> None:
+        self.restarts = Restarts(self._start_failure)
+
+    def _start_failure(self, needed: Restart) -> str:
+        later = [each.manifest for each in self.model.view.known if identity(each).order >= needed.order]
+        return next(filter(None, map(self.refusals(self.model.name).get, [needed.manifest, *later])), "")
+
+    def needed_restart(self) -> Restart | None:
+        """Tell `restarts` the engine's version, and return the restart that is still needed."""
+        if applied := self.model.applied:
+            self.restarts.confirmed(applied.order if self.model.hold is None else (0, 0))  # it may go back
+        return self.restarts.needed
+
+    @property
+    def loses_ground(self) -> bool:
+        """Whether the last stop has brought the model no closer to the latest version."""
+        return 0 < self.lag_before_stop <= self.lag
+
+    @property
+    def sums_problem(self) -> str:
+        """Why the engine needs files on a host that rebuilds on demand, or ""."""
+        return self.sums_fault.why if self.sums_fault else self.profile.relative_problem
+
+    @property
+    def uses_sums(self) -> bool:
+        """Whether the model is updated and verified by the signed sums, without files."""
+        return self.model.view.on_demand and not self.sums_problem
 
     @property
     def model(self) -> Stream:

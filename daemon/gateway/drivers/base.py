@@ -113,6 +113,12 @@ class Load:
     """Whether every request that went through the gateway has ended."""
     keep_cache: bool = False
     """Whether sessions will go on using the prefixes that are cached."""
+    on_demand: bool = False
+    """Whether the host rebuilds its files on demand, so that the workers prepare for relative deltas."""
+    relative: bool = False
+    """Whether a relative delta is tried."""
+    after_doubts: tuple[str, ...] = ()
+    """The doubts about `before` that the engine's weights are clear of."""
 
 
 @dataclass(frozen=True, slots=True)

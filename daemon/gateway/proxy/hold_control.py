@@ -63,23 +63,23 @@ class HoldControl:
 
     async def _read(self, request: web.Request) -> web.Response:
         follower = self._follower(request.query.get("stream", ""))
-        return self._answer(follower, follower.hold, self._delay(follower, follower.current))
+        return self._answer(follower, follower.view.hold, self._delay(follower, follower.view.current))
 
     async def _call(self, request: web.Request) -> web.Response:
         if not self._updater.context.engine.loads:
             raise HoldRefusedError("this engine cannot be updated", remedy="start the gateway with --reload-path")
         call = await read_call(request, HoldCall)
         follower, until_s = self._follower(call.stream), time.monotonic() + call.wait_s
-        if follower.status and follower.hold != call.version:
-            if follower.hold is None or not self._delay(follower, None):
+        if follower.view.status and follower.view.hold != call.version:
+            if follower.view.hold is None or not self._delay(follower, None):
                 self._previous.pop(follower.target.stream, None)
-            self._previous.setdefault(follower.target.stream, follower.hold)
+            self._previous.setdefault(follower.target.stream, follower.view.hold)
         if not await self._is_accepted(follower, call):
             return self._answer(follower, call.version, "the host is fetching or copying the version")
-        latest = follower.current
-        while follower.hold == call.version:
+        latest = follower.view.current
+        while follower.view.hold == call.version:
             why = self._delay(follower, latest)
-            if why and follower.hold_target and (refusal := self._updater.refusal(follower)):
+            if why and follower.view.hold_target and (refusal := self._updater.refusal(follower)):
                 raise await self._undo(follower, refusal)
             if not why:
                 self._previous.pop(follower.target.stream, None)
@@ -90,7 +90,7 @@ class HoldControl:
 
     async def _undo(self, follower: Follower, refusal: str) -> HoldRefusedError:
         """Return to the hold before one that the engine has refused, and say how that went."""
-        if (version := self._previous.get(follower.target.stream, follower.hold)) != follower.hold:
+        if (version := self._previous.get(follower.target.stream, follower.view.hold)) != follower.view.hold:
             with contextlib.suppress(GatewayError):
                 if await self._is_accepted(follower, HoldCall(version=version)):
                     outcome = "is not held" if version is None else f"stays held at version {version}"
@@ -101,8 +101,12 @@ class HoldControl:
         """Begin or join a change, and return whether it has ended in time. Raises GatewayError if it has failed."""
         stream = follower.target.stream
         version, task = self._changes.get(stream, (None, None))
-        is_stored = follower.status and follower.is_hold_stored and not (follower.hold_problem or follower.failure)
-        if task is None and is_stored and follower.hold == call.version:
+        is_stored = (
+            follower.view.status
+            and follower.view.is_hold_stored
+            and not (follower.view.hold_problem or follower.view.failure)
+        )
+        if task is None and is_stored and follower.view.hold == call.version:
             return True
         if task is None or version != call.version:
             if task:
@@ -127,16 +131,16 @@ class HoldControl:
 
     async def _store(self, follower: Follower, version: int | None) -> None:
         """The other hosts first keep the version under a second name, so that a refusal costs none its present one."""
-        stream, trial = follower.target.stream, follower.holder + TRIAL_SUFFIX
+        stream, trial = follower.target.stream, follower.view.holder + TRIAL_SUFFIX
         try:
             if version is not None:
                 await self._group.keep(stream, trial, version)
             else:  # once the local record has gone, a gateway that is killed would not know to tell them
                 with contextlib.suppress(GroupNotReadyError):
-                    await self._group.keep(stream, follower.holder, None)
-            await follower.store_hold(HoldRequest(version=version, initial=follower.initial_hold))
+                    await self._group.keep(stream, follower.view.holder, None)
+            await follower.store_hold(HoldRequest(version=version, initial=follower.view.initial_hold))
             with contextlib.suppress(GroupNotReadyError):  # `_keep_stored` tries again
-                await self._group.keep(stream, follower.holder, version)
+                await self._group.keep(stream, follower.view.holder, version)
         finally:
             if not self._gate.stopping:
                 with contextlib.suppress(GroupNotReadyError):
@@ -149,22 +153,22 @@ class HoldControl:
             await follower.has_hold.wait()
             try:
                 async with self._locks[stream]:
-                    if not follower.is_hold_stored:
-                        await self._store(follower, follower.hold)
-                    await self._group.keep(stream, follower.holder, follower.hold)
-                    await self._group.keep(stream, follower.holder + TRIAL_SUFFIX, None)
+                    if not follower.view.is_hold_stored:
+                        await self._store(follower, follower.view.hold)
+                    await self._group.keep(stream, follower.view.holder, follower.view.hold)
+                    await self._group.keep(stream, follower.view.holder + TRIAL_SUFFIX, None)
                     if follower.former_holder:
                         await self._group.keep(stream, follower.former_holder, None)
                         follower.former_holder = ""
-                    if follower.hold is None:
+                    if follower.view.hold is None:
                         follower.has_hold.clear()
                 failure = ""
             except _FAILURES as error:
-                refusal = _refusal(error, follower.hold)
+                refusal = _refusal(error, follower.view.hold)
                 if failure != (failure := refusal.args[0]) and isinstance(refusal, HoldRefusedError):
                     _log.error("hold not stored", stream=stream, reason=failure)
-                if not follower.is_hold_stored:
-                    follower.hold_problem = failure
+                if not follower.view.is_hold_stored:
+                    follower.view.hold_problem = failure
             await asyncio.sleep(_RETRY_S if failure else _REPEAT_S)
 
     def _follower(self, stream: str) -> Follower:
@@ -177,15 +181,15 @@ class HoldControl:
 
     def _delay(self, follower: Follower, latest: Order | None) -> str:
         """Return why the engine does not serve its held version or, without a hold, `latest`."""
-        stream, target = self._gate.state.streams[follower.target.stream], follower.hold_target
-        if follower.hold is not None and target is None:
-            return follower.hold_problem or f"version {follower.hold} has not arrived"
+        stream, target = self._gate.state.streams[follower.target.stream], follower.view.hold_target
+        if follower.view.hold is not None and target is None:
+            return follower.view.hold_problem or f"version {follower.view.hold} has not arrived"
         if self._gate.blocked:
             return self._gate.blocked
         if applied := stream.applied:
             if target is None and applied.order >= (latest or (0, 0)):
                 return ""
-            if target and applied.manifest == target.manifest and self._updater.is_settled(follower):
+            if target and applied.manifest == target.manifest and self._updater.is_settled(stream):
                 return ""
         return f"the last update failed: {stream.failure.why}" if stream.failure else "the engine is being updated"
 

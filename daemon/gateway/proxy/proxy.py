@@ -357,11 +357,11 @@ class Proxy:
     def _patience(self, constraint: Constraint, applied: Applied | None, follower: Follower | None) -> float:
         if follower is None or not self._engine.loads:
             return 0.0
-        if follower.hold is not None:
-            default_s = self._patience_s if constraint.satisfied_by(follower.hold) else 0.0
+        if follower.view.hold is not None:
+            default_s = self._patience_s if constraint.satisfied_by(follower.view.hold) else 0.0
             return default_s if constraint.wait_s is None else constraint.wait_s
         order = None if applied is None else applied.order
-        return patience_s(constraint, order, follower.head, self._patience_s)
+        return patience_s(constraint, order, follower.view.head, self._patience_s)
 
     async def _refusal(self, constraint: Constraint, follower: Follower | None) -> GatewayError:
         stream = follower.target.stream if follower else ""
@@ -374,12 +374,12 @@ class Proxy:
         order = None if applied is None else applied.order
         is_leaving = applied is not None and constraint.satisfied_by(applied.version)
         passed = has_passed(
-            constraint, update.order if update and is_leaving else order, follower.head if follower else None
+            constraint, update.order if update and is_leaving else order, follower.view.head if follower else None
         )
-        hold = follower.hold if follower else None
+        hold = follower.view.hold if follower else None
         if hold is not None:
             passed = constraint.first_from(hold) is None
-        on_its_way = None if follower is None or passed or hold is not None else follower.on_its_way()
+        on_its_way = None if follower is None or passed or hold is not None else follower.view.on_its_way()
         if hold is not None:
             why = f"it is {'on its way to its hold' if constraint.satisfied_by(hold) else 'held'} at version {hold}"
         elif passed:
@@ -398,10 +398,10 @@ class Proxy:
             why = f"version {on_its_way['version']} is being fetched"
         elif known.target is None and (refused := self._mover.refusal(follower)):
             why = refused
-        elif follower.current is not None and (order is None or follower.current > order):
-            why = f"version {follower.current[1]} is on this host, and its update is being prepared"
-        elif follower.failure:
-            why = f"newer versions are unknown: {follower.failure}"
+        elif follower.view.current is not None and (order is None or follower.view.current > order):
+            why = f"version {follower.view.current[1]} is on this host, and its update is being prepared"
+        elif follower.view.failure:
+            why = f"newer versions are unknown: {follower.view.failure}"
         else:
             why = "nothing newer has been announced"
         start = 0 if applied is None or passed or hold is not None else applied.version + 1

@@ -135,8 +135,8 @@ class UpdateCalls:
         return [
             UpdateCall(stream, each.call.folder, latest.order)
             for stream, each in self._waiting.items()
-            if each.began_s <= due_s and each.follower.known
-            if not self._answers(each, latest := identity(each.follower.known[0]))
+            if each.began_s <= due_s and each.follower.view.known
+            if not self._answers(each, latest := identity(each.follower.view.known[0]))
         ]
 
     async def _acknowledge(self, _request: web.Request) -> web.Response:
@@ -157,12 +157,12 @@ class UpdateCalls:
             )
         follower = self._follower(call.lora_name)
         applied = None
-        if follower.hold is None:
+        if follower.view.hold is None:
             with self._control.trainer_waits() if self._control else contextlib.nullcontext():
                 applied = await self._wait(follower, call, request.headers.get(PREVIOUS_HEADER, ""))
-        if applied is None or follower.hold is not None:
-            message = f"nothing to do: the engine is held at version {follower.hold}"
-            return web.json_response({"success": True, "status": "ok", "message": message, "held": follower.hold})
+        if applied is None or follower.view.hold is not None:
+            message = f"nothing to do: the engine is held at version {follower.view.hold}"
+            return web.json_response({"success": True, "status": "ok", "message": message, "held": follower.view.hold})
         if applied.label != call.label:
             _log.info("a later step answers an update call", asked=call.label[:80], serving=applied.label)
         if self._checker:
@@ -204,7 +204,7 @@ class UpdateCalls:
         with contextlib.suppress(LocalError):  # the stream may not exist yet
             await follower.look()
         # Labels repeat when a run restarts, so nothing older than the latest version can answer a call.
-        latest = follower.head or (0, 0)
+        latest = follower.view.head or (0, 0)
         applied, timeout_s = None, self._limits.load_s
         waiting = _Waiting(follower, call, previous, latest, asyncio.get_running_loop().time())
         with contextlib.suppress(TimeoutError), self._listed(waiting):
@@ -212,7 +212,7 @@ class UpdateCalls:
                 while True:
                     changed, applied = self._gate.changes(), self._gate.applied(stream)
                     is_current = applied is not None and applied.order >= latest and not self._gate.blocked
-                    if applied and ((is_current and not label) or follower.hold is not None):
+                    if applied and ((is_current and not label) or follower.view.hold is not None):
                         return applied
                     if applied and is_current and self._answers(waiting, applied):
                         if not (refusal := self._gate.refusal(stream)):
@@ -244,6 +244,6 @@ class UpdateCalls:
         steps = (step_of(each, PRIME) for each in (waiting.previous, last[0] if last else ""))
         before = max((each for each in steps if each is not None), default=wanted)
         if before > wanted:  # the run has gone back, and steps that it abandoned may still be arriving
-            known = map(identity, waiting.follower.known)
+            known = map(identity, waiting.follower.view.known)
             return any(each.label == label and waiting.latest <= each.order < applied.order for each in known)
         return before < wanted or applied.order > waiting.latest

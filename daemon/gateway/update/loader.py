@@ -1,4 +1,4 @@
-"""Choose between a delta and a full reload, carry it out, and check what the engine holds."""
+"""Send the calls that stage, load and check a version. `core.profile` records the replies and makes the plan."""
 
 from __future__ import annotations
 
@@ -7,16 +7,15 @@ import contextlib
 import time
 import uuid
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 import structlog
 
 from ...client.daemon_address import find_daemon
-from ...engines import coverage, proof, tensor_names
+from ...engines import coverage, tensor_names
 from ...engines.plugin_protocol import (
     ClearDoubt,
     Commit,
@@ -26,7 +25,6 @@ from ...engines.plugin_protocol import (
     Describe,
     Forget,
     Inspect,
-    LayoutInfo,
     Loaded,
     Reply,
     Sample,
@@ -34,6 +32,7 @@ from ...engines.plugin_protocol import (
     Verify,
 )
 from ...errors import BadInputError
+from ..core.profile import EngineProfile, LoadPlan, UpdateMode, delta_plan
 from ..drivers.base import (
     Engine,
     EngineAnswerError,
@@ -47,16 +46,10 @@ from ..version_policy import Applied
 from . import model_config
 from .shared_check import SharedCheck
 
-UpdateMode = Literal["auto", "delta", "full"]
-
 _log: Final = structlog.get_logger(__name__)
 
-CHECK_REASON: Final = "the delta check compares this update with a full reload"
-_MAX_DELTA_SHARE: Final = 0.25
-"""In `auto` mode, a delta above this share of the checkpoint's size costs more than a reload."""
 _MAX_SAMPLE_SHARE: Final = 0.5
 """The delta check reloads the whole model in place of a larger sample, which would save little."""
-_SMALL_DELTA_BYTES: Final = 1 << 20
 _POLL_S: Final = 0.01
 _MAX_POLL_S: Final = 1.0
 _GENERATE_S: Final = 0.1
@@ -79,32 +72,20 @@ class ForbiddenSetupError(VersionRefusedError):
     """The engine was started in a way that allows no update. `__cause__` says how."""
 
 
+class FilesNeededError(Exception):
+    """An update that was tried without a version's files needs them. Nothing was written."""
+
+
 class WeightsDifferError(EngineError):
     """The engine's weights and a relative delta do not give the signed sums. Nothing was written."""
 
     remedy = "load the version in full"
 
 
-@dataclass(frozen=True, slots=True)
-class LoadPlan:
-    """How a version is loaded, and why."""
-
-    method: Literal["delta", "full", "adapter"]
-    reason: str = ""
-    reload: bool = False
-    """The delta also reloads repacked tensors."""
-    keep_cache: bool = False
-    """Running requests can keep their KV cache."""
-    check: bool = False
-    """The delta is followed by a reload, and the workers compare the two results."""
-    relative: bool = False
-    """The delta has steps instead of values, and the signed sums have proven the result."""
-    sample: float = 0.0
-    """The share of the model that the check reloads, or 0 if it takes no sample."""
-
-
 class Loader:
     """Loads versions into one engine. The updater decides when, and pauses the engine. Methods raise EngineError."""
+
+    profile: EngineProfile
 
     def __init__(
         self,
@@ -116,40 +97,15 @@ class Loader:
         delta_check: bool = True,
         full_delta_check: bool = False,
     ) -> None:
-        self.mode = mode
-        self._delta_check = delta_check
-        self._full_check = full_delta_check
-        self._may_sample = not full_delta_check
-        """False after a sample's reload has failed, which may have ended the engine before it could remember that."""
+        self.profile = EngineProfile(mode, delta_check, full_delta_check)
         self.shared_check = SharedCheck()
         self._engine = engine
         address = find_daemon(socket)
         self._socket = address if isinstance(address, str) else str(address.absolute())
         self._timeout_s = timeout_s
-        self.calibrating = False
-        """Whether the last load has left work for `calibrate`."""
-        self.may_skip_files = False
-        """Whether the last update was a delta that reloaded nothing, so that the next may need no files at all."""
-        self.took_values = False
-        """Whether the last delta was absolute, which ends a verification pass against the signed sums."""
         self.vet: Callable[[Load], Awaitable[None]] | None = None
         """Sees each version of the model whose files are needed, before it is planned. It may raise EngineError."""
-        self.on_demand = False
-        """Set this before a load if the host rebuilds its files on demand. The workers then prepare for relative
-        deltas in that load, or in the next update that has the version's files."""
-        self.files_reason = ""
-        """Why `plan_without_files` last returned None."""
-        self.layout: LayoutInfo | None = None
-        """How the workers hold the loaded version, if they report that."""
-        self.layout_due = False
-        """Whether a calibration has left work for `update_layout`."""
         self._combine = lru_cache(2)(coverage.combine)
-        self._relative_problem = "the engine holds no known version"
-        self._ranks = 0
-        """How many workers replied when the engine was last loaded or examined."""
-        self._sliced = True
-        """False after a calibration has failed late. The next one then ends before the engine serves again."""
-        self._no_plugin = "the engine has not been checked yet"
         self._base: tensor_names.Shapes = {}
         self._loaded: tensor_names.Shapes = {}
         self._dtypes: tensor_names.Dtypes = {}
@@ -160,9 +116,9 @@ class Loader:
     async def holds(self, manifest: str) -> bool | None:
         """Return whether every worker holds a version, or None if there is no plugin to ask."""
         await self._probe()
-        if self._no_plugin:
+        if self.profile.plugin_problem:
             return None
-        replies = self._note(await self._engine.call_plugin(Describe()))
+        self.profile.note(replies := await self._engine.call_plugin(Describe()))
         is_held = all(reply.manifest == manifest and not reply.mismatched for reply in replies)
         # An older gateway may have served a partly loaded model.
         return is_held and await self._read_layout()
@@ -172,63 +128,34 @@ class Loader:
 
         Raises VersionRefusedError if the version does not fit the model, so that no reload would help either.
         """
-        self.may_skip_files = self.calibrating = False
         await self._probe()
         inspected = await self._check(load, reloads=False)
         if missing := max((reply.missing for reply in inspected), default=""):
             raise VersionRefusedError(f"version {load.applied.version} has no tensor for the model's {missing!r}")
-        if not self._no_plugin:
-            loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True, keep=self.on_demand)
+        if not self.profile.plugin_problem:
+            loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True, keep=load.on_demand)
             is_starved = any(reply.starved for reply in inspected)  # vLLM lends its KV cache's memory only in a pause
             async with paused() if is_starved else contextlib.nullcontext():
                 replies = await self._engine.call_plugin(loaded)
-            self._note_load(await self._finish(replies))
+            self.profile.note(await self._finish(replies))
             await self.update_layout()
         await self._label(load)
 
-    @property
-    def plugin_problem(self) -> str:
-        """Why the engine's plugin cannot be used, or ""."""
-        return self._no_plugin
-
-    @property
-    def relative_problem(self) -> str:
-        """Why the engine cannot take relative deltas or `compare_sums` now, or ""."""
-        return "--update full" if self.mode == "full" else self._no_plugin or self._relative_problem
-
-    def _note(self, replies: list[Reply]) -> list[Reply]:
-        """Record whether the workers take relative deltas, from their replies to a load, a commit or `Describe`."""
-        self._ranks = len(replies)
-        if any(reply.pending for reply in replies):
-            self._relative_problem = "the workers are still calibrating"
-        else:
-            too_old = "the engine's plugin is too old for relative deltas"
-            self._relative_problem = next(
-                (each.relative_problem or too_old for each in replies if not each.relative), ""
-            )
-        return replies
-
-    def _note_load(self, replies: list[Reply]) -> None:
-        """Record the replies to a load or a commit, which may have changed the layout."""
-        self.calibrating = any(reply.pending for reply in self._note(replies))
-        self.layout_due |= any(reply.calibrated for reply in replies)
-
     async def update_layout(self) -> None:
-        """Renew `layout` after a calibration, outside the pause. A failure only leaves it unknown until next time."""
-        if self.layout_due:
+        """Renew the layout after a calibration, outside the pause. A failure only leaves it unknown until next time."""
+        if self.profile.layout_due:
             try:
                 await self._read_layout()
-                self.layout_due = False
             except EngineError:
-                self.layout = None
+                self.profile.laid_out(None, is_due=True)
 
     async def _read_layout(self) -> bool:
-        """Ask the workers for `layout`. Return False if they hold only a part of the model."""
+        """Ask the workers for their layout. Return False if they hold only a part of the model."""
         replies = await self._engine.call_plugin(Describe(holdings=True))
         self.shared_check.note(replies)
         found = await self._coverage(replies, self._settings)
         device = "; ".join(sorted({reply.device for reply in replies} - {""}))
-        self.layout = msgspec.structs.replace(found.layout, device=device) if found else None
+        self.profile.laid_out(msgspec.structs.replace(found.layout, device=device) if found else None)
         return not (found and found.gap)
 
     async def _coverage(self, replies: list[Reply], settings: model_config.Settings) -> coverage.Coverage | None:
@@ -245,14 +172,10 @@ class Loader:
             _log.warning("cannot check that the engine loads the whole model", reason=str(error))
             return None
 
-    async def plan(
-        self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False
-    ) -> LoadPlan:
+    async def plan(self, load: Load, size_bytes: int) -> LoadPlan:
         """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load.
 
-        `after_doubts` are the doubts about the engine's present version that its weights are clear of. With
-        `relative`, a relative delta is tried first, because files that were rebuilt from far behind give no other.
-        That can raise WeightsDifferError.
+        Raises WeightsDifferError if a relative delta does not give the signed sums. The weights are then unknown.
         """
         if load.adapter:
             await self._check_adapter(load)
@@ -265,64 +188,38 @@ class Loader:
         if self._engine.name != "openai" and (change := model_config.find_change(settings, self._settings)):
             refused = f"version {load.applied.version} cannot be loaded"
             raise VersionRefusedError(f"{refused}: {change}", remedy=_restart_on(load))
-        plan = await self._choose(load, size_bytes, after_doubts, relative=relative)
+        if self.profile.plugin_problem and self.profile.mode == "delta":
+            remedy = "install patchswarm in the engine's environment, or use --update auto"
+            raise VersionRefusedError(f"--update delta is not possible: {self.profile.plugin_problem}", remedy=remedy)
+        if (plan := await self._choose(load, size_bytes)).method == "full":
+            await self._check(load)
         self._settings = self._settings or settings
         return plan
 
-    async def plan_without_files(
-        self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False
-    ) -> LoadPlan | None:
-        """Stage a delta for a `load` that has no path. Returns None, and sets `files_reason`, if it needs the files.
+    async def plan_without_files(self, load: Load, size_bytes: int) -> LoadPlan:
+        """Do the same for a `load` that has no path. Raises FilesNeededError unless a delta will do."""
+        if (plan := await self._choose(load, size_bytes)).files_reason:
+            raise FilesNeededError(plan.files_reason)
+        return plan
 
-        A `relative` delta is proven here. Raises WeightsDifferError if that fails: the engine then holds no known
-        version.
-        """
-        self.files_reason = self.relative_problem if relative else ""
-        if self.files_reason:
-            return None
-        try:
-            plan = await self._stage(load, size_bytes, after_doubts, relative=relative)
-        except (EngineAnswerError, EngineRefusedError) as error:
-            self.files_reason = error.args[0]
-            return None
-        if plan.check and not plan.sample:
-            self.files_reason = CHECK_REASON
-        elif plan.reload and not relative:
-            self.files_reason = plan.reason
-        return None if self.files_reason else plan
-
-    async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool) -> LoadPlan:
-        if self._no_plugin and self.mode == "delta":
-            remedy = "install patchswarm in the engine's environment, or use --update auto"
-            raise VersionRefusedError(f"--update delta is not possible: {self._no_plugin}", remedy=remedy)
-        if self.mode == "full":
-            reason = "--update full"
-        elif self._no_plugin:
-            reason = self._no_plugin
-        elif load.before is None:
-            reason = "the engine holds no known version"
-        else:
-            causes = []
-            for is_relative in (True, False) if relative else (False,):
-                try:
-                    return await self._stage(load, size_bytes, after_doubts, relative=is_relative)
-                except (EngineAnswerError, EngineRefusedError) as error:
-                    causes.append(error.args[0])
-            reason = f"the delta is not available: {'; '.join(dict.fromkeys(causes))}"
-        await self._check(load)
-        return LoadPlan("full", reason)
+    async def _choose(self, load: Load, size_bytes: int) -> LoadPlan:
+        if reason := self.profile.why_full(load):
+            return LoadPlan("full", reason)
+        causes = []
+        # A relative delta comes first, because files that were rebuilt from far behind give no other.
+        for relative in (True, False) if load.relative and load.path else (load.relative,):
+            try:
+                return await self._stage(load, size_bytes, relative=relative)
+            except (EngineAnswerError, EngineRefusedError) as error:
+                causes.append(error.args[0])
+        reason = "; ".join(dict.fromkeys(causes))
+        return LoadPlan("full", f"the delta is not available: {reason}" if load.path else reason)
 
     async def apply_delta(self, load: Load, plan: LoadPlan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked what it wrote."""
-        command = Commit(load.applied.manifest, plan.reload, plan.check, self._sliced, sampled=bool(plan.sample))
-        try:
-            replies = await self._engine.call_plugin(command)
-        except EngineError:
-            self._may_sample &= not plan.sample
-            raise
-        self._note_load(replies)
-        self.took_values = not plan.relative
-        self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
+        command = Commit(load.applied.manifest, plan.reload, plan.check, self.profile.sliced, sampled=bool(plan.sample))
+        with self.profile.committing(plan):
+            self.profile.note(await self._engine.call_plugin(command))
         await self._label(load)
 
     async def _label(self, load: Load) -> None:
@@ -331,20 +228,16 @@ class Loader:
 
     async def reload(self, load: Load, *, reset: bool) -> None:
         """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""
-        if not load.adapter:
-            self.may_skip_files = False
         await self._engine.load(load, full=reset)
         await self._engine.confirm(load)
-        if not (load.adapter or self._no_plugin):
-            loaded = Loaded(load.path, load.applied.manifest, self._sliced, keep=self.on_demand)
-            self._note_load(await self._engine.call_plugin(loaded))
-            self._sliced = True
+        if not (load.adapter or self.profile.plugin_problem):
+            loaded = Loaded(load.path, load.applied.manifest, self.profile.sliced, keep=load.on_demand)
+            self.profile.reloaded(await self._engine.call_plugin(loaded))
 
     async def calibrate(self) -> None:
         """Let the workers finish comparing the engine with the version that it has loaded, while it generates."""
-        self.calibrating = self._sliced = False
-        self._note_load(await self._finish([Reply(pending=True)]))
-        self._sliced = True
+        with self.profile.finishing():
+            self.profile.note(await self._finish([Reply(pending=True)]))
 
     async def _finish(self, replies: list[Reply]) -> list[Reply]:
         while any(reply.pending for reply in replies):
@@ -354,8 +247,8 @@ class Loader:
 
     async def verify(self, path: str) -> list[Reply]:
         """Compare every worker's parameters with a checkpoint folder."""
-        if self._no_plugin:
-            raise EngineAnswerError(self._no_plugin)
+        if self.profile.plugin_problem:
+            raise EngineAnswerError(self.profile.plugin_problem)
         return await self._engine.call_plugin(Verify(path))
 
     async def checksums(self) -> list[dict[str, str]]:
@@ -405,8 +298,8 @@ class Loader:
         EngineAnswerError if the sums cannot prove the weights. A gap between the ranks' parts also becomes the
         `relative_problem`.
         """
-        if self.relative_problem:
-            raise EngineAnswerError(self.relative_problem)
+        if self.profile.relative_problem:
+            raise EngineAnswerError(self.profile.relative_problem)
         command = CompareSums(
             socket=self._socket, stream=stream, version=applied.version, manifest=applied.manifest, name=name
         )
@@ -419,24 +312,15 @@ class Loader:
         return [msgspec.structs.replace(reply, pending=False) for reply in replies]
 
     async def _prove(self, replies: list[Reply]) -> list[str]:
-        """Return what differs from the signed sums. Raises EngineAnswerError if the replies do not cover the model."""
-        verdict = proof.combine(replies)
-        if mismatched := [name for reply in replies for name in reply.mismatched] or verdict.mismatched:
-            self._relative_problem = "the engine holds no known version"
+        if mismatched := self.profile.prove(replies):
             with contextlib.suppress(EngineError):  # the finding must reach the caller, who withdraws the version
                 await self._engine.call_plugin(Forget())
-            return mismatched
-        if len(replies) != self._ranks:  # a missing pipeline stage or replica leaves no gap in any tensor
-            raise EngineAnswerError(f"{len(replies)} workers replied instead of {self._ranks}")
-        if verdict.uncovered:
-            self._relative_problem = f"the ranks' parts of {verdict.uncovered[0]!r} do not add up to the whole tensor"
-            raise EngineAnswerError(self._relative_problem)
-        return []
+        return mismatched
 
     async def _probe(self) -> None:
         """Examine an engine that may have restarted."""
-        self._no_plugin = await self._engine.probe_plugin()
-        self._base, self.layout, self.layout_due = {}, None, False
+        self.profile.probed(await self._engine.probe_plugin())
+        self._base = {}
         self.shared_check.note([])
         if not ((await self._engine.running()).label or "").isdecimal():
             self._loaded, self._dtypes, self._settings = {}, {}, {}
@@ -447,9 +331,7 @@ class Loader:
                 self._base, dtypes = await asyncio.to_thread(_tensors, folder)
                 self._dtypes = dtypes or self._dtypes
 
-    async def _stage(
-        self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool = False
-    ) -> LoadPlan:
+    async def _stage(self, load: Load, size_bytes: int, *, relative: bool) -> LoadPlan:
         assert load.before is not None
         limit_s = max(self._timeout_s, self._engine.limits.load_s if isinstance(self._engine, HttpEngine) else 0.0)
         command = Stage(
@@ -461,12 +343,12 @@ class Loader:
             end=load.applied.version,
             manifest=load.applied.manifest,
             path=load.path,
-            max_bytes=None if self.mode == "delta" else max(_SMALL_DELTA_BYTES, int(size_bytes * _MAX_DELTA_SHARE)),
-            after_doubts=after_doubts,
-            keep=self.on_demand or relative,
+            max_bytes=self.profile.max_delta_bytes(size_bytes),
+            after_doubts=load.after_doubts,
+            keep=load.on_demand or relative,
             relative=relative,
             timeout_s=limit_s,
-            full_check=self._full_check,
+            full_check=self.profile.full_check,
         )
         replies = await self._repeat(command, limit_s)
         if relative and (mismatched := await self._prove(replies)):
@@ -476,15 +358,12 @@ class Loader:
             )
         if reason := next((reply.needs_files for reply in replies if reply.needs_files), ""):
             raise EngineAnswerError(reason)
-        check = self._delta_check and any(reply.check for reply in replies)
-        if check and not self._full_check:  # a vouch may rest on a sample
+        check = self.profile.delta_check and any(reply.check for reply in replies)
+        if check and not self.profile.full_check:  # a vouch may rest on a sample
             await self.update_layout()  # the workers' findings come with it, and must be current
-            check = self.layout_due or not await self.shared_check.covers(replies)
-        sample = await self._sample(command) if check and self._may_sample and (relative or load.path) else 0.0
-        plan = LoadPlan("delta", "the engine has the plugin", check=check, relative=relative, sample=sample)
-        if repacked := max(reply.repacked for reply in replies):
-            return replace(plan, reason=f"{repacked} tensors that the engine repacks are reloaded", reload=True)
-        return replace(plan, keep_cache=not check and all(reply.text_only for reply in replies))
+            check = self.profile.layout_due or not await self.shared_check.covers(replies)
+        sample = await self._sample(command) if check and self.profile.may_sample(command) else 0.0
+        return delta_plan(replies, check=check, relative=relative, sample=sample)
 
     async def _sample(self, staged: Stage) -> float:
         """Have all ranks prepare one sample for the delta check. Return its share of the model, or 0 for none."""
@@ -523,7 +402,9 @@ class Loader:
             shapes, dtypes = await asyncio.to_thread(_tensors, Path(load.path))
             if problem := tensor_names.find_requantized(dtypes, self._dtypes):
                 raise VersionRefusedError(f"{refused}: {problem}", remedy=_restart_on(load))
-            replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path, sliced=True))
+            replies = (
+                [] if self.profile.plugin_problem else await self._engine.call_plugin(Inspect(load.path, sliced=True))
+            )
             replies = await self._finish(replies)
         except (BadInputError, EngineAnswerError) as error:
             kind = ForbiddenSetupError if isinstance(error, UpdatesForbiddenError) else VersionRefusedError
@@ -534,7 +415,7 @@ class Loader:
         settings = self._settings or await asyncio.to_thread(model_config.read_settings, Path(load.path))
         if (found := await self._coverage(replies, settings)) and found.gap:
             raise PartlyLoadedError(f"{refused}: the engine loads only a part of the model: {found.gap}")
-        if reloads and self._no_plugin and (problem := await self._engine.reload_problem(shapes)):
+        if reloads and self.profile.plugin_problem and (problem := await self._engine.reload_problem(shapes)):
             raise VersionRefusedError(f"{refused}: {problem}", remedy="install patchswarm in the engine's environment")
         self._loaded, self._dtypes = shapes, self._dtypes or dtypes
         return replies

@@ -15,11 +15,9 @@ from typing import Any, Final
 from blake3 import blake3
 
 from ....storage.checkpoint.file_kinds import matches
+from ..version_policy import is_read_at_start
 from . import model_config
 
-_VERBATIM: Final = ("*.py", "*.model", "*.model.v*", "*.tiktoken", "*.spm", "tekken.json", "merges.txt", "vocab.txt")
-_PROCESSORS: Final = ("*processor_config.json", "vocab.json", "hf_quant_config.json")
-_PARSED: Final = ("config.json", "generation_config.json", "tokenizer*.json", "chat_template.json", "*.jinja")
 _BOOKKEEPING: Final = re.compile(
     r"^_|^output_|^return_dict|^use_cache$|^(bos|pad)_token_id$|^auto_map$|^initializer_range$|^gradient_checkpointing$"
     r"|dropout|pdrop|loss_coef|(^|_)version$|^(global_|train(ing)?_)?(step|epoch|iteration)$"
@@ -37,11 +35,6 @@ _TOKENIZER_KEYS: Final = ("add_bos_token", "add_eos_token", "bos_token", "eos_to
 
 Meaning = dict[str, object]
 """Values by a description such as "vocab_size in config.json". Long values are hashed."""
-
-
-def is_read_at_start(path: str) -> bool:
-    """Return whether engines read the file with this relative path when they start, and never again."""
-    return matches(path, (*_VERBATIM, *_PROCESSORS, *_PARSED))
 
 
 class StartupFiles:
@@ -95,7 +88,7 @@ def _meaning(folder: Path) -> Meaning:
     files = dict(_files(folder))
     found: Meaning = {}
     for name, path in files.items():
-        parse = _PARSERS.get(name) or (_processor if matches(name, _PROCESSORS[:1]) else None)
+        parse = _PARSERS.get(name) or (_processor if matches(name, ("*processor_config.json",)) else None)
         try:
             if parse:
                 found |= {f"{key} in {name}": value for key, value in parse(json.loads(path.read_bytes())).items()}

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import deque
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,7 +29,6 @@ from ..core import events
 from ..core.state import Fault
 from ..drivers.base import EngineError, EngineGoneError, Load
 from ..version_policy import Applied, identity
-from .follower import Follower
 from .group_lease import DAEMON_DOWN
 from .loader import VersionRefusedError
 from .startup_files import StartupFiles
@@ -38,7 +36,6 @@ from .switch import MoveInfo, PutOffError
 from .updater import Updater
 
 _log: Final = structlog.get_logger(__name__)
-_POSTPONED: Final = 256
 _TURN_S: Final = 10.0
 """How long a turn waits for the model lock. After that, other engines may have taken its place, or failed."""
 
@@ -50,14 +47,11 @@ class SupervisedUpdater(Updater):
         super().__init__(*arguments, **settings)
         self.loader.vet = self._vet
         self._files: StartupFiles | None = None
-        self._postponed: deque[str] = deque(maxlen=_POSTPONED)
-        """The manifests of the last versions that need a restart."""
         self.engine_stopped("it has not been started yet")
 
     def engine_stopped(self, why: str) -> None:
         """End all requests, and refuse new ones with this reason."""
         self.limits.stop("the engine is being replaced")  # open calls would delay its exit
-        self.turns.current()  # the weights that it has confirmed are about to be forgotten
         self.gate.dispatch(events.stopped(why))
 
     async def engine_started(
@@ -74,17 +68,16 @@ class SupervisedUpdater(Updater):
             began_s, model = time.monotonic(), self.context.model
             self.gate.dispatch(events.started(self.state.why(Fault.DOWN) or "it is starting"))
             self._files, self.limits.stopped = files, ""
-            self._postponed.clear()
             try:
                 with contextlib.suppress(*DAEMON_DOWN):
                     lease.check()
                 with contextlib.suppress(LocalError):  # the follower's own task has most likely heard the mode
                     await model.look()
-                self.loader.on_demand = model.on_demand
-                load = Load(held.stream, self.context.group.path_of(lease), identity(held), None)
+                path = self.context.group.path_of(lease)
+                load = Load(held.stream, path, identity(held), None, on_demand=model.view.on_demand)
                 await self.loader.adopt(load, self.pauses.for_update)
                 reported = (await self.context.engine.running()).path
-                await self.old_files.aim(least or held)
+                await self._aim(least or held)
                 doubts = await self.slots.latest_doubts(model)
                 await _release(lease, holds)
             except (VersionRefusedError, EngineGoneError):
@@ -96,7 +89,7 @@ class SupervisedUpdater(Updater):
                 self.slots.label(held, reported, doubts)
                 why, checked_s = "the engine started on this version", time.monotonic() - began_s
                 self.switch.record(MoveInfo(held.stream, held.version, 0, 0.0, 0.0, 0.0, "start", why, checked_s))
-            self.turns.restarts.started(identity(least or held).order, files.setup, time.monotonic())
+            self.state.restarts.started(identity(least or held).order, files.setup, time.monotonic())
             self.turns.end_settings_restart()
             self.gate.dispatch(events.diagnosed(Fault.DOWN))
 
@@ -106,7 +99,7 @@ class SupervisedUpdater(Updater):
             await self.turns.wait()
             until_s = time.monotonic() + _TURN_S
             async with self.context.model_lock:  # an update that is running may make the restart needless
-                if time.monotonic() < until_s and (restart := self.turns.current()):
+                if time.monotonic() < until_s and (restart := self.state.needed_restart()):
                     break
         why = f"version {restart.order[1]} needs a restart: {restart.change}"
         _log.info("draining the engine", reason=why, requests=self.gate.active)
@@ -130,21 +123,6 @@ class SupervisedUpdater(Updater):
         """The version of the model that requests get now."""
         return None if self.state.blocked else self.state.model.applied
 
-    def _hold_changed(self, follower: Follower) -> None:
-        """The version that needed a restart may no longer be wanted."""
-        if not follower.target.adapter:
-            self.turns.restarts.needed = None
-            self._postponed.clear()
-        super()._hold_changed(follower)
-
-    def _next(self, follower: Follower) -> VersionInfo | None:
-        version = super()._next(follower)
-        return None if version and version.manifest in self._postponed else version
-
-    async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
-        """Make no stop while a restart is needed. It might need one too, and hide a later version that does not."""
-        return version if self.turns.current() else await super()._first_stop(follower, version)
-
     async def _vet(self, load: Load) -> None:
         if not self.state.why(Fault.DOWN) and self._files is not None:
             try:
@@ -152,9 +130,9 @@ class SupervisedUpdater(Updater):
             except OSError as error:
                 raise LocalError(f"version {load.applied.version} cannot be read: {error}", remedy="") from None
             if change and not self.state.why(Fault.DOWN):
-                self.turns.restarts.need(Restart(load.applied.order, load.applied.manifest, setup, change))
+                restart = Restart(load.applied.order, load.applied.manifest, setup, change)
+                self.gate.dispatch(events.restart_needed(restart))
                 self.turns.end_reload(load.stream)
-                self._postponed.append(load.applied.manifest)
                 raise PutOffError
         if self.state.why(Fault.DOWN):
             raise PutOffError

@@ -28,7 +28,8 @@ from ...client.schemas import VersionInfo
 from ...errors import DaemonError
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import Admission, Drain
-from ..core import events
+from ..core import events, planning
+from ..core.profile import LoadPlan
 from ..core.state import Fault
 from ..core.transitions import Event
 from ..drivers.base import EngineAnswerError, EngineError, EngineGoneError, EngineRefusedError, FilesDifferError, Load
@@ -39,7 +40,7 @@ from .checks.slot_health import SlotHealth
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import DAEMON_DOWN
-from .loader import LoadPlan, VersionRefusedError
+from .loader import FilesNeededError, VersionRefusedError
 from .pause import PauseControl
 from .prefix_cache import PrefixCache
 from .turns import Turns
@@ -102,29 +103,35 @@ class VersionSwitch:
         self._context, self._gate, self._loader, self._group = context, context.gate, context.loader, context.group
         self._state, self._pauses, self._slots, self._monitor = context.gate.state, pauses, slots, monitor
 
-    async def to(self, follower: Follower, version: VersionInfo, began_s: float, *, leased: bool) -> MoveInfo | None:
-        """Switch a stream to `version`. Returns None if that needs the version's files, and `leased` is False.
+    async def to(self, follower: Follower, version: VersionInfo, began_s: float, *, leased: bool) -> MoveInfo:
+        """Switch a stream to `version`. Raises FilesNeededError if that needs its files, and `leased` is False.
 
-        Raises PutOffError, EngineError, GroupNotReadyError, LocalError or GatewayStoppingError.
+        Also raises PutOffError, EngineError, GroupNotReadyError, LocalError or GatewayStoppingError.
         """
         stream = self._state.streams[version.stream]
         async with contextlib.AsyncExitStack() as holds:
             lease = await holds.enter_async_context(self._group.holding(version)) if leased else None
             async with contextlib.nullcontext() if stream.adapter else self._context.model_lock:
                 held_s, doubts = time.monotonic(), follower.doubts.known()
-                path = self._group.path_of(lease) if lease else ""
-                load = Load(stream.name, path, identity(version), stream.applied, stream.adapter)
+                load = Load(
+                    stream.name,
+                    self._group.path_of(lease) if lease else "",
+                    identity(version),
+                    stream.applied,
+                    stream.adapter,
+                    on_demand=self._state.began_on_demand,
+                    relative=self._state.uses_sums and not stream.adapter,
+                    after_doubts=follower.doubts.cleared(stream.applied) if stream.applied else (),
+                )
                 about = {"stream": stream.name, "version": version.version}
                 with phase(_log.info, "preparing an update", quiet_s=USUALLY_BRIEF_S, **about):
-                    plan = await self._plan(follower, load, version.size_bytes)
-                if plan is None:
-                    return None
+                    plan = await self._plan(load, version.size_bytes)
                 if plan.method == "full" and await self._slots.has_new_doubt(follower, doubts):
                     raise PutOffError
                 may_keep = await self._may_keep_cache(load, plan)
                 prepared_s = time.monotonic()
                 # A sample that fails is followed by a full reload in the same pause, on every equal engine.
-                share = 1.0 if plan.check else self._reloaded_share(plan)
+                share = 1.0 if plan.check else self._state.profile.reloaded_share(plan)
                 if not await self.turns.begin_reload(version, share, self.drain_s):
                     raise PutOffError
                 async with self._paused(load, plan, may_keep=may_keep) as (ready, drained_s):
@@ -149,10 +156,10 @@ class VersionSwitch:
                     checked=plan.check,
                     checked_share=plan.sample or float(plan.check),
                     relative=plan.relative,
-                    files_reason=stream.files_reason if follower.on_demand else "",
+                    files_reason=stream.files_reason if follower.view.on_demand else "",
                 )
                 self.record(report)
-                self.turns.times.measured(self._reloaded_share(plan), report.paused_s)
+                self.turns.times.measured(self._state.profile.reloaded_share(plan), report.paused_s)
                 self.turns.end_reload(stream.name)
                 if not stream.adapter:
                     await self._calibrate(version, holds)
@@ -173,42 +180,20 @@ class VersionSwitch:
         rare = {name: value for name in _RARE if (value := getattr(report, name))}
         _log.info("moved", **fields, paused_s=round(report.paused_s, 3), **rare)
 
-    def _reloaded_share(self, plan: LoadPlan) -> float:
-        """Return how much of the model a plan reloads at most. Half is a guess, for a plugin that does not say."""
-        if plan.method == "full" or (plan.check and not plan.sample):
-            return 1.0
-        layout = self._loader.layout
-        repacked = 1 - layout.patched_bytes / max(layout.total_bytes, 1) if layout else 0.5
-        return min(plan.reload * repacked + plan.sample, 1.0)
-
-    async def _plan(self, follower: Follower, load: Load, size_bytes: int) -> LoadPlan | None:
+    async def _plan(self, load: Load, size_bytes: int) -> LoadPlan:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
-        is_outdated = not self._is_wanted(load) if load.before else not load.path
+        is_outdated = not planning.is_wanted(self._state, load) if load.before else not load.path
         if is_outdated or self._state.doubters or (self._state.mismatches & {"files", "source"} and not load.adapter):
             raise PutOffError
-        planner = self._loader.plan if load.path else self._loader.plan_without_files
-        options = {"relative": True} if self._context.uses_sums(follower) else {}  # an override may lack this argument
         try:
-            plan = await planner(
-                load, size_bytes, follower.doubts.cleared(load.before) if load.before else (), **options
-            )
-        except VersionRefusedError:
-            async with self._checked(load):  # a sleeping engine refuses every version
+            plan = await (self._loader.plan if load.path else self._loader.plan_without_files)(load, size_bytes)
+        except (VersionRefusedError, FilesNeededError):
+            async with self._checked(load):  # a sleeping engine refuses every version, and is not worth a rebuild
                 raise
-        if plan is None or self._state.unavailable:
-            async with self._checked(load):  # it is not worth a rebuild or a drain either
+        if self._state.unavailable:
+            async with self._checked(load):  # nor a drain
                 pass
         return plan
-
-    def _is_wanted(self, load: Load) -> bool:
-        """A hold may be set, moved or released during an update."""
-        if load.before is None or self._state.streams[load.stream].may_move(load.before, load.applied):
-            return True
-        return (
-            bool(load.path)
-            and self._loader.on_demand
-            and self._context.must_prepare(self._context.followers[load.stream])
-        )
 
     @contextlib.asynccontextmanager
     async def _checked(self, load: Load) -> AsyncIterator[None]:
@@ -219,7 +204,7 @@ class VersionSwitch:
                 await self._monitor.poll()
                 if self._state.why(Fault.DOWN, Fault.SUSPENDED) or self._gate.applied(load.stream) != load.before:
                     break
-                if not self._is_wanted(load):
+                if not planning.is_wanted(self._state, load):
                     break
                 if not self._state.unavailable:
                     yield
@@ -288,7 +273,9 @@ class VersionSwitch:
         for attempt, full in enumerate(LOADS, start=1):
             if attempt > 1:
                 # A sample fails on all equal engines at once, so its requests would have nowhere else to go.
-                if isinstance(failure, EngineGoneError) or (lease is None and follower.on_demand and not plan.sample):
+                if isinstance(failure, EngineGoneError) or (
+                    lease is None and follower.view.on_demand and not plan.sample
+                ):
                     break  # requests are refused, and not held, until the engine is back or the files are rebuilt
                 self._gate.dispatch(events.stepped(load.stream, Event.RETRY))
                 _log.warning("load failed", **about, attempt=attempt - 1, reason=str(failure))
@@ -300,7 +287,7 @@ class VersionSwitch:
             try:
                 if attempt > 1 and not load.adapter:  # ranks may differ now, so the engine stays paused for a reload
                     plan = LoadPlan("full", f"the delta failed: {failure}") if plan.method == "delta" else plan
-                    lease = lease or await self._lease_in_pause(follower, version, plan.reason, holds)
+                    lease = lease or await self._lease_in_pause(version, plan.reason, holds)
                     load = replace(load, path=self._group.path_of(lease), keep_cache=False)
                     await self._pauses.clear_caches()  # the reload may need their memory
                 if lease is not None:
@@ -324,7 +311,7 @@ class VersionSwitch:
             doubts = frozenset() if plan.method == "delta" else await self._slots.latest_doubts(follower)
             try:
                 async with holds.pop_all():  # the leases overlap, or the slot could take the next version
-                    if lease and self._loader.calibrating and not load.adapter:
+                    if lease and self._state.profile.calibrating and not load.adapter:
                         with contextlib.suppress(*DAEMON_DOWN):  # nothing writes to the files then
                             await holds.enter_async_context(self._group.holding(version))
             except (LocalError, GroupNotReadyError) as error:
@@ -335,26 +322,29 @@ class VersionSwitch:
         self._gate.dispatch(events.lost(load.stream, why, flush=was_wrong))
         raise failure
 
-    async def _lease_in_pause(
-        self, follower: Follower, version: VersionInfo, reason: str, holds: contextlib.AsyncExitStack
-    ) -> AsyncLease:
-        """Lease the files after a delta has failed without them. The status shows the wait for a rebuild."""
-        reason, limit_s = reason if follower.on_demand else "", self._context.limits.load_s
-        self._gate.dispatch(events.files_needed(version.stream, reason, waits=follower.on_demand))
+    async def lease(self, version: VersionInfo, reason: str, holds: contextlib.AsyncExitStack) -> AsyncLease:
+        """Lease a version into `holds`. On a host that rebuilds on demand, the status shows the wait and its reason."""
+        self._gate.dispatch(events.files_needed(version.stream, reason, waits=True))
+        try:
+            return await holds.enter_async_context(self._group.holding(version))
+        finally:
+            self._gate.dispatch(events.files_needed(version.stream, reason))
+
+    async def _lease_in_pause(self, version: VersionInfo, reason: str, holds: contextlib.AsyncExitStack) -> AsyncLease:
+        """Lease the files after a delta has failed without them."""
+        limit_s = self._context.limits.load_s
         try:
             with phase(_log.info, "waiting for the files in a pause", quiet_s=USUALLY_BRIEF_S, stream=version.stream):
                 async with asyncio.timeout(limit_s):
-                    return await holds.enter_async_context(self._group.holding(version))
+                    return await self.lease(version, reason, holds)
         except TimeoutError:
             raise GroupNotReadyError(f"its files were not ready within {limit_s:.5g} s") from None
-        finally:
-            self._gate.dispatch(events.files_needed(version.stream, reason))
 
     async def _calibrate(self, version: VersionInfo, holds: contextlib.AsyncExitStack) -> None:
         """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""
         try:
             async with holds:
-                if self._loader.calibrating:
+                if self._state.profile.calibrating:
                     doing = "checking the loaded weights while the engine serves, to prepare for deltas"
                     with phase(_log.info, doing, stream=version.stream, version=version.version):
                         await self._loader.calibrate()

@@ -16,16 +16,7 @@ from typing import Final
 import msgspec
 import structlog
 
-from ....protocol.gossip.turns import (
-    LONG_S,
-    SETTLE_S,
-    ReloadQueue,
-    ReloadTimes,
-    Restart,
-    Restarts,
-    TurnLimits,
-    TurnQueue,
-)
+from ....protocol.gossip.turns import LONG_S, SETTLE_S, ReloadQueue, ReloadTimes, TurnLimits, TurnQueue
 from ....protocol.wire.manifest import Phase, Reload
 from ...client.errors import LocalError, UnknownRouteError
 from ...client.fleet import FleetTurns, Turn
@@ -43,7 +34,7 @@ class Turns:
     """One engine's part in the fleet's turns."""
 
     def __init__(self, context: UpdateContext) -> None:
-        self.restarts, self.times = Restarts(self._refusal), ReloadTimes()
+        self.times = ReloadTimes()
         self.is_unready: Callable[[], bool] = lambda: False
         self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._id = secrets.token_hex(8)
@@ -62,20 +53,14 @@ class Turns:
         """Return why an engine that still serves does not restart or reload yet, or ""."""
         return "; ".join(filter(None, self._delays.values()))
 
-    def current(self) -> Restart | None:
-        """Take note of the engine's version, and return the restart that is still needed."""
-        if applied := self._state.model.applied:
-            self.restarts.confirmed(applied.order if self._state.model.hold is None else (0, 0))  # it may go back
-        return self.restarts.needed
-
     def turn(self) -> Turn:
         """Return what the other engines are told."""
-        self.current()
+        self._state.needed_restart()
         model, is_suspended, reload = self._state.model, Fault.SUSPENDED in self._state.faults, self._reload
         if reload in {Reload.SERVING, Reload.WAITING} and (self._state.blocked or not model.applied):
             reload = Reload.NONE
         serves = model.applied.order if model.applied and reload is Reload.WAITING else (0, 0)
-        state = self.restarts.state(
+        state = self._state.restarts.state(
             model.name, self._id, time.monotonic(), is_down=self._gate.restarting, is_suspended=is_suspended
         )
         if self._settings_queue and state.phase is Phase.RUNNING:
@@ -87,19 +72,19 @@ class Turns:
         queue = None
         try:
             while True:
-                if (needed := self.current()) is None:
+                if (needed := self._state.needed_restart()) is None:
                     queue, why = None, ""
                 elif Fault.SUSPENDED in self._state.faults:
                     queue, why = None, "waits until the engine is woken up or resumed"
                 elif self._state.model.applied is None or self._state.model.catches_up:
                     return  # it has no weights to go on with
-                elif cause := self.restarts.back_off(time.monotonic()):
+                elif cause := self._state.restarts.back_off(time.monotonic()):
                     queue, why = None, f"that failed here: {cause}"
                 elif self.percent >= 100 or self._state.model.hold is not None:
                     return
                 else:
                     queue = queue or TurnQueue(TurnLimits(self.percent, self._restart_s), time.monotonic())
-                    if not (why := self._delay(queue, await self._listed())) and needed is self.current():
+                    if not (why := self._delay(queue, await self._listed())) and needed is self._state.needed_restart():
                         return
                 self._say("restart", why, *((needed.order[1], needed.change) if needed else ()))
                 await (asyncio.sleep(POLL_S) if needed else self._gate.wait())
@@ -168,12 +153,12 @@ class Turns:
 
     def _is_urgent(self, queue: ReloadQueue, listed: FleetTurns | None) -> bool:
         """Return whether the old version is not served anyway, or a barrier, a trainer or most requests wait."""
-        model, follower = self._state.model, self._context.model
+        model = self._state.model
         if self.percent >= 100 or model.applied is None or "trainer" in self._state.holds or self.is_unready():
             return True
         if model.hold is not None:  # the fleet does not count on it
             return True
-        known = [follower.head or (0, 0), *((each.epoch, each.version) for each in follower.held)]
+        known = [model.view.head or (0, 0), *((each.epoch, each.version) for each in model.view.held)]
         newer = {order[1] for order in known if order > model.applied.order}
         asking = [each for each in self._gate.waiting(model.name) if any(map(each.satisfied_by, newer))]
         is_awaited = any(each.is_empty for each in asking) or bool(listed and listed.awaited > model.applied.order)
@@ -199,8 +184,3 @@ class Turns:
         told, self._delays[what] = self._delays[what], why and f"version {version} needs a {what}, and {why}"
         if not told.endswith(why):
             _log.info(f"{what} postponed", reason=self._delays[what], change=change)
-
-    def _refusal(self, needed: Restart) -> str:
-        later = [each.manifest for each in self._context.model.known if (each.epoch, each.version) >= needed.order]
-        refused = self._state.refusals(self._state.model.name)
-        return next(filter(None, map(refused.get, [needed.manifest, *later])), "")

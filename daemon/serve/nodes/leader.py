@@ -235,7 +235,7 @@ class Leader(OtherNodes):
         """Name a member that keeps the running engine from this node's newest version."""
         model = self._updater.context.model
         for seat in self.seats if self._order.start else ():
-            if not seat.silence and seat.lacks(model.current) and model.waiting_s(None) > _BEHIND_S:
+            if not seat.silence and seat.lacks(model.view.current) and model.waiting_s(None) > _BEHIND_S:
                 return f"{seat.name} is behind" + (seat.state and f": {seat.state}")
         return ""
 
@@ -274,7 +274,7 @@ class Leader(OtherNodes):
 
         When one node has rebuilt its files, the others rebuild too, so that a restart need not wait for that.
         """
-        model, tried = self._updater.context.model, ""
+        model, tried = self._updater.state.model.view, ""
         while True:
             await asyncio.sleep(REPORT_S)
             own = model.status.files.version if model.status and model.status.files else None

@@ -11,6 +11,7 @@ from typing import Final
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import LocalError
 from patchswarm.daemon.gateway.core import events
+from patchswarm.daemon.gateway.core.planning import old_files_will_do, takes_relative
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError
 from patchswarm.daemon.gateway.update.loader import VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
@@ -61,14 +62,10 @@ class Supervisor:
             return "there is no version to start on"
         skipped = world.versions[MODEL][version.number + 1 : held[0] + 1]
         updater.gate.dispatch(events.starts_failed({each.manifest: "it did not start" for each in skipped if each.bad}))
-        least, old_files = None, updater.old_files
-        if (
-            world.scenario.on_demand
-            and len(clients) == 1
-            and old_files.takes_relative(has_plugin=world.scenario.plugin)
-        ):
+        least, state = None, updater.state
+        if world.scenario.on_demand and len(clients) == 1 and takes_relative(state, has_plugin=world.scenario.plugin):
             backlog = await updater.context.model.backlog()
-            if backlog and old_files.will_do(backlog) and not world.versions[MODEL][backlog.start.version].bad:
+            if backlog and old_files_will_do(state, backlog) and not world.versions[MODEL][backlog.start.version].bad:
                 version, least = world.versions[MODEL][backlog.start.version], backlog.end
                 world.reach(self._api.name, "start on files that are behind")
         async with contextlib.AsyncExitStack() as holds:

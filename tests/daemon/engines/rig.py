@@ -1,6 +1,7 @@
 """The real loader and workers without a daemon. Deltas come from the reference builder."""
 
 import asyncio
+from dataclasses import replace
 
 import msgspec
 import numpy as np
@@ -39,7 +40,7 @@ class Rig:
     def __init__(self, folder):
         self.folder, self.version, self.label = folder, 0, None
         self.loader = loader.Loader(self, socket="unused", delta_check=False)
-        self.loader.on_demand = True
+        self.on_demand = True
         self.edit = lambda replies: replies
 
     def fetch(self, command):
@@ -77,10 +78,10 @@ class Rig:
 
     def files(self, version):
         path = save(self.folder / str(version), self.versions[version])
-        return Load("s", str(path), applied(version), applied(self.version))
+        return Load("s", str(path), applied(version), applied(self.version), on_demand=self.on_demand)
 
     def no_files(self):
-        return Load("s", "", applied(self.version + 1), applied(self.version))
+        return Load("s", "", applied(self.version + 1), applied(self.version), on_demand=self.on_demand)
 
     async def start(self, workers, versions):
         self.workers, self.versions = workers, versions
@@ -89,13 +90,16 @@ class Rig:
         await self.loader.calibrate()
         return self
 
-    async def stage(self):
-        return await self.loader.plan_without_files(self.no_files(), 0, relative=True)
+    async def stage(self, *, relative=True):
+        try:
+            return await self.loader.plan_without_files(replace(self.no_files(), relative=relative), 0)
+        except loader.FilesNeededError as error:
+            self.files_reason = str(error)
 
     async def step(self, *, files=False):
         load = self.files(self.version + 1) if files else self.no_files()
         plan = await (self.loader.plan(load, 0) if files else self.stage())
-        assert plan, self.loader.files_reason
+        assert plan, self.files_reason
         assert (plan.method, plan.relative) == ("delta", not files), plan.reason
         await self.loader.apply_delta(load, plan)
         await self.loader.calibrate()

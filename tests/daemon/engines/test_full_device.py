@@ -60,7 +60,7 @@ class Lending(Repacking):
 async def test_a_probe_is_repeated_until_it_fits_and_its_layout_is_checked(rig, cuda, caplog, monkeypatch):
     monkeypatch.setattr(module_state, "_WORDS", 64)
     versions = drifting(lambda seed: repacking.checkpoint(seed) | {"head": torch.randn(4, 4).bfloat16()}, 6)
-    rank, rig.loader._delta_check, rig.loader.on_demand = Lending(versions[0], cuda), True, False
+    rank, rig.loader.profile.delta_check, rig.on_demand = Lending(versions[0], cuda), True, False
     await rig.start([rank], versions)
     assert (await rig.call_plugin(Inspect(str(rig.folder / "0"))))[0].starved
     steps = []

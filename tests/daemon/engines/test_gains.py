@@ -111,13 +111,13 @@ async def test_a_delta_that_may_change_the_gain_reloads_its_module_once(rig, pea
     worker = Reloading(engine := Engine(with_gain, versions[0]))
     await rig.start([Reloading(Engine(with_gain, versions[0], 0)), worker], versions)
     assert await rig.stage() is None
-    assert "in another way" in rig.loader.files_reason
+    assert "in another way" in rig.files_reason
     assert engine.bits() == Engine(with_gain, versions[0]).bits()
-    rig.loader._delta_check = delta_check
+    rig.loader.profile.delta_check = delta_check
     assert (await rig.step(files=True)).reload
     assert worker.reloaded == ([0, 1] if delta_check else [1])
     assert engine.bits() == Engine(with_gain, versions[1]).bits()
-    rig.loader._delta_check = False
+    rig.loader.profile.delta_check = False
     assert not (await rig.step()).reload
     assert engine.bits() == Engine(with_gain, versions[2]).bits()
     assert worker._map.verify(versions[2]).mismatched == ()

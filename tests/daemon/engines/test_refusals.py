@@ -33,8 +33,8 @@ async def test_a_delta_of_another_dtype_is_a_reason_and_no_failure(rig, caplog):
     versions = drifting(checkpoint, 2)
     await rig.start(two_ranks(versions), versions)
     rig.versions = [each | {"q": each["q"].half()} for each in versions]
-    assert await rig.loader.plan_without_files(rig.no_files(), 0) is None
-    assert "where the model has" in rig.loader.files_reason
+    assert await rig.stage(relative=False) is None
+    assert "where the model has" in rig.files_reason
     assert caplog.records == []
 
 

@@ -206,7 +206,7 @@ async def test_a_poll_does_not_hide_the_mismatch_that_staging_has_found(rig):
 async def test_verification_finds_a_flipped_element_on_any_rank(parallel, rank, module, named):
     flip(getattr(parallel.workers[rank].model, module).weight, 4)
     assert await parallel.verify() == [named]
-    assert parallel.loader.relative_problem
+    assert parallel.loader.profile.relative_problem
 
 
 async def test_a_mismatch_is_reported_although_the_workers_cannot_be_told(parallel, monkeypatch):
@@ -235,7 +235,7 @@ async def test_a_mismatch_is_reported_although_the_delta_needs_the_files(rig, mo
 async def test_a_wrong_shard_is_reported_although_the_delta_needs_the_files(parallel, monkeypatch):
     monkeypatch.setattr(worker.Worker, "_reload_problem", lambda *_: "a module is too large to keep")
     assert await parallel.stage() is None
-    assert parallel.loader.files_reason == "a module is too large to keep"
+    assert parallel.files_reason == "a module is too large to keep"
     parallel.workers[5].model.q.weight.data.neg_()
     with pytest.raises(loader.WeightsDifferError):
         await parallel.stage()
@@ -304,7 +304,7 @@ async def test_a_delta_that_comes_twice_is_refused(parallel):
 async def test_a_missing_rank_is_a_reason_to_use_files(parallel, missing):
     parallel.edit = lambda replies: [each for rank, each in enumerate(replies) if rank not in missing]
     assert await parallel.stage() is None
-    assert "instead of 12" in parallel.loader.files_reason
+    assert "instead of 12" in parallel.files_reason
 
 
 async def test_ranks_that_do_not_cover_a_tensor_prove_nothing(rig):
@@ -313,7 +313,7 @@ async def test_ranks_that_do_not_cover_a_tensor_prove_nothing(rig):
     with pytest.raises(EngineAnswerError, match="do not add up"):
         await rig.verify()
     assert await rig.stage() is None
-    assert "do not add up" in rig.loader.files_reason
+    assert "do not add up" in rig.files_reason
 
 
 @pytest.mark.parametrize("meanwhile", [False, True])
@@ -386,31 +386,30 @@ async def test_a_scale_that_is_no_longer_a_power_of_two_needs_the_files(rig):
     versions = [repacking.checkpoint(seed, repacking.FP8, rounded=not seed) for seed in (0, 1)]
     await rig.start([Repacking(repacking.Engine(repacking.pack_exponents, versions[0]))], versions)
     assert await rig.stage() is None
-    assert "no longer powers of two" in rig.loader.files_reason
+    assert "no longer powers of two" in rig.files_reason
 
 
 async def test_the_delta_check_uses_files_and_leaves_the_kept_copy_current(rig):
     rig.loader = loader.Loader(rig, socket="unused")
-    rig.loader.on_demand = True
     versions = drifting(checkpoint)
     await rig.start(two_ranks(versions), versions)
     assert await rig.stage() is None
-    assert "delta check" in rig.loader.files_reason
+    assert "delta check" in rig.files_reason
     assert (await rig.step(files=True)).check
     await rig.step()
     assert all_bits(rig) == [Model(rank, versions[2]).bits() for rank in (0, 1)]
 
 
 async def test_workers_keep_copies_only_for_a_host_that_rebuilds_on_demand(rig):
-    rig.loader.on_demand = False
+    rig.on_demand = False
     versions = drifting(checkpoint, 4)
     await rig.start(two_ranks(versions), versions)
-    assert "not prepared" in rig.loader.relative_problem
-    rig.loader.on_demand = True
+    assert "not prepared" in rig.loader.profile.relative_problem
+    rig.on_demand = True
     await rig.step(files=True)
     await rig.step()
     kept = weakref.ref(rig.workers[0]._relative.kept)
-    rig.loader.on_demand = False
+    rig.on_demand = False
     await rig.step(files=True)
     assert not any(each.relative for each in await rig.call_plugin(Describe()))
     assert kept() is None
@@ -420,7 +419,7 @@ async def test_too_large_a_kept_copy_is_a_reason_to_use_files(rig, monkeypatch):
     monkeypatch.setattr(relative, "SMALL_KEPT_BYTES", 0)
     versions = drifting(checkpoint)
     await rig.start(two_ranks(versions), versions)
-    assert "cannot be read back" in rig.loader.relative_problem
+    assert "cannot be read back" in rig.loader.profile.relative_problem
     await rig.step(files=True)
     assert await rig.stage() is None
 
@@ -438,7 +437,7 @@ async def test_a_module_that_is_too_large_to_keep_needs_the_files_only_for_its_r
     assert engine.bits() == repacking.Engine(square_scales, versions[1]).bits()
     assert await rig.verify() == []
     assert await rig.stage() is None
-    assert "too large to keep" in rig.loader.files_reason
+    assert "too large to keep" in rig.files_reason
 
 
 async def test_an_older_plugin_is_never_asked_for_steps(rig):
@@ -446,5 +445,5 @@ async def test_an_older_plugin_is_never_asked_for_steps(rig):
     versions = drifting(checkpoint)
     await rig.start(two_ranks(versions), versions)
     assert await rig.stage() is None
-    assert "too old" in rig.loader.files_reason
+    assert "too old" in rig.files_reason
     assert rig.workers[0]._staging is None

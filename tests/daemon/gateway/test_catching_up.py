@@ -16,7 +16,7 @@ from support.timing import PATIENCE_S, until
 from daemon.gateway import host
 from patchswarm.daemon.config.units import Size
 from patchswarm.daemon.gateway.admission import AdmissionGate
-from patchswarm.daemon.gateway.update.context import UpdateContext
+from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.update.switch import VersionSwitch
 
 
@@ -67,7 +67,7 @@ async def test_rearranged_files_cost_no_reload_but_a_new_tokenizer_or_config_is_
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_absolute_deltas_are_taken_in_stages_within_the_limit(root, vllm, rebuild, monkeypatch):
-    monkeypatch.setattr(UpdateContext, "sums_problem", lambda _: "the plugin is too old")
+    monkeypatch.setattr(GatewayState, "sums_problem", "the plugin is too old")
     async with fleet_of(root, vllm, rebuild, ONE_STEP) as fleet:
         await fleet.miss(2, 3, 4)
         await fleet.start()

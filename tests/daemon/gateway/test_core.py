@@ -10,6 +10,7 @@ from patchswarm.daemon import gateway
 from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.engines.plugin_protocol import Reply
 from patchswarm.daemon.gateway.core import events as e
+from patchswarm.daemon.gateway.core.profile import EngineProfile
 from patchswarm.daemon.gateway.core.state import RUNNING, Fault, GatewayState, Pause, Stream
 from patchswarm.daemon.gateway.core.transitions import Event as Step
 from patchswarm.daemon.gateway.drivers.base import Condition, Running
@@ -86,7 +87,7 @@ def test_a_delta_does_not_bring_back_weights_that_were_lost_meanwhile(state):
 def test_a_failure_delays_only_its_own_version_and_ever_longer(state):
     bad = version("a", 2)
     for delay_s in 1, 2, 4, 8, 16, 32, 60, 60:
-        cuts(state, e.stepped("a", Step.COMMITTED, bad), e.stepped("a", Step.HELD), e.failed(bad, "no"))
+        cuts(state, e.began(bad), e.stepped("a", Step.HELD), e.failed(bad, OSError()))
         assert [state.may_update(bad, at) for at in (delay_s - 0.1, delay_s)] == [False, True]
         assert state.may_update(version("a", 3), 0)
         assert state.may_update(version("b", 2), 0)
@@ -117,22 +118,23 @@ def test_only_a_mismatch_that_a_reload_does_not_cure_rules_out_the_sums_for_a_wh
 
 def test_refusals_are_kept_only_for_versions_that_the_daemon_still_has(state):
     for number in range(2, 100):
-        cuts(state, e.refused(version("a", number), "no", {f"a{number - 1}", f"a{number}"}))
+        state.streams["a"].view.known = [version("a", number), version("a", number - 1)]
+        cuts(state, e.refused(version("a", number), "no"))
     assert (list(state.refusals("a")), state.refusals("b")) == (["a98", "a99"], {})
 
 
 def test_an_event_that_changes_nothing_wakes_nobody(state):
-    for event in e.reported(Running("1", None)), e.ticked("", 10), e.polled(0, ""), e.stepped("a", Step.GONE):
+    for event in e.reported(Running("1", None)), e.ticked("", 10), e.polled(0, ""), e.waited("a", has_version=False):
         assert e.handle(state, event, 1) == []
 
 
 def test_only_events_write_the_state_and_only_one_module_pauses_the_engine():
-    names, root = {each.name for kind in (GatewayState, Stream) for each in fields(kind)}, Path(gateway.__file__).parent
-    writers, pausers = set(), set()
+    names = {each.name for kind in (GatewayState, Stream, EngineProfile) for each in fields(kind)}
+    writers, pausers, root = set(), set(), Path(gateway.__file__).parent
     for path in (*root.rglob("*.py"), *root.with_name("serve").rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Attribute) and (owner := ast.unparse(node.value)) != "self":
-                if isinstance(node.ctx, ast.Store) and node.attr in names:
+                if isinstance(node.ctx, ast.Store) and node.attr in names and not owner.endswith("view"):
                     writers.add(path.name)
                 if owner.endswith("engine") and node.attr in {"pause", "retract", "resume"}:
                     pausers.add(path.name)

@@ -14,7 +14,7 @@ from support.timing import MS, until
 from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError
-from patchswarm.daemon.gateway.update import loader
+from patchswarm.daemon.gateway.core import profile
 
 
 @pytest.mark.extended_after(1)
@@ -192,7 +192,7 @@ async def test_a_half_applied_delta_is_reloaded_before_the_engine_resumes(serve,
 @pytest.mark.parametrize("cause", ["too dense", "missing.sock"])
 async def test_an_unavailable_delta_is_noticed_before_the_pause(serve, step, monkeypatch, root, cause):
     if cause == "too dense":
-        monkeypatch.setattr(loader, "_SMALL_DELTA_BYTES", 0)
+        monkeypatch.setattr(profile, "_SMALL_DELTA_BYTES", 0)
     else:
         monkeypatch.setenv("PATCHSWARM_SOCKET", str(root / cause))
     async with serve() as gateway:

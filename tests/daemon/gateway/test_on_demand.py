@@ -22,10 +22,10 @@ from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.engines import proof, worker
+from patchswarm.daemon.gateway.core import view
+from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.errors import GroupNotReadyError, GroupRefusedError
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
-from patchswarm.daemon.gateway.update import follower
-from patchswarm.daemon.gateway.update.context import UpdateContext
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
@@ -194,8 +194,8 @@ async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_w
         await train(late)
         await fleet.gateway.until(lambda status: expected[-1][0] in status.streams[0].held)
 
-    monkeypatch.setattr(UpdateContext, "sums_problem", lambda _: "the plugin is too old")
-    monkeypatch.setattr(follower, "_LOGGED_STEPS", 2)
+    monkeypatch.setattr(GatewayState, "sums_problem", "the plugin is too old")
+    monkeypatch.setattr(view, "_LOGGED_STEPS", 2)
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda _, route: len(route) <= 2)
     monkeypatch.setattr(Loader, "apply_delta", slow_delta)
     await train([2, 3, 4, 5, 6])
@@ -212,8 +212,8 @@ async def test_such_an_engine_stops_where_the_files_are_and_gives_up_stops_that_
     fleet, monkeypatch, logged_steps, expected
 ):
     await fleet.miss(*range(2, 8))
-    monkeypatch.setattr(UpdateContext, "sums_problem", lambda _: "the plugin is too old")
-    monkeypatch.setattr(follower, "_LOGGED_STEPS", 2)
+    monkeypatch.setattr(GatewayState, "sums_problem", "the plugin is too old")
+    monkeypatch.setattr(view, "_LOGGED_STEPS", 2)
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda _, route: len(route) <= logged_steps)
     async with fleet.member.node.service.open_version(host.STREAM, 4):
         pass
@@ -240,8 +240,8 @@ async def test_an_engine_that_loads_every_version_in_full_stops_on_the_way_less_
 
     await fleet.stack.aclose()
     fleet.gateway, started = None, asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(UpdateContext, "sums_problem", lambda _: "the plugin is too old")
-    monkeypatch.setattr(follower, "_LOGGED_STEPS", 2)
+    monkeypatch.setattr(GatewayState, "sums_problem", "the plugin is too old")
+    monkeypatch.setattr(view, "_LOGGED_STEPS", 2)
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
     monkeypatch.setattr(Loader, "reload", slow_reload)
     await train()
@@ -335,7 +335,7 @@ async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_withou
 async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_takes_a_new_config_back(
     idle, monkeypatch
 ):
-    monkeypatch.setattr(UpdateContext, "sums_problem", lambda _: "the plugin is too old")
+    monkeypatch.setattr(GatewayState, "sums_problem", "the plugin is too old")
     idle.weights = partial(weights, symmetric=True)
     await idle.publish(2)
     settings = {"listen": ("127.0.0.1", 0), "socket": idle.socket, "stream": host.STREAM, "delta_check": False}
@@ -353,7 +353,7 @@ async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_t
         await until(lambda: gateway.status().turn.phase == "waiting")
         await idle.publish(4)
         await until(lambda: gateway.status().moves[-1].version == 4)
-        assert gateway.updater.turns.current() is None
+        assert gateway.updater.state.needed_restart() is None
     idle.assert_holds(4)
 
 

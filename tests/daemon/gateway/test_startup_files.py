@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from patchswarm.daemon.gateway.update.startup_files import StartupFiles, is_read_at_start
+from patchswarm.daemon.gateway.update.startup_files import StartupFiles
+from patchswarm.daemon.gateway.version_policy import is_read_at_start
 
 CONFIG = {"rms_norm_eps": 1e-5, "vocab_size": 3, "eos_token_id": 2, "transformers_version": "4.40"}
 CONFIG |= {"torch_dtype": "bfloat16", "use_cache": True, "step": 1, "vision_config": {"patch_size": 14}}

@@ -1,5 +1,8 @@
 """The table of states."""
 
+import re
+from pathlib import Path
+
 import pytest
 
 from patchswarm.daemon.compat.gateway import Machine
@@ -10,6 +13,12 @@ def test_every_state_and_every_event_is_in_the_table():
     assert set(TRANSITIONS) == set(State)
     assert {event for row in TRANSITIONS.values() for event in row} == set(Event)
     assert {after for row in TRANSITIONS.values() for after in row.values()} == set(State)
+
+
+def test_the_architecture_page_draws_every_change_of_state():
+    page = (Path(__file__).parents[3] / "docs/internals/architecture.md").read_text()
+    changes = {(old, new, event) for old, row in TRANSITIONS.items() for event, new in row.items() if new != old}
+    assert set(re.findall(r"(\w+) --> (\w+): (\w+)", page)) == changes
 
 
 def test_the_label_can_only_move_after_a_pause_and_a_load():

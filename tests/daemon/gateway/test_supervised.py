@@ -179,7 +179,7 @@ async def test_a_turn_that_a_long_update_has_outlasted_is_asked_for_again(host, 
     await host.start(weights(1))
     await host.hand_over()
     await host.publish(2, chat_template="two")
-    await until(host.updater.turns.current)
+    await until(host.updater.state.needed_restart)
     grants = asyncio.Queue()
     monkeypatch.setattr(supervised, "_TURN_S", 50 * MS)
     monkeypatch.setattr(host.updater.turns, "wait", grants.get)

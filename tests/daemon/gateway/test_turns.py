@@ -30,7 +30,7 @@ class Engine:
     def __init__(self):
         self.gate, self.answer, self.now_s = AdmissionGate(), BUSY, 0.0
         self.gate.dispatch(events.followed("s"))
-        self.turns = Turns(SimpleNamespace(gate=self.gate, model=SimpleNamespace(known=[], turns=self._ask)))
+        self.turns = Turns(SimpleNamespace(gate=self.gate, model=SimpleNamespace(turns=self._ask)))
         self.start(1, "old")
 
     async def _ask(self):
@@ -40,11 +40,11 @@ class Engine:
 
     def start(self, number, setup):
         self.gate.dispatch(events.confirmed("s", version(number)))
-        self.turns.restarts.started((1, number), setup, self.now_s)
+        self.gate.state.restarts.started((1, number), setup, self.now_s)
         self.gate.dispatch(events.diagnosed(Fault.DOWN))
 
     def need(self, number, setup="new"):
-        self.turns.restarts.need(Restart((1, number), f"m{number}", setup, "it changes the chat template"))
+        self.gate.state.restarts.need(Restart((1, number), f"m{number}", setup, "it changes the chat template"))
 
     def told(self):
         turn = self.turns.turn()
@@ -86,9 +86,9 @@ def test_a_later_version_that_needs_no_restart_withdraws_the_wish(engine):
     engine.need(3)
     engine.need(2, "older")
     engine.gate.dispatch(events.confirmed("s", version(2)))
-    assert (engine.turns.current().order, engine.told()) == ((1, 3), ("waiting", "new", ""))
+    assert (engine.gate.state.needed_restart().order, engine.told()) == ((1, 3), ("waiting", "new", ""))
     engine.gate.dispatch(events.confirmed("s", version(4)))
-    assert (engine.turns.current(), engine.told()) == (None, ("running", "old", ""))
+    assert (engine.gate.state.needed_restart(), engine.told()) == (None, ("running", "old", ""))
 
 
 def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(engine):
@@ -115,9 +115,9 @@ def test_a_restart_keeps_its_place_and_is_no_success_until_the_weights_are_confi
     engine.need(2)
     engine.gate.dispatch(events.stopped("starting"))
     engine.gate.dispatch(events.lost("s", "its own load is not confirmed"))
-    engine.turns.restarts.started((1, 2), "new", engine.now_s)
+    engine.gate.state.restarts.started((1, 2), "new", engine.now_s)
     engine.gate.dispatch(events.diagnosed(Fault.DOWN))
-    assert (engine.told(), engine.turns.current()) == (("restarting", "new", ""), None)
+    assert (engine.told(), engine.gate.state.needed_restart()) == (("restarting", "new", ""), None)
     if is_reloaded:
         engine.gate.dispatch(events.confirmed("s", version(2)))
         assert engine.told() == ("running", "new", "")

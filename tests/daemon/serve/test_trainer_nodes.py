@@ -104,7 +104,7 @@ async def test_no_reader_waits_in_silence_and_a_former_node_is_no_rollout_host(h
                 await reading
         follower, told = Follower(client, Target("qwen"), Mock()), []
         async with running(follower.run()), leasing(client, told):
-            await until(lambda: "keep_replica" in follower.failure and "keep_replica" in "".join(told))
+            await until(lambda: "keep_replica" in follower.view.failure and "keep_replica" in "".join(told))
     hosts = (await head.node.service.hosts.status("qwen")).hosts
     assert [(each.role, each.online) for each in hosts if each.node == node.driver.node.hex()] == [("publisher", False)]
 

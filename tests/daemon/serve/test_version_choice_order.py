@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 import msgspec
 
+from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.version_policy import identity
 from patchswarm.daemon.serve.other_nodes import OtherNodes
 from patchswarm.daemon.serve.starts import Starts
@@ -20,9 +21,7 @@ class Version(msgspec.Struct):
 
 
 async def test_busy_files_are_not_served_after_a_later_version():
-    updater = MagicMock()
-    updater.context.model = AsyncMock(hold=None, hold_target=None)
-    updater.old_files.takes_relative.return_value = False
+    updater = MagicMock(state=GatewayState(), context=AsyncMock())
     choice = VersionChoice(Starts(3), None, "qwen", updater, AsyncMock(), print, None, OtherNodes())
     backlog = SimpleNamespace(start=Version(1, "a"), end=Version(3, "c"), changed_files=[])
     await choice.served(identity(backlog.start))

@@ -79,7 +79,7 @@ class DoubtCheck:
         Raises WeightsDifferError or another EngineError.
         """
         model = self._state.model
-        if model.catches_up and self._slots.is_as_loaded and self._context.uses_sums(self._context.model):
+        if model.catches_up and self._slots.is_as_loaded and self._state.uses_sums:
             async with self._context.engine_lock:
                 if model.applied:
                     with contextlib.suppress(EngineAnswerError):  # an older plugin has only the verification passes

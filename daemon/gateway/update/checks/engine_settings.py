@@ -73,11 +73,11 @@ class SettingsCheck:
 
     def _declared(self, stream: str) -> tuple[Order, Declaration]:
         follower = self._context.followers.get(stream)
-        if follower is None or follower.status is None:
+        if follower is None or follower.view.status is None:
             return (0, 0), Declaration.decode("")
-        if held := follower.hold_target:
+        if held := follower.view.hold_target:
             return (held.epoch, held.version), Declaration.decode(held.engine_settings)
-        known = (*follower.known[:1], follower.ahead, follower.status.current, follower.status.head)
+        known = (*follower.view.known[:1], follower.view.ahead, follower.view.status.current, follower.view.status.head)
         declared = (((each.epoch, each.version), each.engine_settings) for each in known if each)
         order, text = max(declared, key=lambda each: each[0], default=((0, 0), ""))
         return order, Declaration.decode(text)

@@ -120,10 +120,10 @@ class EngineMonitor:
     async def _adopt(self, running: Running) -> None:
         """Adopt an engine that an earlier gateway updated, if its label is confirmed. Its last load may have failed."""
         follower = self._context.model
-        could_load = bool(follower.held)  # versions that arrive during the calls have not been compared
-        for known in [each for each in follower.known if str(each.version) == running.label]:
+        could_load = bool(follower.view.held)  # versions that arrive during the calls have not been compared
+        for known in [each for each in follower.view.known if str(each.version) == running.label]:
             confirmed = await self._context.loader.holds(known.manifest)
-            is_newest = (known.epoch, known.version) == follower.current  # a failed reload leaves the old path
+            is_newest = (known.epoch, known.version) == follower.view.current  # a failed reload leaves the old path
             if confirmed or (confirmed is None and is_newest and known.path is not None and known.path == running.path):
                 self._gate.dispatch(events.cached(self._state.streams))  # that gateway may have let unkeyed requests in
                 if not self._gate.active:  # so that no update has to drain for it
@@ -136,9 +136,9 @@ class EngineMonitor:
         if not (running.label or "").isdecimal():
             return
         manifests = {worker.manifest for worker in self._state.workers}
-        is_torn = len(manifests) > 1 or ("" in manifests and (follower.failure or follower.known))
+        is_torn = len(manifests) > 1 or ("" in manifests and (follower.view.failure or follower.view.known))
         why = f"the engine reports version {running.label}, and that cannot be confirmed"
         if could_load and await self._engine.running() == running:
             self._gate.dispatch(events.lost(follower.target.stream, why))
-        elif follower.held or follower.doubts.known() or is_torn:
+        elif follower.view.held or follower.doubts.known() or is_torn:
             raise EngineError(why, remedy="")  # the next poll may still adopt it

@@ -14,10 +14,9 @@ from ....client.errors import ForbiddenError, LocalError
 from ....client.schemas import Doubt, VersionInfo
 from ...core import events
 from ...errors import EngineUnavailableError, GroupNotReadyError
-from ...version_policy import identity
+from ...version_policy import identity, is_read_at_start
 from ..context import UpdateContext
 from ..follower import Follower
-from ..startup_files import is_read_at_start
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -66,7 +66,7 @@ class EngineVerifier:
         while self.schedule.info.period_s:
             await self._doubt_check.repair()
             await asyncio.sleep(max(self.schedule.wait_s, _BETWEEN_LEASES_S))
-            if self.schedule.wait_s or self._gives_way(follower):
+            if self.schedule.wait_s or self._gives_way():
                 continue
             try:
                 if self._uses_sums(follower):
@@ -195,7 +195,7 @@ class EngineVerifier:
                 self._record(applied.version, replies)
             finally:
                 self._lock.release()
-            if not self.schedule.name or time.monotonic() > until_s or self._gives_way(follower):
+            if not self.schedule.name or time.monotonic() > until_s or self._gives_way():
                 return
             await asyncio.sleep(min(self.schedule.rest_s(time.monotonic() - began_s), LEASE_S))
 
@@ -214,10 +214,10 @@ class EngineVerifier:
         Files that are there anyway serve instead if the sums have failed, or if absolute deltas would keep ending their
         pass. A pass over files then waits briefly while the next version takes the slot.
         """
-        has_files = any(each.path and self._serves(each) for each in follower.held)
+        has_files = any(each.path and self._serves(each) for each in follower.view.held)
         goes_on = bool(self.schedule.name) and not self._by_sums and time.monotonic() < self._sliced_s + _REBUILD_S
-        by_files = (self._sums_failed and has_files) or (self._loader.took_values and (has_files or goes_on))
-        return self._context.uses_sums(follower) and not by_files
+        by_files = (self._sums_failed and has_files) or (self._loader.profile.took_values and (has_files or goes_on))
+        return self._gate.state.uses_sums and not (by_files or follower.target.adapter)
 
     def _begin(self, *, by_sums: bool) -> None:
         self._by_sums = by_sums
@@ -238,11 +238,10 @@ class EngineVerifier:
             why = f"tensor {mismatched!r} in the engine differs from version {version}"
             self._gate.dispatch(events.compared("files", why))
 
-    def _gives_way(self, follower: Follower) -> bool:
+    def _gives_way(self) -> bool:
         """Return whether a newer version is on its way, and the pass can afford to wait for it."""
-        applied = self._gate.applied(follower.target.stream)
-        is_behind = applied and follower.head and follower.head > applied.order
-        return bool(is_behind and follower.hold is None and not self.schedule.late)
+        model = self._gate.state.model
+        return bool(model.applied) and model.is_behind and not self.schedule.late
 
     def _serves(self, version: VersionInfo) -> bool:
         applied = self._gate.applied(version.stream)
@@ -256,9 +255,9 @@ class EngineVerifier:
 
     def _served(self, follower: Follower) -> VersionInfo:
         self._applied(follower)
-        if version := next(filter(self._serves, follower.held), None):
+        if version := next(filter(self._serves, follower.view.held), None):
             if version.path is None:
-                why = self._context.sums_problem() or "the last delta was absolute"
+                why = self._gate.state.sums_problem or "the last delta was absolute"
                 raise _NotNowError(f"version {version.version} has no files on this host, and {why}")
             return version
         raise _NotNowError("the engine serves no version that this host holds")
