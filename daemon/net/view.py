@@ -40,6 +40,8 @@ class Plan(Protocol):
     """The part of a `FollowedStream` that code outside the swarm may read."""
 
     @property
+    def held(self) -> frozenset[bytes]: ...  # noqa: D102
+    @property
     def is_withheld(self) -> bool: ...  # noqa: D102
     @property
     def has_room(self) -> bool: ...  # noqa: D102

@@ -217,7 +217,7 @@ class Auditor(Observer):
                 self._world.fail("order", f"the mark of {machine} went back from version {self._mark} to {mark}")
             if self._mark and not is_synced:
                 self._world.fail("durable", f"{machine} does not sync its mark of version {mark}")
-            if machine.promises_files and not (machine.home / "slots" / STREAM / f"v{mark}").is_dir():
+            if self._mark and machine.promises_files and not (machine.home / "slots" / STREAM / f"v{mark}").is_dir():
                 self._world.fail("order", f"{machine} commits version {mark} before its files")
             if machine.role is Role.HOST:
                 self.owe(mark)
