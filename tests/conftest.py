@@ -16,7 +16,8 @@ import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import HealthCheck, settings
 from support.logs import logging_restored
-from support.running import forking, jitter, no_sync
+from support.running import forking, jitter, no_sync, virtual_clock
+from support.timing import MS
 
 LONG_FIRST = (
     "scripts/test_bench_runs.py",
@@ -47,6 +48,13 @@ def pytest_addoption(parser):
     parser.addoption("--jitter", metavar="SEED", help="delay threads and event loops at random, to expose races")
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    config.pluginmanager.register(virtual_clock)
+    if config.option.timeout is None and "PYTEST_TIMEOUT" not in os.environ:
+        config.option.timeout = float(config.getini("timeout")) * 1000 * MS
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     """Fork the commands and daemons that a test and its fixtures start, and skip their waits for the disk."""
@@ -59,7 +67,7 @@ def pytest_runtest_protocol(item):
             patch.setattr(forking.Popen, "preload", marker.args)
         if not item.get_closest_marker("real_sync"):
             no_sync.apply(patch.setattr)
-        if seed := item.config.getoption("--jitter"):
+        if (seed := item.config.getoption("--jitter")) and not item.get_closest_marker("virtual_clock"):
             patch.setattr(forking.Popen, "jitter", f"{seed} {item.nodeid}")
             jitter.apply(forking.Popen.jitter, patch.setattr)
         return (yield)
@@ -125,9 +133,11 @@ def pytest_collection():
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Mark the further cases of tests as `extended`, and order the files."""
+    """Mark the further cases of tests as `extended`, stretch their own time limits, and order the files."""
     cases = Counter()
     for item in items:
+        if marker := item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(marker.args[0] * 1000 * MS, **marker.kwargs), append=False)
         if marker := item.get_closest_marker("extended_after"):
             cases[item.parent, item.originalname] += 1
             if cases[item.parent, item.originalname] > marker.args[0]:

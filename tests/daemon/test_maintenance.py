@@ -3,19 +3,18 @@
 import pytest
 from daemon.single import head_of, short_path
 from support.checkpoints import model, write
-from support.timing import MS, until
+from support.timing import until
 
-from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.storage.errors import StorageError
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("failing", ["maintain", "maintained"])
 async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_path, monkeypatch, failing):
     def fail(*_):
         raise StorageError("the disk does not answer")
 
-    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 20 * MS)
     with short_path() as root:
         async with head_of(root) as head:
             for stream in ("one", "two"):

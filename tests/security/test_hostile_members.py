@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from support.daemons.raw_member import RawMember
 from support.protocol.versions import Publisher, key_of, node_record
 from support.running.little_room import keep_little, take_little
-from support.timing import MS, PATIENCE_S, until
+from support.timing import until
 
-from patchswarm.daemon.net import bans, control_connection
+from patchswarm.daemon.net import control_connection
 from patchswarm.daemon.net.bans import FORGIVEN_S, BanList
 from patchswarm.protocol.gossip import anti_entropy, node_table, state
 from patchswarm.protocol.swarm import message_limit
@@ -203,9 +203,8 @@ async def test_headers_of_streams_that_do_not_exist_fill_a_bounded_room(head, ho
     assert len(head.driver.swarm.gossip._early) == 50
 
 
-async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hostile, checkpoints, monkeypatch):
-    for limit in ("FIRST_S", "LAST_S"):
-        monkeypatch.setattr(bans, limit, PATIENCE_S)
+@pytest.mark.virtual_clock
+async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hostile, checkpoints):
     await hostile.greet()
     hostile.raw(bytes(4))
     assert await hostile.hung_up()
@@ -213,7 +212,6 @@ async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hosti
     again = again_as(hostile)
     await again.dial()
     assert await again.hear(Hello) is None, "it is not even greeted"
-    monkeypatch.setattr(bans, "FIRST_S", 100 * MS)
     await until(lambda: not head.driver.handshaker.bans.is_banned(hostile.own.node_public_key, time.monotonic()))
     later = again_as(hostile)
     await later.dial()

@@ -10,11 +10,10 @@ import msgspec
 import pytest
 from daemon.nodes import UTC_NOW, Head, make_head, make_member
 from support.daemons.raw_member import RawMember
-from support.timing import MS, PATIENCE_S, until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.net import listener
 from patchswarm.daemon.net.listener import PendingHandshakes
 from patchswarm.daemon.pki import enrollment, tls
 from patchswarm.daemon.pki.identity import Identity
@@ -89,13 +88,13 @@ async def test_certificate_with_an_expired_membership_is_no_way_in_either(head, 
     await late.close()
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.parametrize(
     "said",
     [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"\0" * 64, b"SSH-2.0-x\r\n", encode_frame(b"\x92\x01\x00"), b"\x16\x03"],
     ids=["http", "zeros", "ssh", "a frame without TLS", "half a handshake"],
 )
-async def test_plaintext_on_the_port_is_hung_up_on(head, said, monkeypatch):
-    monkeypatch.setattr(listener, "FIRST_BYTES_S", 500 * MS)
+async def test_plaintext_on_the_port_is_hung_up_on(head, said):
     assert await answered(head, None, said) == b""
     assert unchanged(head)
 

@@ -1,6 +1,7 @@
 """How tests wait. PATCHSWARM_TEST_TIME_FACTOR stretches every real wait, for a slow or busy machine."""
 
 import asyncio
+import contextlib
 import inspect
 import os
 import time
@@ -34,3 +35,13 @@ def wait_until(condition, within_s=PATIENCE_S):
     while not (found := condition()):
         time.sleep(next(pauses))
     return found
+
+
+@contextlib.contextmanager
+def takes(least_s, most_s=None):
+    """Assert how many simulated seconds the block takes."""
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+    yield
+    took_s = loop.time() - began_s
+    assert least_s - 0.01 <= took_s <= (most_s or least_s) + 0.01, f"it took {took_s:.2f} s"

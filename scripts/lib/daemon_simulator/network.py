@@ -107,8 +107,12 @@ class Network:
     def _is_listening(self, address: tuple[Host, int]) -> bool:
         try:
             self._listeners[address][0].send(b"")
-        except (KeyError, OSError):
-            self._listeners.pop(address, None)
+        except KeyError:
+            pass
+        except OSError:
+            bell, waiting = self._listeners.pop(address)
+            for each in (bell, *waiting):
+                each.close()
         return address in self._listeners
 
     def _attach(self, descriptor: int, own: Address, peer: Address) -> _socket.socket:

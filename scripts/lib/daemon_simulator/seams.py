@@ -40,8 +40,10 @@ from patchswarm.storage.checkpoint import sigbus
 
 from . import programs, system, tls
 from .bucket import Store
+from .network import Network
 from .ranks import RANK
 from .scenario import Scenario
+from .scheduler import Scheduler
 from .world import World
 
 MARGIN_BYTES: Final = 16 << 10
@@ -67,7 +69,7 @@ _IDLE_POLLS_S: Final = {
 
 @cache
 def load() -> None:
-    """Import the product and load its kernels, once for all the seeds that are forked from this process."""
+    """Import the product and load its kernels, once for all the runs that are forked from this process."""
     root = Path(patchswarm.__file__).parent
     for package in _PACKAGES.split():
         for path in sorted(root.joinpath("daemon", *package.split(".")).rglob("[a-z]*.py")):
@@ -79,29 +81,54 @@ def load() -> None:
     applying._compiled_scatter()(np.empty(0, np.uint16), np.empty(0, np.int32), np.empty(0, np.uint16), 0)  # noqa: SLF001
     sigbus._compiled()  # noqa: SLF001
     importlib.import_module("cryptography.hazmat.backends.openssl.backend")
-    _replace(signatures, "verify", lru_cache(256)(signatures.verify))  # every node checks the same records
     schema.Config.parse(schema.render({}), Home.at(root))  # fills the parser's caches
     for kind in _classes():
         if issubclass(kind, msgspec.Struct):
             with suppress(NameError, TypeError):  # some are never decoded
                 serialization.decoder_of(kind)
+    _references()
 
 
 def install(world: World, store: Store) -> None:
     """Replace everything, for the rest of this process's life."""
     scenario = world.scenario
     world.disks.__enter__()
-    simulated = system.replacements(world.scheduler, world.network, scenario.work_s, scenario.cores)
-    for owner, name, value in (*simulated, *tls.replacements()):
+    install_clock(world.scheduler, world.network, scenario.work_s)
+    for owner, name, value in (*system.processes(scenario.cores), *tls.replacements()):
         _replace(owner, name, value)
-    for path, value in (_surroundings(world, store) | _thresholds(scenario) | _IDLE_POLLS_S).items():
-        owner, _, name = path.rpartition(".")
-        _replace(reduce(getattr, owner.split("."), patchswarm), name, value)
+    _replace_in_product(_surroundings(world, store) | _thresholds(scenario) | _IDLE_POLLS_S)
     # Compiling draws random numbers and reads the clock, so a seed would depend on the kernel cache.
     _replace(Dispatcher, "compile", lambda *kernel: world.fail("simulator", f"`load` has left out {kernel}"))
+    _capture_logs(world)
+
+
+def install_clock(scheduler: Scheduler, network: Network, work_s: float) -> None:
+    """Replace only time, randomness, threads and sockets. The disk, TLS and the product's constants stay real."""
+    for owner, name, value in system.replacements(scheduler, network, work_s):
+        _replace(owner, name, value)
+    receive = ctypes.cast(_receive, ctypes.c_void_p).value
+    loader = SimpleNamespace(open=_nothing, start=_nothing, stop=_nothing, close=_nothing, warnings=list)
+    _replace_in_product(
+        {
+            "daemon.node.node.KernelLoader": lambda *_, **__: loader,
+            "daemon.node.node.all_variants": list,
+            "daemon.service.tensors.memory_source._RECV": receive,
+            "storage.shares.in_place._RECV": receive,
+        }
+    )
+    _replace(signatures, "verify", lru_cache(256)(signatures.verify))  # every node checks the same records
     _fix_certificates()
     _number_objects()
-    _capture_logs(world)
+
+
+def _replace_in_product(values: dict[str, object]) -> None:
+    for path, value in values.items():
+        owner, _, name = path.rpartition(".")
+        _replace(reduce(getattr, owner.split("."), patchswarm), name, value)
+
+
+def _nothing(*_: object, **__: object) -> None:
+    pass
 
 
 class _OwnCache(UserDict[object, object]):
@@ -120,9 +147,6 @@ class _OwnCache(UserDict[object, object]):
 
 
 def _surroundings(world: World, store: Store) -> dict[str, object]:
-    def nothing(*_: object, **__: object) -> None:
-        pass
-
     def boot_id(*_: object) -> bytes:
         return digest(f"{scheduler.process.host.name} {scheduler.process.host.boots}".encode())[:16]
 
@@ -133,8 +157,7 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         world.on_signature(record)
         return real(record, key)
 
-    scheduler, receive = world.scheduler, ctypes.cast(_receive, ctypes.c_void_p).value
-    loader = SimpleNamespace(open=nothing, start=nothing, stop=nothing, close=nothing, warnings=list)
+    scheduler = world.scheduler
     return {
         "daemon.admin.decommission._stop_daemon": stop_daemon,
         "daemon.admin.relocation.address_here": lambda _: scheduler.process.host.address,
@@ -142,16 +165,13 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         "daemon.client.train_notes._PLACES": (),
         "daemon.config.sizing.is_on_volume": lambda _: False,
         "daemon.mirror.bucket.Bucket": lambda _: store,
-        "daemon.node.node.KernelLoader": lambda *_, **__: loader,
-        "daemon.node.node.all_variants": list,
-        "daemon.node.node.Budget": SimpleNamespace(of_this_process=nothing),
-        "daemon.runtime.allocator.keep_loaded": nothing,
+        "daemon.node.node.Budget": SimpleNamespace(of_this_process=_nothing),
+        "daemon.runtime.allocator.keep_loaded": _nothing,
         "daemon.runtime.home_holder._boot": lambda: boot_id().hex(),
         "daemon.runtime.peer_credentials.describe_process": lambda _: "a process",
         "daemon.serve.train.Processes": partial(programs.Supervised, world),
         "daemon.serve.train.subprocess": SimpleNamespace(Popen=partial(programs.Script, world)),
-        "daemon.service.tensors.memory_source._RECV": receive,
-        "daemon.telemetry.logs.configure": nothing,
+        "daemon.telemetry.logs.configure": _nothing,
         "daemon.trainer.collective.distributed": RANK.get,
         "daemon.trainer.link.Link": lambda _: RANK.get(),
         "daemon.trainer.sharded.exchange._copied_on_host": lambda *_: False,  # as for any array, but without torch
@@ -165,7 +185,6 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         "storage.limits._quota_cores": lambda: 64,
         "storage.files.Files.boot_id": boot_id,
         "storage.files.Files.memory_bytes": lambda _: 64 << 30,
-        "storage.shares.in_place._RECV": receive,
     }
 
 

@@ -151,7 +151,7 @@ class _Output(io.StringIO, _Simulated):
         return len(text)
 
 
-def replacements(scheduler: Scheduler, network: Network, work_s: float, cores: int) -> Replacements:
+def replacements(scheduler: Scheduler, network: Network, work_s: float) -> Replacements:
     """Yield each owner, attribute and new value. A thread's job or a sync takes about `work_s`."""
     _Simulated.scheduler = scheduler
     yield from _clocks(scheduler)
@@ -163,6 +163,13 @@ def replacements(scheduler: Scheduler, network: Network, work_s: float, cores: i
     yield os, "urandom", entropy.randbytes
     yield random, "_urandom", entropy.randbytes
     yield random.Random, "seed", lambda self, given=None: seed(self, entropy.random() if given is None else given)
+    yield asyncio.events, "new_event_loop", _EventLoop
+    yield uvloop, "new_event_loop", _EventLoop
+    yield uvloop, "run", asyncio.run
+
+
+def processes(cores: int) -> Replacements:
+    """Yield what separates the simulated processes from the real one."""
     yield os, "environ", _Environment()
     yield os, "getpid", lambda: 1 << 30  # no real process has it
     yield os, "sched_getaffinity", lambda _: set(range(cores))
@@ -173,9 +180,6 @@ def replacements(scheduler: Scheduler, network: Network, work_s: float, cores: i
     yield sys, "setswitchinterval", lambda _: None
     yield sys, "stdout", _Output()
     yield sys, "stderr", _Output()
-    yield asyncio.events, "new_event_loop", _EventLoop
-    yield uvloop, "new_event_loop", _EventLoop
-    yield uvloop, "run", asyncio.run
 
 
 def _clocks(scheduler: Scheduler) -> Replacements:

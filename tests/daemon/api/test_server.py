@@ -8,7 +8,7 @@ import stat
 import pytest
 from daemon.single import head_of
 from support.daemons.local_service import MemoryService
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm import Client
 from patchswarm.daemon.api.problems import as_local
@@ -143,8 +143,8 @@ async def test_the_socket_file_goes_with_the_api(tmp_path):
     assert not path.exists()
 
 
-async def test_deleted_socket_files_are_created_again(root, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.api.server.SOCKET_CHECK_S", 20 * MS)
+@pytest.mark.virtual_clock
+async def test_deleted_socket_files_are_created_again(root):
     async with head_of(root) as head:
         api = head.config.local.socket
         paths = api, api.with_name(f"{api.name}.shm")

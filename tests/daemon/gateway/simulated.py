@@ -32,16 +32,6 @@ LIMIT_S = 300
 """Simulated seconds for a test, as many as pytest allows in real ones."""
 
 
-@contextlib.contextmanager
-def takes(least_s, most_s=None):
-    """Assert how many simulated seconds the block takes."""
-    loop = asyncio.get_running_loop()
-    began_s = loop.time()
-    yield
-    took_s = loop.time() - began_s
-    assert least_s - 0.01 <= took_s <= (most_s or least_s) + 0.01, f"it took {took_s:.2f} s"
-
-
 class Loop(VirtualLoop, asyncio.AbstractEventLoop):
     """Adds what `asyncio.Runner` needs. All tasks belong to one process."""
 

@@ -7,8 +7,8 @@ import pytest
 from aiohttp import web
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.gateway.simulated import simulated, takes
-from support.timing import until
+from daemon.gateway.simulated import simulated
+from support.timing import takes, until
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import STREAM_HEADER

@@ -5,7 +5,8 @@ import contextlib
 
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.gateway.simulated import simulated, takes
+from daemon.gateway.simulated import simulated
+from support.timing import takes
 
 from daemon.gateway import host
 from patchswarm.daemon.gateway.drivers.limits import STALL_S

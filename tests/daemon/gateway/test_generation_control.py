@@ -3,7 +3,8 @@
 import asyncio
 
 import pytest
-from daemon.gateway.simulated import simulated, takes
+from daemon.gateway.simulated import simulated
+from support.timing import takes
 
 from patchswarm.daemon.gateway.access import Access
 

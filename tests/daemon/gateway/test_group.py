@@ -5,8 +5,8 @@ import re
 
 import msgspec
 import pytest
-from daemon.gateway.simulated import simulated, takes
-from support.timing import MS
+from daemon.gateway.simulated import simulated
+from support.timing import MS, takes
 
 from daemon.gateway import host
 from patchswarm.daemon.client.errors import ForbiddenError, VersionNotReadyError

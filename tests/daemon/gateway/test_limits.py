@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from daemon.gateway.simulated import simulated, takes
-from support.timing import until
+from daemon.gateway.simulated import simulated
+from support.timing import takes, until
 
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Reload
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER

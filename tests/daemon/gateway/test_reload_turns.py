@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 from daemon.gateway.reloads import BUSY, WAITS, occupy, publish, slow_host
-from daemon.gateway.simulated import simulated, takes
+from daemon.gateway.simulated import simulated
 from daemon.serve.hosts import outcome
 from daemon.single import member_of
 from local_fleet import COMMAND, free_port
-from support.timing import MS, until
+from support.timing import MS, takes, until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.fleet import FleetTurns, Registration, Turn

@@ -4,7 +4,8 @@ import asyncio
 import re
 
 import pytest
-from daemon.gateway.simulated import simulated, takes
+from daemon.gateway.simulated import simulated
+from support.timing import takes
 
 from patchswarm.daemon.gateway.version_policy import Staleness
 

@@ -172,8 +172,8 @@ async def test_a_pin_whose_record_is_damaged_blocks_no_other_version_and_can_be_
     await run.check(head, 1)
 
 
-async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_again(root, run, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.publish.snapshots.LOST_CHAIN_S", 0.0)
+@pytest.mark.virtual_clock
+async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_again(root, run):
     async with head_of(root, slots=1) as head:
         await run.publish(head, 2)
         for folder in head.home.chunks.glob("??"):

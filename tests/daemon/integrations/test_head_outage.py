@@ -179,6 +179,7 @@ async def test_a_rank_keeps_its_claim_to_publish_while_its_daemon_restarts(clust
     assert claim == collective._claim(publisher) == 1
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.extended
 @pytest.mark.parametrize("by_token", [False, True], ids=["on-the-head", "by-token"])
 @pytest.mark.parametrize("withheld", ["Serve", "Serve Send"], ids=["announced", "unannounced"])
@@ -189,8 +190,6 @@ async def test_a_version_that_dies_with_the_head_is_published_again(cluster, mon
     (saved := cluster.root / "backup").write_bytes(backup.create(head.home))
     await cluster.check(host, await cluster.step(publisher))
 
-    monkeypatch.setattr(retry, "_LOST_S", 1000 * MS)
-    monkeypatch.setattr("patchswarm.daemon.service.tensors.remote_head._GOSSIP_S", 2000 * MS)
     run, is_lost, acknowledged = head.driver.peers.run_effect, retry.Attempts.is_lost, []
     head.driver.peers.run_effect = lambda effect: type(effect).__name__ in withheld.split() or run(effect)
     monkeypatch.setattr(retry.Attempts, "is_lost", lambda *both: acknowledged.append(both[1].version) or is_lost(*both))

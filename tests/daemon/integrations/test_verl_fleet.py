@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from PIL import Image
+from support.timing import MS
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint
@@ -68,7 +69,7 @@ def answer(path, body, state):
 @pytest.fixture
 async def job(monkeypatch):
     """A job that resumed at step 40 and published it as version 7, and an endpoint that answers with `served`."""
-    monkeypatch.setattr(endpoint, "_RETRY_S", 0.01)
+    monkeypatch.setattr(endpoint, "_RETRY_S", 10 * MS)
     state = SimpleNamespace(served=(7, 7), count=2, reason="length", experts=True, logprobs=True, start_row=None)
     state.next, state.bodies, state.sessions, state.partial = [], [], [], []
 

@@ -7,13 +7,9 @@ import socket
 import pytest
 from daemon.mirror.mirrored import Heads, Place
 from support.storage.mirrors import S3_BUCKET, S3_ENVIRONMENT, S3Front, s3_server, serving
-from support.timing import MS, PATIENCE_S
+from support.timing import MS
 
 from patchswarm.daemon.mirror import audit, reader, service, writer
-from patchswarm.daemon.mirror.state import pins
-from patchswarm.daemon.mirror.state import writer as state_writer
-from patchswarm.daemon.pki import state_barrier
-from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.protocol.swarm import mirror_fallback
 
@@ -48,8 +44,10 @@ def s3(s3_endpoint, closed_endpoint, monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    """Turns come often: what waits in these tests waits for a mirror, not for a clock."""
+def quick(monkeypatch, request):
+    """Shorten the waits of the tests that run in real time."""
+    if request.node.get_closest_marker("virtual_clock"):
+        return
     for module in (reader, service, writer):
         monkeypatch.setattr(module, "TURN_S", 20 * MS)
     monkeypatch.setattr(service, "RETRY_S", 100 * MS)
@@ -71,11 +69,5 @@ def frequent_listings(monkeypatch):
 
 
 @pytest.fixture
-def heads(root, place, monkeypatch):
-    monkeypatch.setattr(state_writer, "RETRY_S", 50 * MS)
-    monkeypatch.setattr(pins, "TURN_S", 50 * MS)
-    for module in state_barrier, state_writer:
-        monkeypatch.setattr(module, "WAIT_S", PATIENCE_S)
-    for name, seconds in ("WAIT_S", 200 * MS), ("_SLACK_S", PATIENCE_S):
-        monkeypatch.setattr(restore_guard, name, seconds)
+def heads(root, place):
     return Heads(root, place)

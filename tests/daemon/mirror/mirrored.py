@@ -4,19 +4,18 @@ import contextlib
 import itertools
 
 import msgspec
-import pytest
 from benchmarks.step.footprint import files_in
 from daemon.nodes import Head, make_head, make_member
 from daemon.single import Single
 from local_fleet import free_port
 from support.streams import model, read_tree, write_tree
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Mirror
-from patchswarm.daemon.pki import enrollment, invites, state_barrier
+from patchswarm.daemon.pki import enrollment, invites
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.wire.enrollment import decode_token
 
@@ -148,7 +147,5 @@ class Heads:
     @contextlib.contextmanager
     def outage(self):
         away = self.place.folder.rename(self.root / "away")
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(state_barrier, "WAIT_S", 100 * MS)
-            yield
+        yield
         away.rename(self.place.folder)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import secrets
 import shutil
 import time
@@ -27,7 +28,7 @@ from patchswarm.daemon.mirror.bucket import Bucket, BucketError
 from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.term import ReplacedError, Term
-from patchswarm.daemon.publish import restore_evidence, restore_guard
+from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.publish.context import signed
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.wire.manifest import Header, Route, StreamRecord, Subject
@@ -39,7 +40,7 @@ class Homes:
     """A head's first home, and more from its backup."""
 
     def __init__(self, root, url, stack):
-        self.root, self.mirror, self.stack = root, Mirror(url, 0.1, fence=True), stack
+        self.root, self.mirror, self.stack = root, Mirror(url, fence=True), stack
         self.first = make_head(root / "head").home
         (root / "backup").write_bytes(backup.create(self.first))
 
@@ -65,11 +66,7 @@ class Homes:
 
 @pytest.fixture
 def homes(root, place, monkeypatch):
-    monkeypatch.setattr(restore_guard, "WAIT_S", 200 * MS)
-    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
-    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S)
-    monkeypatch.setattr(restore_guard, "STALL_S", 600.0)  # no test may pass by giving up on a parent
-    monkeypatch.setattr(claims, "TIMEOUT_S", PATIENCE_S)  # a new SeaweedFS makes no volume for 10 s
+    monkeypatch.setattr(restore_guard, "STALL_S", math.inf)  # no test may pass by giving up on a parent
     with contextlib.ExitStack() as stack:
         yield Homes(root, place.write, stack)
 
@@ -100,12 +97,16 @@ async def race(homes):
     assert last.signed_before["other"] == (1, 4)
 
 
-async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(homes):
+async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(homes, monkeypatch):
+    monkeypatch.setattr(claims, "TIMEOUT_S", PATIENCE_S)
     await race(homes)
 
 
 @pytest.mark.extended
 async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root, monkeypatch):
+    monkeypatch.setattr(claims, "TIMEOUT_S", PATIENCE_S)  # a new SeaweedFS makes no volume for 10 s
+    monkeypatch.setattr(restore_guard, "WAIT_S", 200 * MS)
+    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S)
     with seaweedfs(root / "weed") as endpoint, serving(front := S3Front(endpoint)) as url:
         monkeypatch.setenv("AWS_ENDPOINT_URL", url)
         homes.mirror = Mirror(f"s3://{S3_BUCKET}/fleet", 0.1, fence=True)
@@ -125,6 +126,7 @@ async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root,
                 await homes.fence(homes.restored()).confirm()
 
 
+@pytest.mark.virtual_clock
 async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(homes, monkeypatch):
     async def lose_answer(*arguments):
         await swap(*arguments)
@@ -142,12 +144,14 @@ async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(hom
     assert not await gets(homes.fence(homes.restored()), 7)
 
 
+@pytest.mark.virtual_clock
 async def test_a_backup_from_between_a_claim_and_its_signature_does_not_reopen_the_number(homes, root):
     assert await gets(homes.fence(homes.first), 6)
     (root / "backup").write_bytes(backup.create(homes.first))
     assert not await gets(homes.fence(homes.restored()), 6)
 
 
+@pytest.mark.virtual_clock
 async def test_a_backup_from_before_the_fence_inherits_it_until_it_is_turned_off(homes, place):
     assert await gets(homes.fence(homes.first), 1)
     homes.mirror = Mirror(place.write)
@@ -161,6 +165,7 @@ async def test_a_backup_from_before_the_fence_inherits_it_until_it_is_turned_off
     assert (restarted.is_on, last.is_on) == (False, False)
 
 
+@pytest.mark.virtual_clock
 async def test_a_head_that_crashed_in_its_takeover_does_not_displace_its_successor(homes):
     homes.fence(crashed := homes.restored())
     assert await gets(successor := homes.fence(homes.restored()), 1)
@@ -168,6 +173,7 @@ async def test_a_head_that_crashed_in_its_takeover_does_not_displace_its_success
     assert await gets(successor, 2)
 
 
+@pytest.mark.virtual_clock
 async def test_a_head_whose_clock_was_ahead_can_be_replaced(homes):
     Term(homes.first.root).store(term=int(time.time() + 3600) * 10**6)
     assert await gets(old := homes.fence(homes.first), 1)
@@ -188,6 +194,7 @@ def test_a_replacement_whose_clock_is_set_after_its_start_yields_only_to_a_succe
     assert (term.number > other, term.replaced.is_set()) == (goes_on, not goes_on)
 
 
+@pytest.mark.virtual_clock
 async def test_a_replacement_that_was_briefly_cut_off_does_not_displace_its_successor(homes):
     cut_off = homes.fence(homes.restored())
     assert await gets(successor := homes.fence(homes.restored()), 1)
@@ -204,6 +211,7 @@ def test_one_of_two_replacements_that_keep_meeting_yields(homes, ahead_s):
     assert first.replaced.is_set() != second.replaced.is_set()
 
 
+@pytest.mark.virtual_clock
 async def test_an_adopted_stream_casts_no_doubt_on_the_mirror(homes):
     await homes.fence(homes.first).confirm()
     own, other = Identity.load(home := homes.restored()), Ed25519PrivateKey.generate()
@@ -221,6 +229,7 @@ async def test_an_adopted_stream_casts_no_doubt_on_the_mirror(homes):
 
 
 @pytest.mark.parametrize("spoil", [lambda path: path.unlink(), lambda path: path.write_bytes(b"x")])
+@pytest.mark.virtual_clock
 async def test_the_loss_of_the_head_object_lets_no_old_head_in_and_proves_nothing(homes, place, spoil):
     old, new = homes.fence(homes.first), homes.fence(homes.restored())
     assert await gets(old, 1)
@@ -234,6 +243,7 @@ async def test_the_loss_of_the_head_object_lets_no_old_head_in_and_proves_nothin
     assert not third.knows_all
 
 
+@pytest.mark.virtual_clock
 async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(homes, place):
     class Slow(Bucket):
         async def swap(self, *arguments):
@@ -245,8 +255,8 @@ async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(ho
     assert (place.folder / "index").read_bytes() == b"new"
 
 
-async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, root, monkeypatch):
-    monkeypatch.setattr(claims, "POLL_S", 20 * MS)
+@pytest.mark.virtual_clock
+async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, root):
     (root / "moved").mkdir()
     moved = replace(homes.mirror, url=f"file://{root}/moved")
     async with homes.daemon(homes.first) as head:
@@ -260,6 +270,7 @@ async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, roo
     assert [await gets(fence, version, STREAM) for version in (1, 2)] == [False, True]
 
 
+@pytest.mark.virtual_clock
 async def test_only_a_fenced_head_waits_for_its_store(homes, root, place):
     place.folder.rmdir()
     async with homes.daemon(homes.first) as head:
@@ -276,12 +287,12 @@ async def test_only_a_fenced_head_waits_for_its_store(homes, root, place):
     assert not await gets(homes.fence(homes.restored()), 2, STREAM)
 
 
+@pytest.mark.virtual_clock
 async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(homes, root, monkeypatch):
     async with homes.daemon(homes.first) as head:
         await mirrored_up_to(head, await published(head, root, 0))
         with monkeypatch.context() as patched:
             patched.setattr(Bucket, "swap", lambda *_: asyncio.Event().wait())
-            patched.setattr(claims, "TIMEOUT_S", 300 * MS)
             with pytest.raises(UnreachableError, match="no answer"):
                 await published(head, root, 1)
         assert whole(root, 0, await head.committed(STREAM, 1))
@@ -290,6 +301,7 @@ async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(home
 
 
 @pytest.mark.parametrize("lost", ["claimed", "announced", "backed up"])
+@pytest.mark.virtual_clock
 async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_have(homes, root, place, lost):
     async with homes.daemon(homes.first) as old:
         await mirrored_up_to(old, await published(old, root, 0))
@@ -316,6 +328,7 @@ async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_hav
 
 
 @pytest.mark.parametrize("told_by", ["the mirror", "a peer", "a peer that knows no terms"])
+@pytest.mark.virtual_clock
 async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, place, told_by):
     async def start_old_head():
         config = homes.config(homes.first)
@@ -342,8 +355,8 @@ async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, pla
     assert any(path.is_file() for path in homes.first.chunks.rglob("*"))
 
 
-async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place, monkeypatch):
-    monkeypatch.setattr(restore_evidence, "_LATE_POLL_S", 10 * MS)
+@pytest.mark.virtual_clock
+async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place):
     for steps in 0, 1:
         shutil.copytree(place.folder, older := root / f"copy{steps}")
         async with homes.daemon(homes.first) as old:
@@ -358,6 +371,7 @@ async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outd
         await until(lambda: "is older than version 2" in new.driver.state_barrier.doubt)
 
 
+@pytest.mark.virtual_clock
 async def test_an_old_head_deletes_nothing_after_a_takeover(homes, root, place):
     async def sweep():
         async with homes.daemon(homes.first) as old:
@@ -375,6 +389,7 @@ async def test_an_old_head_deletes_nothing_after_a_takeover(homes, root, place):
     assert kept == [True]
 
 
+@pytest.mark.virtual_clock
 async def test_an_old_head_enrolls_nobody_after_a_takeover(homes, root):
     async def enroll():
         async with homes.daemon(homes.first) as old:
@@ -392,6 +407,7 @@ async def test_an_old_head_enrolls_nobody_after_a_takeover(homes, root):
     assert not new.keys.exists()
 
 
+@pytest.mark.virtual_clock
 async def test_a_plain_restore_without_a_fence_replaces_nobody(homes, place):
     homes.mirror = Mirror(place.write)
     for home in homes.restored(takes_over=False), homes.first:

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.single import Single
 from golden.protocol_examples import public
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.config import schema
@@ -29,6 +29,8 @@ from patchswarm.protocol.wire.manifest import SERIAL_BITS, IssuedMembership, Iss
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.serialization import pack
 from patchswarm.protocol.wire.signatures import sign
+
+pytestmark = pytest.mark.virtual_clock
 
 STRANGER = Ed25519PrivateKey.generate()
 
@@ -86,7 +88,7 @@ def slow_state(monkeypatch):
     """The state is not read before the start, and then takes longer than the other objects."""
 
     async def read(*arguments, read=writer._read):
-        await asyncio.sleep(500 * MS)
+        await asyncio.sleep(0.5)
         return await read(*arguments)
 
     monkeypatch.setattr(writer, "WAIT_S", 0)
@@ -193,7 +195,6 @@ async def test_members_find_a_head_whose_disk_is_full(heads, monkeypatch):
 
 
 async def test_an_audit_repairs_the_object_without_reading_the_roster_again(heads, monkeypatch):
-    monkeypatch.setattr(head_address, "_AUDIT_S", 20 * MS)
     monkeypatch.setattr(roster, "remaining", remaining := mock.Mock(wraps=roster.remaining))
     async with heads.running() as head:
         path = heads.place.folder / head_address._path(head.driver.node)

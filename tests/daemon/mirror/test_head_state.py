@@ -9,7 +9,7 @@ from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.streams import read_tree
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.cli.cluster.keys import mirror_change
@@ -17,11 +17,10 @@ from patchswarm.daemon.client.errors import UnavailableError, UnknownVersionErro
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.errors import RefusedError, UnreachableError
 from patchswarm.daemon.history.checkout import CheckoutBuilder
-from patchswarm.daemon.mirror import audit
 from patchswarm.daemon.mirror.bucket import Bucket, BucketError
 from patchswarm.daemon.mirror.recovery_format import decrypt, encrypt
 from patchswarm.daemon.mirror.state import writer
-from patchswarm.daemon.pki import invites, state_barrier
+from patchswarm.daemon.pki import invites
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.pki.stored import open_catalog
 from patchswarm.daemon.pki.term import ReplacedError, Term
@@ -30,6 +29,8 @@ from patchswarm.daemon.sharded.job_order import JobOrder
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
+
+pytestmark = pytest.mark.virtual_clock
 
 
 async def job_number(head, name):
@@ -125,7 +126,7 @@ async def test_an_outage_of_the_store_is_told_and_costs_no_token(heads, capsys):
 
 
 @pytest.mark.parametrize("fault", ["unsigned", "renamed", "cut short"])
-async def test_no_old_token_is_admitted_until_the_heads_own_state_is_read(heads, fault, monkeypatch):
+async def test_no_old_token_is_admitted_until_the_heads_own_state_is_read(heads, fault):
     token = heads.invite(uses=3)
     heads.back_up()
     async with heads.running() as head:
@@ -137,7 +138,6 @@ async def test_no_old_token_is_admitted_until_the_heads_own_state_is_read(heads,
         own, context = head.identity, b"patchswarm head state 1\0"
         body = decrypt(path.read_bytes(), own.node_key, context)[64:]
         path.write_bytes(encrypt(bytes(64) + body, own.node_public_key, context) if fault == "unsigned" else b"x")
-    monkeypatch.setattr(state_barrier, "WAIT_S", 100 * MS)
     async with heads.restore().running() as head:
         await until(lambda: f"{path.name} is damaged" in "".join(head.node.service.node().problems))
         with pytest.raises(UnreachableError, match="mirror"):
@@ -182,7 +182,6 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
     async def not_retained(*_):
         raise UnknownVersionError("no longer retained")
 
-    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 100 * MS)
     async with heads.running() as head:
         history = head.node.service.history
         await history.pin(STREAM, await published(head, root, 0))

@@ -35,9 +35,7 @@ from patchswarm.daemon.mirror import audit, bucket, parts, reader, stream, trans
 from patchswarm.daemon.mirror.record import inherited_url, written_records
 from patchswarm.daemon.net.data.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
-from patchswarm.daemon.publish import heartbeat
 from patchswarm.protocol.errors import SealError
-from patchswarm.protocol.swarm import mirror_fallback
 from patchswarm.protocol.wire.manifest import MirrorRecord, Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.mirror_index import chunk_path, list_path, open_list
@@ -128,10 +126,10 @@ async def test_a_member_that_runs_hears_of_new_versions_when_it_is_cut_off(root,
             assert not list(cut_off.driver.swarm.connected())
 
 
+@pytest.mark.virtual_clock
 async def test_peers_are_asked_and_not_the_mirror_when_there_are_some(root, place, monkeypatch):
     head, member = await with_one_version(root, place)
     monkeypatch.setattr(reader.Reader, "_take", take := mock.AsyncMock())
-    monkeypatch.setattr(mirror_fallback, "PATIENCE_S", PATIENCE_S)
     async with Single(*head).running() as running, Single(*member).running() as linked:
         await until(lambda: any(linked.driver.swarm.connected()) and any(running.driver.swarm.connected()))
         take.reset_mock()
@@ -199,9 +197,8 @@ async def test_an_old_list_takes_nobody_back(root, place):
         assert cut_off.driver.swarm.gossip.head(STREAM).version == 2
 
 
+@pytest.mark.virtual_clock
 async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(root, place, monkeypatch):
-    monkeypatch.setattr(writer, "BEACON_S", 0.0)
-    monkeypatch.setattr(heartbeat, "EVERY_S", 50 * MS)
     head, member = await with_one_version(root, place)
     async with Single(*head).running(), dials_nobody(Single(*member), monkeypatch).running() as cut_off:
         known = cut_off.driver.swarm.gossip.beacons
@@ -509,10 +506,10 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
         await until(lambda: not head.node.service.node().problems and not trainer.node.service.node().problems)
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.parametrize("fault", ["hang", "fail"])
 async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, monkeypatch, fault):
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
-    monkeypatch.setattr(writer, "MAX_WAIT_S", 50 * MS)
     began, healed, delete = asyncio.Event(), asyncio.Event(), bucket.Bucket.delete
 
     async def faulty(self, paths):

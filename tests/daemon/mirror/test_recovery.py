@@ -20,7 +20,7 @@ from daemon.single import Single
 from local_fleet import free_port
 from msgspec.structs import replace
 from support.ranks.socket_ranks import LAYOUT, Ranks, steps
-from support.timing import MS, PATIENCE_S, until
+from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home
@@ -40,6 +40,8 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NotRetainedError
 
+pytestmark = pytest.mark.virtual_clock
+
 
 class Loss:
     """A head whose backup is from before it had a mirror or a stream."""
@@ -55,7 +57,7 @@ class Loss:
 
     def restored(self):
         shutil.rmtree(self.home.root)
-        backup.restore(self.root / "backup", self.home, {"mirror": {"url": self.place.write, "poll_s": 0.1}})
+        backup.restore(self.root / "backup", self.home, {"mirror": {"url": self.place.write}})
         return Single(self.home, Config.load(self.home)).running()
 
     async def revoke(self, head):
@@ -76,10 +78,7 @@ class Loss:
 
 @pytest.fixture
 def loss(root, place, monkeypatch):
-    monkeypatch.setattr(restore_guard, "WAIT_S", 1000 * MS)
-    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S)
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
-    monkeypatch.setattr(writer, "MAX_WAIT_S", 100 * MS)
     return Loss(root, place)
 
 
@@ -186,9 +185,7 @@ async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_ag
 
 
 @pytest.mark.parametrize("cause", ["no such directory", "is damaged"])
-async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(root, place, loss, monkeypatch, cause):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.0)
-    monkeypatch.setattr(restore_guard, "_SLACK_S", 1000 * MS)
+async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(root, place, loss, cause):
     await publish_more(loss.head, root, 0)
     if cause == "is damaged":
         ((path, intact),) = truncate_recovery_objects(place).items()
@@ -264,8 +261,6 @@ async def test_a_stream_that_was_made_again_is_unread_until_its_new_index_is_rea
 
 async def test_a_head_copies_no_version_below_its_high_water_mark(root, place, loss, monkeypatch):
     monkeypatch.setattr(backup, "note_signed", lambda catalog, stream, mark: catalog.raise_mark(stream, *mark))
-    monkeypatch.setattr(restore_guard, "SYNC_S", 0.0)
-    monkeypatch.setattr(restore_guard, "STALL_S", 0.0)
     await publish_more(loss.head, root, 0)
     with monkeypatch.context() as patched:
         refuse_puts(patched, "")
@@ -294,7 +289,6 @@ async def test_deleting_a_stream_frees_a_full_store(root, place, loss, monkeypat
         await until(lambda: head.driver.swarm.gossip.deleted == {STREAM: 2})
 
 
-@pytest.mark.usefixtures("frequent_listings")
 async def test_a_lost_recovery_object_is_written_again(root, place, loss):
     async with Single(*loss.head).running() as head:
         await mirrored_up_to(head, await published(head, root, 0))
@@ -337,7 +331,6 @@ async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root
 
     monkeypatch.setattr(WindowEncoder, "encode", fail_once)
     monkeypatch.setattr(bucket.Bucket, "put", flaky_put)
-    monkeypatch.setattr(writer, "STUCK_S", 100 * MS)
     async with Single(loss.home, Config.load(loss.home)).running() as head:
         await published(head, root, 0)
         (snapshot,) = head.driver.swarm.downloader.inventory.patches.values()
@@ -366,7 +359,6 @@ async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
         with Channel(head.config.local.socket, "s", 60) as channel:
             return channel.call(Begin(LAYOUT, "", [head.driver.node]), Granted).snapshot_due
 
-    monkeypatch.setattr(writer, "STUCK_S", 100 * MS)
     monkeypatch.setattr(writer, "upload_snapshot", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(assembly, "keep_step", lambda *_: asyncio.sleep(0))
     data, host_home = steps(), a_member(root, *loss.head, place, "host")
@@ -385,7 +377,9 @@ async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
             await host.committed("s", 2 if is_hosted else 1)
         mirror = session(head).writer._places["s"]
         stuck_s = mirror.stuck_s
-        await until(lambda: mirror.stuck_s > stuck_s + 500 * MS and len(list(head.driver.swarm.connected())) == 1)
+        await until(
+            lambda: mirror.stuck_s > stuck_s + writer.STUCK_S + 1 and len(list(head.driver.swarm.connected())) == 1
+        )
         assert await asyncio.to_thread(is_snapshot_due) == is_hosted
         refuse_puts(monkeypatch, "")
         await loss.revoke(head)  # the new key has to be written

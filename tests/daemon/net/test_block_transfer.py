@@ -4,9 +4,8 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from support.timing import MS, PATIENCE_S
+from support.timing import PATIENCE_S
 
-from patchswarm.daemon.net import block_transfer as module
 from patchswarm.daemon.net.block_transfer import SENT_AT_ONCE, SENT_EACH, BlockTransferDriver
 from patchswarm.daemon.net.data.priority import TrafficPriority
 from patchswarm.protocol.wire.messages import PIECE_BYTES
@@ -67,8 +66,8 @@ async def test_a_peer_that_stops_reading_blocks_no_other_peer(driver):
     holding.cancel()
 
 
-async def test_a_peer_that_stops_reading_is_disconnected(driver, monkeypatch):
-    monkeypatch.setattr(module, "DRAIN_S", 10 * MS)
+@pytest.mark.virtual_clock
+async def test_a_peer_that_stops_reading_is_disconnected(driver):
     deaf = Taker(1, takes=False)
     await send_all(driver, deaf, 1)
     assert deaf.closed

@@ -14,7 +14,6 @@ from support.storage.chunk_files import chunk_file, contents
 from support.streams import model, read_tree, write_tree
 from support.timing import MS, until
 
-from patchswarm.daemon.net import connection_pool as pool_module
 from patchswarm.daemon.net import peer as peers
 from patchswarm.daemon.net.connection_pool import ConnectionMonitor, ConnectionPool
 from patchswarm.daemon.net.data import congestion, uploader
@@ -141,12 +140,12 @@ async def test_a_chunk_of_the_wrong_size_closes_the_connection(head, member, roo
     assert cut
 
 
+@pytest.mark.virtual_clock
 async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root, monkeypatch):
     async def blocked(self, peer, offer):
         return None
 
     monkeypatch.setattr(ConnectionPool, "dial", blocked)
-    monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 50 * MS)
     ways = noting_ways(monkeypatch, head)
     async with member_of(head, root) as member:
         await travels(head, member, root)
@@ -154,9 +153,8 @@ async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root
         assert connections_of(member) == []
 
 
-async def test_broken_data_connections_are_replaced(head, member, root, monkeypatch):
-    monkeypatch.setattr(peers, "GROWTH_S", 20 * MS)
-    monkeypatch.setattr(peers, "REOFFER_S", 50 * MS)
+@pytest.mark.virtual_clock
+async def test_broken_data_connections_are_replaced(head, member, root):
     for connection in (broken := set(connections_of(head))):
         connection.close()
     await until(lambda: broken.isdisjoint(connections_of(head)))
@@ -310,17 +308,17 @@ async def test_a_connection_detects_when_its_buffers_limit_it(
     assert connection.is_capped == is_capped
 
 
-async def test_connections_are_polled_only_while_data_is_being_sent(monkeypatch):
-    monkeypatch.setattr(pool_module, "LOOK_S", MS)
+@pytest.mark.virtual_clock
+async def test_connections_are_polled_only_while_data_is_being_sent():
     looks = []
     connection = SimpleNamespace(watch=lambda: looks.append(1) or len(looks) % 5 != 0, is_sending=False)
     watch = ConnectionMonitor(lambda: [connection], TrafficPriority())
     running = asyncio.create_task(watch.run())
-    await asyncio.sleep(20 * MS)
+    await asyncio.sleep(10)
     assert looks == []
     watch.sent()
     await until(lambda: len(looks) == 5)
-    await asyncio.sleep(20 * MS)
+    await asyncio.sleep(10)
     assert len(looks) == 5
     watch.sent()
     await until(lambda: len(looks) == 10)

@@ -14,18 +14,11 @@ from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import UnreachableError
 from patchswarm.daemon.mirror import head_address
 from patchswarm.daemon.mirror.head_address import AddressReader
-from patchswarm.daemon.net import head_search
 from patchswarm.daemon.pki import enrollment
-from patchswarm.daemon.publish import restore_guard
 from patchswarm.protocol.wire.enrollment import decode_token
 from patchswarm.protocol.wire.manifest import Route
 
-
-@pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    monkeypatch.setattr(head_search, "TURN_S", 50 * MS)
-    monkeypatch.setattr(head_search, "RETRY_S", 100 * MS)
-    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
+pytestmark = pytest.mark.virtual_clock
 
 
 def invite(cluster, config=None):

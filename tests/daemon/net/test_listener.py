@@ -6,7 +6,7 @@ import socket
 
 import pytest
 from daemon.nodes import make_head, make_member
-from support.timing import MS, PATIENCE_S
+from support.timing import PATIENCE_S, takes
 
 from patchswarm.daemon.errors import InUseError
 from patchswarm.daemon.net import listener as module
@@ -41,8 +41,9 @@ class Port:
 
 
 @pytest.fixture
-async def port(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_BYTES_S", 3600)  # or it would close what a test expects to be closed at once
+async def port(tmp_path, monkeypatch, request):
+    if not request.node.get_closest_marker("virtual_clock"):
+        monkeypatch.setattr(module, "FIRST_BYTES_S", 3600)  # or it would close what must be closed at once
     made = Port(make_head(tmp_path / "head"))
     accepting = Listener(made.listening, made.head.identity.server_tls(), made.control, made.lane)
     made.accepting = accepting
@@ -110,31 +111,32 @@ async def test_garbage_is_disconnected_and_does_no_harm(port, tmp_path, said):
     assert await works(port, tmp_path)
 
 
-async def test_a_silent_client_is_disconnected(port, tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_BYTES_S", 100 * MS)
+@pytest.mark.virtual_clock
+async def test_a_silent_client_is_disconnected(port, tmp_path):
     reader, writer = await port.dial()
-    assert await closed(reader)
+    with takes(module.FIRST_BYTES_S):
+        assert await closed(reader)
     writer.close()
-    monkeypatch.undo()  # an honest handshake can take longer on a busy machine
     assert await works(port, tmp_path)
 
 
-async def test_an_endless_preamble_is_disconnected(port, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_BYTES_S", 100 * MS)
+@pytest.mark.virtual_clock
+async def test_an_endless_preamble_is_disconnected(port):
     reader, writer = await port.dial()
     writer.write(encode_preamble(LANE, KEY)[:20])
-    assert await closed(reader)
+    with takes(module.FIRST_BYTES_S):
+        assert await closed(reader)
     writer.close()
     assert port.lanes.empty()
 
 
-async def test_an_endless_handshake_is_disconnected(port, tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "FIRST_BYTES_S", 100 * MS)
+@pytest.mark.virtual_clock
+async def test_an_endless_handshake_is_disconnected(port, tmp_path):
     reader, writer = await port.dial()
     writer.write(b"\x16\x03\x01\x02\x00\x01")
-    assert await closed(reader)
+    with takes(module.FIRST_BYTES_S):
+        assert await closed(reader)
     writer.close()
-    monkeypatch.undo()
     assert await works(port, tmp_path)
 
 

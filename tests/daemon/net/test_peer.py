@@ -385,18 +385,16 @@ async def test_a_data_connection_that_opens_while_its_peer_is_closing_is_closed(
     assert wire.peer.lanes == []
 
 
-async def test_a_peer_whose_data_connections_broke_is_offered_another(monkeypatch):
-    monkeypatch.setattr(module, "GROWTH_S", 10 * MS)
-    monkeypatch.setattr(module, "REOFFER_S", 20 * MS)
+@pytest.mark.virtual_clock
+async def test_a_peer_whose_data_connections_broke_is_offered_another():
     wire = await Wire(None).open()
     async with asyncio.timeout(PATIENCE_S):
         assert await wire.owner.offers.get() is wire.peer
     await wire.close()
 
 
-async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them(monkeypatch):
-    monkeypatch.setattr(module, "GROWTH_S", 10 * MS)
-    monkeypatch.setattr("patchswarm.daemon.net.data.pool_size.TRIAL_S", 30 * MS)
+@pytest.mark.virtual_clock
+async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them():
     wire = await Wire("host:1").open()
     connection = FakeConnection(wire.peer)
     connection.is_full = connection.path_is_full = True
@@ -411,7 +409,7 @@ async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them(m
     for request in range(3):
         wire.peer.uploader.serve(request, NAME, secure=False)
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(100 * MS):
+        async with asyncio.timeout(4):
             await wire.hear()
     connection.path_is_full = False  # until now, more connections would have added nothing
     assert await wire.hear() == Widen()

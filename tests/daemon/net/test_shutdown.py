@@ -8,7 +8,7 @@ import pytest
 from daemon.nodes import free_port
 from daemon.single import head_of, member_of
 from support.checkpoints import files_of, model, write
-from support.timing import MS, PATIENCE_S, until
+from support.timing import PATIENCE_S, takes, until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net import peers
@@ -55,19 +55,19 @@ async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_
             assert files_of(slot.path) == files_of(directory)
 
 
-async def test_a_node_without_transfers_stops_at_once(root, monkeypatch):
-    monkeypatch.setattr(peers, "LEAVE_S", 3600.0)  # waiting for it would exceed the test's time limit
+@pytest.mark.virtual_clock
+async def test_a_node_without_transfers_stops_at_once(root):
     async with head_of(root) as head, member_of(head, root) as member:
         await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
         heard = note_messages(head)
-        await member.stop()
+        with takes(0, peers.LEAVE_S / 4):
+            await member.stop()
         await until(lambda: Bye("stopping") in heard and not head.driver.peers.by_number)
 
 
-async def test_after_its_bye_a_node_lets_the_peer_close_first(root, monkeypatch):
+@pytest.mark.virtual_clock
+async def test_after_its_bye_a_node_lets_the_peer_close_first(root):
     """Otherwise a peer that is writing would find the connection reset and never read the Bye."""
-    monkeypatch.setattr("patchswarm.daemon.net.peer.HANG_UP_S", PATIENCE_S)
-    monkeypatch.setattr(peers, "LEAVE_S", PATIENCE_S)
     closed = []
 
     def note_close(name, node):
@@ -88,8 +88,8 @@ async def test_after_its_bye_a_node_lets_the_peer_close_first(root, monkeypatch)
         assert closed[0] == "head"
 
 
-async def test_a_peer_that_stops_reading_does_not_delay_shutdown(root, tmp_path, monkeypatch):
-    monkeypatch.setattr(peers, "LEAVE_S", 300 * MS)
+@pytest.mark.virtual_clock
+async def test_a_peer_that_stops_reading_does_not_delay_shutdown(root, tmp_path):
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(64 * MIB)})
     async with head_of(root) as head, member_of(head, root) as member:
         member.driver.peers.chunk_io.set_limits(Limits(download=64 * 1024))  # reads next to nothing

@@ -15,7 +15,6 @@ import pytest
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.nodes import UTC_NOW, Head, free_port, listening, make_head, make_member
-from support.timing import MS
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
@@ -141,8 +140,8 @@ async def test_what_the_head_tells_of_besides_is_kept_for_the_daemon_to_judge(he
     catalog.close()
 
 
+@pytest.mark.virtual_clock
 async def test_a_head_that_stays_on_the_line_after_its_welcome_is_hung_up_on(head, home, monkeypatch):
-    monkeypatch.setattr(enrollment, "TAIL_TIMEOUT_S", 50 * MS)
     issuer, stays = Issuer.of(head.home, head.identity, head.config), asyncio.Event()
 
     async def answer(reader, writer):
@@ -293,8 +292,8 @@ async def test_a_head_that_speaks_something_else_is_named(head, home):
         assert "patchswarm head" in await refused(invite(head), home, UnreachableError)
 
 
-async def test_a_head_that_says_nothing_is_given_up_on(head, home, monkeypatch):
-    monkeypatch.setattr(enrollment, "EXCHANGE_TIMEOUT_S", 100 * MS)
+@pytest.mark.virtual_clock
+async def test_a_head_that_says_nothing_is_given_up_on(head, home):
 
     async def silence(reader, _writer):
         await reader.read()
@@ -483,8 +482,8 @@ async def test_garbage_gets_no_answer(head, send):
         await enrollment.join(invite(head), Home.at(head.home.root.parent / "next"), site="b")  # the head is still well
 
 
-async def test_a_stranger_that_trickles_is_hung_up_on(head, monkeypatch):
-    monkeypatch.setattr(enrollment, "EXCHANGE_TIMEOUT_S", 100 * MS)
+@pytest.mark.virtual_clock
+async def test_a_stranger_that_trickles_is_hung_up_on(head):
     async with serving(head):
         assert await stranger(head, b"\x00\x00", end=False) in {b"", None}
 

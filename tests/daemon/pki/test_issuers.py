@@ -13,13 +13,13 @@ from daemon.single import Single, member_of
 from local_fleet import Node
 from msgspec.structs import replace
 from support.released import released_command
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.pki import ca, identity, invites, issuers, renewal
+from patchswarm.daemon.pki import ca, identity, invites, issuers
 from patchswarm.daemon.pki.stored import read_gossip
 from patchswarm.protocol.gossip import topology
 from patchswarm.protocol.gossip.membership import Members
@@ -138,9 +138,9 @@ async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, 
         await join(root / "x", token, "--address", one.config.node.listen)
 
 
+@pytest.mark.virtual_clock
 async def test_a_node_without_an_issuer_among_its_neighbors_is_renewed(head, root, monkeypatch):
     monkeypatch.setattr(topology.Topology, "wanted", lambda _, **__: set())
-    monkeypatch.setattr(renewal, "ASK_EVERY_S", 200 * MS)
     async with member_of(head, root, "relay", listen=f"127.0.0.1:{free_port()}") as relay:
         monkeypatch.setattr(relay, "identity", head.identity)  # the CA signs for `far`, whose only seed is the relay
         async with member_of(relay, root, "far", enrolled=UTC_NOW - dt.timedelta(days=70)) as far:

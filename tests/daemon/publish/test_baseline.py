@@ -18,7 +18,7 @@ from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import UnknownVersionError, VersionNotReadyError
 from patchswarm.daemon.publish import bases, version_encoder
-from patchswarm.daemon.replica import read_gate, schedule
+from patchswarm.daemon.replica import read_gate
 from patchswarm.daemon.replica.bootstrap import Bootstrap
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
@@ -103,13 +103,13 @@ async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, mo
             assert not rig.patches(Route.FULL)
 
 
+@pytest.mark.virtual_clock
 async def test_a_failed_rebuild_from_the_base_is_reported_and_hashes_the_base_once(rig, monkeypatch):
     async with rig.running():
         for number in range(2):
             await rig.step(register_only=not number)
         lost = rig.slots.current().path
     shutil.rmtree(lost)
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 50 * MS)
     monkeypatch.setattr(bases, "verify_base", verify := Mock(wraps=bases.verify_base))
     rebuild = VersionBuilder.rebuild
     monkeypatch.setattr(VersionBuilder, "rebuild", failing := Mock(side_effect=NoSpaceError("the disk is full")))

@@ -6,7 +6,7 @@ import time
 import pytest
 from support.daemons.homes import STREAM, Cluster
 from support.streams import model
-from support.timing import MS, PATIENCE_S, until
+from support.timing import until
 
 from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config.home import Home
@@ -19,20 +19,9 @@ from patchswarm.protocol.scheduler.chunk_picker import Requester
 from patchswarm.protocol.swarm.effects import Dial
 from patchswarm.protocol.wire.manifest import Route
 
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    """Let a publish wait for the evidence however long a head takes to store it."""
-    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S / 2)
+pytestmark = pytest.mark.virtual_clock
 
 
-@pytest.fixture
-def impatient(monkeypatch):
-    for name, seconds in ("SYNC_S", 100 * MS), ("WAIT_S", 0), ("_SLACK_S", 400 * MS):
-        monkeypatch.setattr(restore_guard, name, seconds)
-
-
-@pytest.mark.usefixtures("impatient")
 async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
     async def refuses(reason, *calls):
         await until(lambda: reason in cluster.problems())
@@ -54,7 +43,7 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
         await cluster.restore(file)
 
         head, cluster.homes["new"] = cluster.head, Home.at(root / "new")
-        await until(lambda: time.time() > file.stat().st_mtime + 1.1)  # certificates count whole seconds
+        await asyncio.sleep(1.1)  # certificates count whole seconds
         token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
         await enrollment.join(token, cluster.homes["new"], site="b", listen="")
         await cluster.start("new")
@@ -87,7 +76,6 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("impatient")
 async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_the_next_version_heals(root):
     async with Cluster(root) as cluster:
         await cluster.join("lagging")
@@ -116,8 +104,6 @@ async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_
 
 
 async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root, monkeypatch):
-    monkeypatch.setattr(restore_guard, "WAIT_S", 1000 * MS)
-    monkeypatch.setattr(restore_guard, "SYNC_S", 500 * MS)
     async with Cluster(root) as cluster:
         await cluster.join("host")
         await cluster.served("host", (await cluster.publish(model(1))).version)
@@ -137,8 +123,7 @@ async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root
 
 
 @pytest.mark.extended
-async def test_the_head_of_a_sharded_stream_downloads_no_copy(root, monkeypatch):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 500 * MS)
+async def test_the_head_of_a_sharded_stream_downloads_no_copy(root):
     async with Cluster(root) as cluster:
         await cluster.join("trainer")
         await cluster.join("host")
@@ -181,8 +166,6 @@ async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_i
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not_come_back(root, monkeypatch, arrives):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
-    monkeypatch.setattr(restore_guard, "_METADATA_STALL_S", PATIENCE_S if arrives else 200 * MS)
     async with Cluster(root) as cluster:
         trainer = await cluster.join("trainer")
         for step in range(3):
@@ -198,7 +181,7 @@ async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not
         await cluster.restore(await cluster.backup())
         await until(lambda: len(cluster.head.driver.view.with_metadata(STREAM)) == 2)
         if arrives:
-            asyncio.get_running_loop().call_later(1500 * MS, withheld.clear)
+            asyncio.get_running_loop().call_later(restore_guard.SYNC_S + 1.5, withheld.clear)
         await cluster.publish_sharded(model(1, 3), idle=1)
         kinds = {each.kind for each in cluster.head.driver.swarm.gossip.routes(STREAM) if each.version == 4}
         assert kinds == ({Route.STEP} if arrives else {Route.STEP, Route.FULL})
@@ -209,8 +192,6 @@ async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not
 async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_manifest_is_late(
     root, monkeypatch, arrives
 ):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 100 * MS)
-    monkeypatch.setattr(restore_guard, "WAIT_S", PATIENCE_S if arrives else 200 * MS)
     async with Cluster(root) as cluster:
         await cluster.join("host")
         await cluster.served("host", (await cluster.publish(model(1))).version)
@@ -224,7 +205,7 @@ async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_mani
         gossip = cluster.head.driver.swarm.gossip
         await until(lambda: gossip.announced(second))
         if arrives:
-            asyncio.get_running_loop().call_later(1500 * MS, withheld.clear)
+            asyncio.get_running_loop().call_later(restore_guard.SYNC_S + 1.5, withheld.clear)
         assert (await cluster.publish(model(1, 2))).version == 3
         assert (gossip.head(STREAM).parent == second) == arrives
         assert await cluster.served("host", 3) == model(1, 2)

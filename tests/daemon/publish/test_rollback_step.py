@@ -5,10 +5,9 @@ import pytest
 from daemon.single import member_of
 from support.daemons.homes import STREAM, Cluster
 from support.streams import model, read_tree, safetensors_bytes, write_tree
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm.daemon.pki import rotation
-from patchswarm.daemon.publish import restore_guard
 from patchswarm.daemon.publish.rollback import RollbackStep
 
 
@@ -34,9 +33,9 @@ async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root)
         assert read_tree((await host.committed("s", 3)).path) == wanted
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.extended
-async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(root, monkeypatch):
-    monkeypatch.setattr(restore_guard, "SYNC_S", 500 * MS)
+async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(root):
     async with Cluster(root) as cluster:
         await cluster.join("trainer")
         host = await cluster.join("host")

@@ -14,7 +14,7 @@ from daemon.nodes import Head, make_head, make_member
 from daemon.single import Single, head_of
 from structlog.testing import CapturingLogger
 from support.streams import model, read_tree, write_tree
-from support.timing import MS, PATIENCE_S, until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import snapshots
@@ -102,8 +102,8 @@ async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is
         assert "cumulative patch" in error
 
 
+@pytest.mark.virtual_clock
 async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_there_is(root, monkeypatch):
-    monkeypatch.setattr(snapshots, "RETRY_S", 50 * MS)
     made = make_head(root / "head")
     config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=0, full_every=3)})
     async with Single(made.home, config).running() as head:
@@ -120,7 +120,7 @@ async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_th
         for steps in range(WINDOW // 2):
             last = await published(head, root, steps)
         await until(lambda: last.full_bytes in asked)
-        await head.node._anchors[STREAM].wait()  # an attempt for an earlier version must not get the room
+        await asyncio.sleep(1)  # an attempt for an earlier version must not get the room
         assert fulls(head) == [1]
         room = last.full_bytes
         await until(lambda: fulls(head) == [1, last.slot.version])

@@ -149,8 +149,8 @@ async def test_a_flipped_bit_on_the_head_does_not_reach_the_sums(root, slots, tw
             await publish(head, root, every_kind(step))
 
 
-async def test_recreated_metadata_has_the_sums(head, root, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.publish.lost_metadata.GRACE_S", 0.0)
+@pytest.mark.virtual_clock
+async def test_recreated_metadata_has_the_sums(head, root):
     await publish(head, root, tree := every_kind(0))
     shutil.rmtree(head.store.root)
     async with member_of(head, root) as member:

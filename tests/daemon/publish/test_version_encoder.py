@@ -372,10 +372,10 @@ async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head
             assert read_tree((await member.committed(STREAM, step + 1)).path) == model(1, step)
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.extended
 @pytest.mark.parametrize("steps", [0, 1])
-async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root, steps, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.publish.lost_metadata.GRACE_S", 0.0)
+async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root, steps):
     await publish(head, root, 0)
     shutil.rmtree(head.store.root)
     if steps:

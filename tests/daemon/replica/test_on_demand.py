@@ -147,11 +147,9 @@ async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
     assert (len(pair.replica.pending.steps), pair.replica.rebuilds.next_chain()) == (2, None)
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.parametrize("is_behind", [False, True])
-async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(
-    root, monkeypatch, is_behind
-):
-    monkeypatch.setattr(rebuilds, "_METADATA_WAIT_S", PATIENCE_S)
+async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(root, is_behind):
     async with head_of(root, slots=1) as head:
         async with member_of(head, root) as host:
             pair = Pair(head, host, root)
@@ -273,9 +271,9 @@ async def test_a_damaged_slot_under_pending_steps_reaches_no_reader(pair):
     assert await pair.read() == 3
 
 
-async def test_a_pending_patch_that_gives_wrong_bytes_is_put_in_doubt_and_reaches_no_reader(pair, monkeypatch):
+@pytest.mark.virtual_clock
+async def test_a_pending_patch_that_gives_wrong_bytes_is_put_in_doubt_and_reaches_no_reader(pair):
     await pair.step(3)
-    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 100 * MS)
     pair.replica.builder._matches = lambda *_: False
     with pytest.raises(SlotsBusyError, match="cannot be rebuilt now"):
         await pair.read()

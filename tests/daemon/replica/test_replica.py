@@ -9,10 +9,10 @@ import time
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import Single, head_of, member_of
+from daemon.single import Single, head_of
 from support.protocol.versions import Publisher
 from support.streams import model, read_tree, write_tree
-from support.timing import MS, PATIENCE_S, until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.net.node_record import OwnRecord
 from patchswarm.daemon.publish import version_encoder
@@ -27,14 +27,6 @@ from patchswarm.storage.slots.leasing import Leases
 from patchswarm.storage.slots.manager import StreamSlots
 
 STREAM = "qwen"
-
-
-@pytest.fixture
-async def member(head, root, monkeypatch):
-    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 200 * MS)
-    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 200 * MS)
-    async with member_of(head, root) as running:
-        yield running
 
 
 async def travels(head, member, root, steps):
@@ -112,6 +104,7 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root)
     assert applied == list(range(2, steps + 2))
 
 
+@pytest.mark.virtual_clock
 async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -122,6 +115,7 @@ async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head
     assert following.bad == set(), "the patch was not at fault"
 
 
+@pytest.mark.virtual_clock
 async def test_truncated_slots_do_not_block_the_next_version(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -131,6 +125,7 @@ async def test_truncated_slots_do_not_block_the_next_version(head, member, root)
     assert member.driver.swarm.downloader.planner.following[STREAM].bad == set(), "the patch was not at fault"
 
 
+@pytest.mark.virtual_clock
 async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, member, root):
     first = await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -141,6 +136,7 @@ async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, membe
     await twin_made(member, 2)
 
 
+@pytest.mark.virtual_clock
 async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(head, member, root, monkeypatch):
     await travels(head, member, root, 0)
     await twin_made(head, 1)
@@ -161,11 +157,12 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
     assert step.target == made.slot.manifest
     tried = len([legs for legs in rebuilds if legs[0][0].attempt == attempt])
     member.node.replicas[STREAM].schedule.slot_freed()
-    await asyncio.sleep(500 * MS)  # twice the retry delay
+    await asyncio.sleep(2 * schedule.FAILURE_RETRY_S)
     assert len([legs for legs in rebuilds if legs[0][0].attempt == attempt]) == tried
     assert not any(slot.withdrawn for slot in slots_of(member, 1))
 
 
+@pytest.mark.virtual_clock
 async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, member, root):
     await travels(head, member, root, 0)
     lease = await member.node.service.lease(STREAM, 1, 600.0)
@@ -183,10 +180,10 @@ async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, mem
     await member.node.service.release(STREAM, held.lease)
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("removed", ["*", "v*"])
-async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, root, monkeypatch, removed):
-    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 50 * MS)
+async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, root, removed):
     await travels(head, member, root, 0)
     for each in (head, member):
         await twin_made(each, 1)
@@ -242,9 +239,8 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
 # -- what must not end the daemon ----------------------------------------------------------------------------
 
 
+@pytest.mark.virtual_clock
 async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, root, monkeypatch):
-    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 10 * MS)
-    monkeypatch.setattr(maintenance, "RETENTION_S", 10 * MS)
     await published(head, root, 0)
     failures = []
 
@@ -255,7 +251,8 @@ async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, r
     with monkeypatch.context() as patch:
         patch.setattr(Leases, "expire", failing)
         patch.setattr("patchswarm.daemon.replica.upkeep.retention.delete_chunks", failing)
-        await until(lambda: len(failures) > 3)
+        await asyncio.sleep(maintenance.RETENTION_S + 1)
+    assert len(failures) > 3
     made = await published(head, root, 1)
     assert made.slot.version == 2
 

@@ -5,7 +5,7 @@ from daemon.single import Single, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of
 from support.streams import model, write_tree
-from support.timing import MS, PATIENCE_S, until
+from support.timing import PATIENCE_S, until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError
@@ -14,6 +14,8 @@ from patchswarm.daemon.config.schema import NOT_SERVED, Streams
 from patchswarm.daemon.service import served_streams, stream_lifecycle
 from patchswarm.daemon.service.served_streams import LINGER_S, ServedStreams
 from patchswarm.protocol.gossip.presence import downloads
+
+pytestmark = pytest.mark.virtual_clock
 
 
 def serving(*streams):
@@ -28,11 +30,8 @@ async def publish(head, root, number, *streams):
 
 
 @pytest.fixture
-async def following(member, monkeypatch):
+async def following(member):
     """Start the member again with this `streams.follow`."""
-    monkeypatch.setattr(stream_lifecycle, "CHECK_S", 20 * MS)
-    monkeypatch.setattr(served_streams, "LINGER_S", 0.0)
-    monkeypatch.setattr(served_streams, "START_S", 0.0)
     await member.stop()
 
     def start(*follow, **storage):
@@ -151,8 +150,7 @@ async def test_a_host_adds_what_it_carries_and_keeps_its_exclusions(head, root, 
         assert host.driver.swarm.settings.follow == ("llama", "qwen")
 
 
-async def test_a_routers_own_node_holds_up_no_barrier(head, root, monkeypatch):
-    monkeypatch.setattr(served_streams, "START_S", 0.0)
+async def test_a_routers_own_node_holds_up_no_barrier(head, root):
     await publish(head, root, 1, "qwen")
     head.node.service.hosts.register("g", serving("qwen"))
     async with member_of(head, root) as router, AsyncClient(head.config.local.socket) as client:

@@ -103,9 +103,9 @@ async def test_a_node_encodes_only_what_the_head_granted_it(head, member):
     await asyncio.to_thread(refusals)
 
 
+@pytest.mark.virtual_clock
 @pytest.mark.parametrize(("others", "reason"), [(1, "head's cluster"), (64, "the limit is 64")])
-async def test_unknown_and_too_many_nodes_are_refused_before_anything_is_encoded(head, monkeypatch, others, reason):
-    monkeypatch.setattr("patchswarm.daemon.service.tensors.sharded_session._SETTLE_S", 0)
+async def test_unknown_and_too_many_nodes_are_refused_before_anything_is_encoded(head, others, reason):
 
     def begin():
         with connect(head) as leader:

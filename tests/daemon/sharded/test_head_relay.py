@@ -6,17 +6,12 @@ import contextlib
 import pytest
 from daemon.single import member_of
 from support.ranks.socket_ranks import Ranks, steps
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm.daemon.replica import bootstrap
-from patchswarm.protocol.scheduler import head_relay, plans
+from patchswarm.protocol.scheduler import head_relay
 
-
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    monkeypatch.setattr(head_relay, "ISOLATED_S", 0)
-    monkeypatch.setattr(plans, "CONNECT_GRACE_S", 0)
-    monkeypatch.setattr(bootstrap, "LOOK_S", 20 * MS)
+pytestmark = pytest.mark.virtual_clock
 
 
 async def publish(head, trainer, data):

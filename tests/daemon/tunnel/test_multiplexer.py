@@ -8,7 +8,7 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from support.timing import MS, until
+from support.timing import until
 
 from patchswarm.daemon.tunnel import multiplexer
 from patchswarm.daemon.tunnel.multiplexer import Tunnel
@@ -159,18 +159,13 @@ async def test_connections_beyond_the_limit_are_refused(link, monkeypatch):
     assert (await reader.read()).startswith(b"HTTP/1.1 503 ")
 
 
-@pytest.fixture
-def impatient(monkeypatch):
-    monkeypatch.setattr(multiplexer, "PING_S", 20 * MS)
-
-
-async def test_a_silent_tunnel_is_closed_with_its_connections(impatient, link, monkeypatch):
+@pytest.mark.virtual_clock
+async def test_a_silent_tunnel_is_closed_with_its_connections(link, monkeypatch):
     (client_in, _), _ = await link.connect()
     monkeypatch.setattr(link.host, "_flush", lambda: None)
     monkeypatch.setattr(link.host, "_heard_s", float("inf"))
     link.raw.transport.pause_reading()
-    monkeypatch.setattr(multiplexer, "SILENCE_S", 0.1)
-    assert await link.runs[1] == "nothing received for 0.1 s"
+    assert await link.runs[1] == "nothing received for 20 s"
     assert await client_in.read() == b""
 
 
