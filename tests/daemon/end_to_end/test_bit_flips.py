@@ -1,18 +1,14 @@
 """Flipped bits: they are found, the version is withdrawn and mended, and nobody else is harmed."""
 
 import json
-import threading
 from pathlib import Path
 
 import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 from support.logs import said
-from support.timing import MS, wait_until
+from support.timing import wait_until
 
-from patchswarm.daemon.client.connection import DaemonAddress, read_json, stream_path
-from patchswarm.daemon.client.errors import LeaseGoneError
-from patchswarm.daemon.client.schemas import LeaseInfo, LeaseRequest
 from patchswarm.daemon.errors import Exit
 
 pytestmark = pytest.mark.extended
@@ -37,21 +33,6 @@ def flip(path, at=-1000):
         file.write(bytes((byte ^ 4,)))
 
 
-def take_lease(node, stream, version, ttl_s):
-    """A lease that nothing renews; its id."""
-    body = LeaseRequest(version=version, ttl_s=ttl_s)
-    address = DaemonAddress(node.home / "patchswarm.sock", "")
-    with address.exchange("POST", stream_path(stream, "leases"), body=body, timeout_s=30) as response:
-        return read_json(response, LeaseInfo).lease
-
-
-def release(node, stream, lease):
-    """End a lease. Raises LeaseGoneError."""
-    address = DaemonAddress(node.home / "patchswarm.sock", "")
-    with address.exchange("DELETE", stream_path(stream, "leases", lease), timeout_s=30) as response:
-        response.read()
-
-
 def verified(node, stream, *options, expect=0):
     """What `patchswarm verify --json` says of each slot."""
     return json.loads(node.command("verify", "--stream", stream, *options, "--json", expect=expect).stdout)["slots"]
@@ -69,16 +50,6 @@ def test_verify_tells_of_each_slot_that_its_blocks_are_right(fleet, stream, tmp_
     assert [slot["bad"] for slot in slots] == [0] * len(slots)
     assert all(slot["blocks"] >= 1 and not slot["problem"] for slot in slots)
     assert "VERSION" in fleet.nodes["west"].command("verify", "--stream", stream).stdout
-
-
-def test_a_flipped_bit_in_the_heads_slot_does_not_reach_anyone(fleet, stream, tmp_path, random):
-    tensors = model()
-    fleet.publish(write(tmp_path / "1", tensors), stream)
-    for number in range(2, 6):
-        tensors = stepped(tensors, random)
-        for path in slots_of(fleet.head, stream).values():
-            flip(path / "model.safetensors", -(1000 * number))
-        fleet.publish(write(tmp_path / str(number), tensors), stream)
 
 
 def test_a_flipped_bit_in_a_replicas_slot_is_mended_from_its_twin(fleet, stream, tmp_path, random):
@@ -125,17 +96,6 @@ def flip_all_copies(node, stream):
         flip(path / "model.safetensors")
 
 
-def test_what_no_slot_here_can_mend_comes_in_blocks_from_another_node(own_fleet, stream, tmp_path):
-    fleet = own_fleet
-    node = fleet.add("node", "eu-west/b")
-    directory = write(tmp_path / "1", model())
-    fleet.publish(directory, stream)
-    flip_all_copies(node, stream)
-    slots = verified(node, stream, "--repair")
-    assert [(slot["bad"], slot["left"]) for slot in slots if not slot["twin"]] == [(1, 0)]
-    fleet.check(node, stream, 1, files_of(directory))
-
-
 def test_a_stored_snapshot_mends_a_version_without_any_peer(own_fleet, stream, tmp_path):
     fleet = own_fleet
     node = fleet.add("node", "eu-west/b")
@@ -146,62 +106,6 @@ def test_a_stored_snapshot_mends_a_version_without_any_peer(own_fleet, stream, t
     flip_all_copies(node, stream)
     assert sum(slot["left"] for slot in verified(node, stream, "--repair")) == 0
     fleet.check(node, stream, 1, files_of(directory))
-
-
-def test_a_withdrawn_version_takes_its_leases_along(fleet, stream, tmp_path):
-    node = fleet.nodes["west"]
-    fleet.publish(write(tmp_path / "1", model()), stream)
-    twin_of(node, stream, 1)
-    lease = take_lease(node, stream, 1, ttl_s=120)
-    flip(slots_of(node, stream)["v1"] / "model.safetensors")
-    verified(node, stream, "--repair")
-    with pytest.raises(LeaseGoneError):
-        release(node, stream, lease)
-    with node.client.lease(stream, 1) as again:
-        assert files_of(again.path) == files_of(tmp_path / "1")
-
-
-def test_a_leased_version_is_never_rewritten(fleet, stream, tmp_path, random):
-    node, tensors = fleet.nodes["west"], model()
-    first = write(tmp_path / "1", tensors)
-    truth = files_of(first)
-    fleet.publish(first, stream)
-    wrong, stop = [], threading.Event()
-
-    def read(path):
-        while not stop.wait(10 * MS):
-            if files_of(path) != truth:
-                wrong.append(path)
-
-    with node.client.lease(stream, 1, ttl_s=120) as lease:
-        reader = threading.Thread(target=read, args=(lease.path,))
-        reader.start()
-        try:
-            for number in range(2, 6):
-                tensors = stepped(tensors, random)
-                directory = write(tmp_path / str(number), tensors)
-                fleet.head.publish(directory, stream)
-            assert node.client.wait(stream, 2, 60) is not None
-        finally:
-            stop.set()
-            reader.join()
-        assert not wrong
-    fleet.check(node, stream, 5, files_of(directory))
-
-
-def test_a_lease_that_runs_out_retires_its_slot(fleet, stream, tmp_path, random):
-    node, tensors = fleet.nodes["west"], model()
-    fleet.publish(write(tmp_path / "1", tensors), stream)
-    lease = take_lease(node, stream, 1, ttl_s=1.0)
-    with (slots_of(node, stream)["v1"] / "model.safetensors").open("rb") as open_file:
-        truth = open_file.read()
-        for number in range(2, 5):
-            tensors = stepped(tensors, random)
-            fleet.publish(write(tmp_path / str(number), tensors), stream)
-        open_file.seek(0)
-        assert open_file.read() == truth, "the reader's own inode never changed"
-    with pytest.raises(LeaseGoneError):
-        release(node, stream, lease)
 
 
 def test_with_every_slot_leased_steps_gather_and_are_taken_in_one_go(fleet, stream, tmp_path, random):

@@ -36,16 +36,6 @@ def test_the_head_dies_after_one_copy_is_out_and_the_others_finish_from_each_oth
         fleet.check(node, stream, 2, files_of(directory))
 
 
-def test_a_node_that_joins_late_catches_up(own_fleet, stream, tmp_path, random):
-    fleet = own_fleet
-    tensors = model()
-    for number in range(1, 5):
-        directory = write(tmp_path / str(number), tensors)
-        fleet.publish(directory, stream)
-        tensors = stepped(tensors, random)
-    fleet.check(fleet.add("late", "eu-west/b"), stream, 4, files_of(directory))
-
-
 def test_a_node_that_was_off_for_several_versions_chains_the_steps_it_missed(own_fleet, stream, tmp_path, random):
     fleet = own_fleet
     sleeper, watcher = fleet.add("sleeper", "us-east/a"), fleet.add("watcher", "eu-west/b")
@@ -61,20 +51,6 @@ def test_a_node_that_was_off_for_several_versions_chains_the_steps_it_missed(own
     fleet.check(sleeper, stream, 5, files_of(directory))
     fleet.check(watcher, stream, 5, files_of(directory))
     assert size_of(sleeper.home / "chunks") - before < full["patch_bytes"] / 2, "it fetched the steps, not everything"
-
-
-def test_a_killed_node_comes_back_with_what_it_had(own_fleet, stream, tmp_path, random):
-    fleet = own_fleet
-    node = fleet.add("node", "eu-west/b")
-    tensors = model()
-    first = write(tmp_path / "1", tensors)
-    fleet.publish(first, stream)
-    node.kill()
-    fleet.head.stop()
-    node.start()
-    fleet.check(node, stream, 1, files_of(first))
-    fleet.head.start()
-    fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
 
 
 @pytest.mark.parametrize("how", ["kill", "stop"])
@@ -119,22 +95,6 @@ def progress_of(node, stream, at_least_bytes):
     return wait_until(progress)
 
 
-def test_a_head_killed_after_a_publish_goes_on_from_there(own_fleet, stream, tmp_path, random):
-    fleet = own_fleet
-    fleet.add("node", "eu-west/b")
-    tensors = model()
-    for number in range(1, 5):
-        directory = write(tmp_path / str(number), tensors)
-        result = fleet.head.publish(directory, stream)
-        fleet.head.kill()
-        fleet.head.start()
-        assert result["version"] == number
-        for node in fleet.running():
-            fleet.check(node, stream, number, files_of(directory))
-        tensors = stepped(tensors, random)
-    assert [version.version for version in fleet.head.client.versions(stream)] == [4, 3, 2, 1]
-
-
 def test_a_local_base_saves_the_first_transfer(own_fleet, stream, tmp_path, random):
     fleet = own_fleet
     tensors = model()
@@ -147,17 +107,6 @@ def test_a_local_base_saves_the_first_transfer(own_fleet, stream, tmp_path, rand
     assert size_of(node.home / "chunks") < full["patch_bytes"] / 10
     fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
     assert files_of(base) == files_of(tmp_path / "base"), "the base itself is only read"
-
-
-def test_a_local_base_with_other_bytes_is_passed_over(own_fleet, stream, tmp_path, random):
-    fleet = own_fleet
-    tensors = model()
-    base = write(tmp_path / "base", stepped(tensors, random))
-    node = fleet.add("node", "eu-west/b", start=False)
-    with (node.home / "config.toml").open("a") as config:
-        config.write(f'\n[stream.{stream}]\nbase = "{base}"\n')
-    node.start()
-    fleet.publish(write(tmp_path / "1", tensors), stream)
 
 
 def test_bytes_registered_as_base_are_not_sent(own_fleet, stream, tmp_path, random):

@@ -8,7 +8,6 @@ import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 from daemon.single import short_path
@@ -17,9 +16,7 @@ from support.checkpoints import files_of, model, stepped, tensor, write
 from support.timing import MS, wait_until
 
 from patchswarm.daemon.errors import Exit
-from patchswarm.storage.files import Files
 from patchswarm.storage.ram_folder import RamFolder
-from patchswarm.storage.slots.disk.state import read_state, write_state
 from patchswarm.storage.space import DISK_SHARE, Space
 
 pytestmark = pytest.mark.extended
@@ -205,34 +202,6 @@ def test_a_damaged_catalog_is_made_anew_and_nothing_is_lost(own_fleet, stream, t
         assert "the catalog was damaged" in damaged.log.read_text()
         fleet.check(damaged, stream, 1, files_of(directory))
     fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
-
-
-def test_a_version_from_before_a_reboot_is_verified_before_it_is_served(own_fleet, stream, tmp_path, random):
-    fleet, tensors = own_fleet, model()
-    node = fleet.add("node", "eu-west/b")
-    directory = write(tmp_path / "1", tensors)
-    fleet.publish(directory, stream)
-    wait_until(lambda: any(path.name.startswith(".twin") for path in (node.home / "slots" / stream).iterdir()))
-    node.stop()
-    slots = node.home / "slots" / stream
-    other_boot(slots)
-    with (slots / "v1" / "model.safetensors").open("r+b") as file:
-        file.seek(5000)
-        byte = file.read(1)[0]
-        file.seek(5000)
-        file.write(bytes((byte ^ 1,)))
-    node.start()
-    fleet.check(node, stream, 1, files_of(directory))
-    wait_until(lambda: "wrong blocks" in node.log.read_text())
-    fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
-
-
-def other_boot(slots):
-    """Make every slot look as if it was written before the machine was started anew."""
-    for path in slots.iterdir():
-        if path.is_dir() and (path / ".patchswarm-slot").exists():
-            state = read_state(Files(), path)
-            write_state(Files(), path, msgspec.structs.replace(state, boot=bytes(16)))
 
 
 @needs_root

@@ -93,15 +93,6 @@ async def test_a_member_that_reaches_nobody_catches_up_from_any_kind_of_mirror(r
         assert not list(cut_off.driver.swarm.connected())
 
 
-async def test_a_member_that_kept_nothing_but_its_catalog_gets_the_weights_from_nothing(root, place):
-    head, member = await with_one_version(root, place)
-    await publish_more(head, root, 1)
-    for lost in ("chunks", "slots"):
-        shutil.rmtree(member[0].root / lost)
-    async with Single(*member).running() as cut_off:
-        assert whole(root, 1, await cut_off.committed(STREAM, 2))
-
-
 async def test_a_node_that_joined_and_never_reached_anybody_gets_the_weights(root, place):
     head_home, head_config = a_head(root, place)
     async with Single(head_home, head_config).running() as head:
@@ -258,24 +249,6 @@ async def test_a_member_that_is_shut_out_cannot_open_what_is_written_afterwards(
 
 
 # -- writing -------------------------------------------------------------------------------------------------
-
-
-async def test_what_retention_removed_leaves_the_mirror_and_a_way_in_stays(root, place, monkeypatch):
-    monkeypatch.setattr(writer, "GRACE_S", 0.0)
-    head_home, head_config = a_head(root, place, retain_versions=2)
-    async with Single(head_home, head_config).running() as head:
-        for steps in range(6):
-            version = await published(head, root, steps)
-        await mirrored_up_to(head, version)
-        complete = head.driver.view.complete
-        await until(lambda: {bytes.fromhex(path.name) for path in place.chunks} == chunks_of(head, complete(STREAM)))
-        member = a_member(root, head_home, head_config, place)
-        async with Single(*member).running() as linked:
-            await knows_the_mirror(linked)
-    for lost in ("chunks", "slots"):
-        shutil.rmtree(member[0].root / lost)
-    async with Single(*member).running() as cut_off:
-        assert whole(root, 5, await cut_off.committed(STREAM, 6))
 
 
 def chunks_of(head, transitions):

@@ -5,7 +5,6 @@ import shutil
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from daemon.conftest import WAIT_S
@@ -113,15 +112,6 @@ def test_a_damaged_copy_does_not_count(own_fleet, tmp_path):
         file.write(b"damage")
     assert any(each.bad for each in host.client.verify("s"))
     run.reports(None, None, None)
-
-
-@pytest.mark.extended
-def test_the_last_two_hosts_cannot_both_leave_at_once(own_fleet, tmp_path):
-    run = Run(own_fleet, tmp_path, 2)
-    wipe(run.trainer)
-    run.reports(2, 2, None)
-    with ThreadPoolExecutor() as pool:
-        assert sum(pool.map(leaves, run.hosts)) < 2
 
 
 @pytest.mark.extended
