@@ -12,11 +12,13 @@ import zlib
 from collections import Counter
 from multiprocessing import forkserver
 
+import numpy as np
 import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import HealthCheck, settings
 from support.logs import logging_restored
 from support.running import forking, jitter, no_sync, virtual_clock
+from support.running.patient_peers import apply as allow_late_chunks
 from support.timing import MS
 
 LONG_FIRST = (
@@ -159,6 +161,24 @@ def rank_server(pytestconfig):
         patch.setenv("PYTHONPATH", str(pytestconfig.rootpath / "tests"), os.pathsep)
         forkserver.set_forkserver_preload(["support.ranks.warm_ranks"])
         forkserver.ensure_running()
+
+
+@pytest.fixture
+def patient_peers(monkeypatch):
+    """Keep a stall of the machine from causing a strike or a second fetch, here and in the daemons that are forked."""
+    allow_late_chunks(monkeypatch.setattr)
+    monkeypatch.setattr(forking.Popen, "patient_peers", True)
+
+
+@pytest.fixture
+def silent_damage(monkeypatch):
+    """Hide writes from the slots' file audit, as a flipped bit in memory is hidden."""
+    monkeypatch.setattr("patchswarm.storage.slots.disk.directories.Directories.audit", lambda *_: False)
+
+
+@pytest.fixture
+def random():
+    return np.random.default_rng(7)
 
 
 @pytest.fixture

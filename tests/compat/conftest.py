@@ -9,17 +9,8 @@ import pytest
 from compat.mixed_fleet import Service
 from daemon.conftest import Fleet
 from local_fleet import free_port
-from support.running import forking
-from support.running.patient_peers import apply
 
 from daemon.gateway import host
-
-
-@pytest.fixture
-def patient_peers(monkeypatch):
-    """Keep a stall of the machine from causing a strike, in this process and in the daemons that it forks."""
-    apply(monkeypatch.setattr)
-    monkeypatch.setattr(forking.Popen, "patient_peers", True)
 
 
 @pytest.fixture

@@ -1,8 +1,8 @@
 """One example of every disk format of the storage floor; its frozen bytes lie in golden/storage/."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+
+from golden.protocol_examples import Example
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.serialization import unpack
@@ -12,14 +12,6 @@ from patchswarm.storage.slots.disk.root import Marker, decode_marker, encode_mar
 from patchswarm.storage.slots.disk.state import Phase, SlotState, decode_state, encode_state
 
 FOLDER = Path(__file__).parent / "storage"
-
-
-class Example(NamedTuple):
-    """A value, how it is written, and how it is read back."""
-
-    value: Any
-    encode: Callable[[Any], bytes]
-    decode: Callable[[bytes], Any]
 
 
 _STATE = SlotState(

@@ -1,7 +1,7 @@
 """A scrub reads everything, finds what flipped, mends what it can, and reports the rest."""
 
 import pytest
-from support.streams import Stream, manifest_of, model
+from support.streams import Stream, flip, manifest_of, model
 
 from patchswarm.daemon.compat.storage_upkeep import ScrubReport, scrub_slots
 from patchswarm.protocol.ids import digest
@@ -28,13 +28,6 @@ def digests_of(stream):
     return tables.get
 
 
-def flip(path):
-    data = bytearray(path.read_bytes())
-    data[-1] ^= 1
-    with path.open("r+b") as file:
-        file.write(data)
-
-
 def go_on(_):
     return True
 
@@ -57,7 +50,7 @@ def test_a_flipped_bit_is_mended_from_the_twin_whichever_has_it(stream):
     for name in ("v2", ".twin-2"):
         if not (stream.slots.directory / ".twin-2").exists():
             stream.twin(1, 2)
-        flip(stream.slots.directory / name / "model-00002.safetensors")
+        flip(stream.slots.directory / name / "model-00002.safetensors", -1)
         report = ScrubReport()
         scrub_slots(stream.slots, digests_of(stream), go_on, report)
         assert [slot.path.name for slot in report.mended] == [name]
@@ -66,7 +59,7 @@ def test_a_flipped_bit_is_mended_from_the_twin_whichever_has_it(stream):
 
 
 def test_a_flipped_bit_that_nobody_here_can_mend_withdraws_the_version(stream):
-    flip(stream.slots.current().path / "model-00002.safetensors")
+    flip(stream.slots.current().path / "model-00002.safetensors", -1)
     report = ScrubReport()
     scrub_slots(stream.slots, digests_of(stream), go_on, report)
     [(slot, blocks)] = report.withdrawn
@@ -76,7 +69,7 @@ def test_a_flipped_bit_that_nobody_here_can_mend_withdraws_the_version(stream):
 
 
 def test_a_version_whose_table_is_not_here_is_left_alone(stream):
-    flip(stream.slots.current().path / "model-00002.safetensors")
+    flip(stream.slots.current().path / "model-00002.safetensors", -1)
     scrub_slots(stream.slots, lambda _: None, go_on, report := ScrubReport())
     assert report.read_bytes == 0
     assert stream.slots.current() is not None
@@ -95,7 +88,7 @@ def test_a_damaged_chunk_leaves_the_store(tmp_path):
     names = [digest(b"%d" % number) for number in range(4)]
     for number in range(4):
         store.put(names[number], b"%d" % number)
-    flip(tmp_path / names[2].hex()[:2] / names[2].hex())
+    flip(tmp_path / names[2].hex()[:2] / names[2].hex(), -1)
     scrub_chunks(store, go_on, report := ScrubReport())
     assert report.damaged_chunks == [names[2]]
     assert report.read_bytes == 4

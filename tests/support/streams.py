@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -187,3 +188,10 @@ class Stream:
     def holds(self, slot: Slot | None, version: int) -> bool:
         """Whether a slot has exactly the trainer's files."""
         return slot is not None and read_tree(slot.path) == self.trees[version]
+
+
+def flip(path, offset=5000, bit=3):
+    """Flip one bit of a file in place. A negative offset counts from the end."""
+    with path.open("r+b") as file:
+        at = file.seek(offset, os.SEEK_END if offset < 0 else os.SEEK_SET)
+        os.pwrite(file.fileno(), bytes([file.read(1)[0] ^ 1 << bit]), at)

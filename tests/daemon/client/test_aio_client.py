@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from daemon.single import head_of
-from support.daemons.local_service import STREAM
+from support.daemons.local_service import RESULT, STREAM
 from support.streams import model, read_tree, write_tree
 
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -22,7 +22,7 @@ from patchswarm.daemon.client.errors import (
     UnknownStreamError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.client.schemas import PublishProgress, PublishResult
+from patchswarm.daemon.client.schemas import PublishProgress
 from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.telemetry.timeline import TimelineEvent
 
@@ -115,30 +115,16 @@ async def test_the_readers_own_error_comes_out_as_it_is(api, client):
 
 
 async def test_publish_tells_progress_and_gives_the_result(api, client):
-    result = PublishResult(
-        stream=STREAM,
-        epoch=1,
-        version=8,
-        label="",
-        manifest="ab" * 32,
-        changed_fraction=0.01,
-        changed_elements=12,
-        full_bytes=1000,
-        patch_bytes=10,
-        ratio=100.0,
-        chunks=1,
-        seconds={},
-    )
 
     async def publishing(request, progress):
         progress(PublishProgress(stage="read", done_bytes=1, total_bytes=2))
         if request.label == "bad":
             raise BadSourceError(f"{request.directory}: no such directory")
-        return result
+        return RESULT
 
     api.service.publishing = publishing
     told = []
-    assert await client.publish("/m", stream=STREAM, progress=told.append) == result
+    assert await client.publish("/m", stream=STREAM, progress=told.append) == RESULT
     assert [progress.stage for progress in told] == ["read"]
     with pytest.raises(BadSourceError, match="/m: no such directory"):
         await client.publish("/m", stream=STREAM, label="bad")

@@ -13,7 +13,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors import deserialize
-from support.daemons.local_service import STREAM
+from support.daemons.local_service import RESULT, STREAM
+from support.streams import read_tree
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.connection import error_of
@@ -31,7 +32,7 @@ from patchswarm.daemon.client.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.client.schemas import PublishProgress, PublishResult
+from patchswarm.daemon.client.schemas import PublishProgress
 from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.telemetry.timeline import TimelineEvent
 
@@ -238,17 +239,9 @@ def test_torch_sees_the_same_bits(api, client):
         assert tensors.torch("model.fp8").dtype == torch.float8_e4m3fn
         assert tensors.torch("empty").shape == (0, 4)
         assert tensors.torch("packed").shape == (4, 3)
-        before = files_below(api.service.known[1].path)
+        before = read_tree(api.service.known[1].path)
         weight.zero_()  # a private copy of the page, not the slot
-        assert files_below(api.service.known[1].path) == before
-
-
-def files_below(folder: Path) -> dict[str, bytes]:
-    return {
-        str(path.relative_to(folder)): path.read_bytes()
-        for path in sorted(folder.rglob("*"))
-        if path.is_file() and not path.name.startswith(".patchswarm")
-    }
+        assert read_tree(api.service.known[1].path) == before
 
 
 def test_pull_gives_the_versions_files_and_nothing_else(api, client, tmp_path):
@@ -258,8 +251,8 @@ def test_pull_gives_the_versions_files_and_nothing_else(api, client, tmp_path):
     out = tmp_path / "deep" / "down"
     info = client.pull(STREAM, out, progress=lambda done, total: told.append((done, total)))
     assert info.version == 2
-    assert files_below(out) == files_below(api.service.known[2].path)
-    assert {path.name for path in out.iterdir()} == {Path(name).parts[0] for name in files_below(out)}
+    assert read_tree(out) == read_tree(api.service.known[2].path)
+    assert {path.name for path in out.iterdir()} == {Path(name).parts[0] for name in read_tree(out)}
     assert told[-1] == (info.size_bytes, info.size_bytes)
     assert list(out.parent.iterdir()) == [out]
     assert api.service.leases["lease-1"].gone
@@ -270,7 +263,7 @@ def test_large_files_are_pulled_side_by_side_and_reported_in_the_callers_thread(
     api.commit(1, more={f"big{number}.bin": os.urandom(3 << 19) for number in range(3)})
     told = []
     info = client.pull(STREAM, tmp_path / "out", progress=lambda done, _: told.append((done, threading.get_ident())))
-    assert files_below(tmp_path / "out") == files_below(api.service.known[1].path)
+    assert read_tree(tmp_path / "out") == read_tree(api.service.known[1].path)
     assert told == sorted(told)
     assert told[-1][0] == info.size_bytes
     assert {thread for _, thread in told} == {threading.get_ident()}
@@ -315,7 +308,7 @@ def test_pull_fills_an_empty_directory(api, client, tmp_path):
     api.commit(1)
     (tmp_path / "out").mkdir()
     client.pull(STREAM, tmp_path / "out")
-    assert files_below(tmp_path / "out") == files_below(api.service.known[1].path)
+    assert read_tree(tmp_path / "out") == read_tree(api.service.known[1].path)
 
 
 def test_a_pull_that_fails_leaves_nothing(api, client, tmp_path):
@@ -327,31 +320,17 @@ def test_a_pull_that_fails_leaves_nothing(api, client, tmp_path):
 
 
 def test_publish_tells_progress_and_gives_the_result(api, client, tmp_path, monkeypatch):
-    result = PublishResult(
-        stream=STREAM,
-        epoch=1,
-        version=8,
-        label="step 8",
-        manifest="ab" * 32,
-        changed_fraction=0.01,
-        changed_elements=12,
-        full_bytes=1000,
-        patch_bytes=10,
-        ratio=100.0,
-        chunks=1,
-        seconds={"read": 0.1},
-    )
     requests = []
 
     async def publishing(request, progress):
         requests.append(request)
         progress(PublishProgress(stage="read", done_bytes=1, total_bytes=2))
-        return result
+        return RESULT
 
     api.service.publishing = publishing
     told = []
     monkeypatch.chdir(tmp_path)
-    assert client.publish("new", stream=STREAM, version=8, label="step 8", base=True, progress=told.append) == result
+    assert client.publish("new", stream=STREAM, version=8, label="step 8", base=True, progress=told.append) == RESULT
     assert [progress.stage for progress in told] == ["read"]
     assert requests[0].directory == str(tmp_path / "new")
     assert requests[0].base

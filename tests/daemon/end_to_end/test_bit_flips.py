@@ -3,10 +3,10 @@
 import json
 from pathlib import Path
 
-import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 from support.logs import said
+from support.streams import flip
 from support.timing import wait_until
 
 from patchswarm.daemon.errors import Exit
@@ -14,23 +14,9 @@ from patchswarm.daemon.errors import Exit
 pytestmark = pytest.mark.extended
 
 
-@pytest.fixture
-def random():
-    return np.random.default_rng(5)
-
-
 def slots_of(node, stream):
     """Paths of the slots, by "v3" for a version and "twin-3" or the like for a twin."""
     return {path.name: path for path in (node.home / "slots" / stream).iterdir() if path.is_dir()}
-
-
-def flip(path, at=-1000):
-    """Flip one bit of a file in place, as bad memory does."""
-    with path.open("r+b") as file:
-        file.seek(at, 2)
-        byte = file.read(1)[0]
-        file.seek(at, 2)
-        file.write(bytes((byte ^ 4,)))
 
 
 def verified(node, stream, *options, expect=0):
@@ -57,7 +43,7 @@ def test_a_flipped_bit_in_a_replicas_slot_is_mended_from_its_twin(fleet, stream,
     directory = write(tmp_path / "1", tensors)
     fleet.publish(directory, stream)
     twin_of(node, stream, 1)
-    flip(slots_of(node, stream)["v1"] / "model.safetensors")
+    flip(slots_of(node, stream)["v1"] / "model.safetensors", -1000)
     slots = verified(node, stream, "--repair")
     assert [(slot["bad"], slot["left"]) for slot in slots if not slot["twin"]] == [(1, 0)]
     fleet.check(node, stream, 1, files_of(directory))
@@ -70,7 +56,7 @@ def test_verify_without_repair_tells_of_the_damage_and_the_daemon_mends_it(fleet
     directory = write(tmp_path / "1", model())
     fleet.publish(directory, stream)
     twin_of(node, stream, 1)
-    flip(slots_of(node, stream)["v1"] / "model.safetensors")
+    flip(slots_of(node, stream)["v1"] / "model.safetensors", -1000)
     slots = verified(node, stream, expect=Exit.DAMAGED)
     assert sum(slot["left"] for slot in slots) == 1
     fleet.check(node, stream, 1, files_of(directory))
@@ -84,7 +70,7 @@ def test_a_damaged_spare_does_not_become_a_version_when_all_is_verified_first(ow
     node.start()
     fleet.publish(write(tmp_path / "1", tensors), stream)
     for number in range(2, 4):
-        flip(twin_of(node, stream, number - 1) / "model.safetensors")
+        flip(twin_of(node, stream, number - 1) / "model.safetensors", -1000)
         tensors = stepped(tensors, random, fraction=1e-5)
         fleet.publish(write(tmp_path / str(number), tensors), stream)
         assert node.client.status(stream).proven
@@ -93,7 +79,7 @@ def test_a_damaged_spare_does_not_become_a_version_when_all_is_verified_first(ow
 def flip_all_copies(node, stream):
     """Flip the same bit in the version and in its twin, so that neither mends the other."""
     for path in (twin_of(node, stream, 1), slots_of(node, stream)["v1"]):
-        flip(path / "model.safetensors")
+        flip(path / "model.safetensors", -1000)
 
 
 def test_a_stored_snapshot_mends_a_version_without_any_peer(own_fleet, stream, tmp_path):

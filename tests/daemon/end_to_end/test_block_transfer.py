@@ -1,14 +1,8 @@
 """Versions in blocks: a node into which no transition leads takes a version's files from the slots of others."""
 
-import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 from support.timing import wait_until
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(9)
 
 
 @pytest.mark.extended

@@ -1,17 +1,11 @@
 """Daemons that die, sleep, come late or start from something they have: everyone ends with the trainer's bytes."""
 
-import numpy as np
 import pytest
 from benchmarks.step.footprint import files_in
 from support.checkpoints import files_of, model, stepped, write
 from support.timing import wait_until
 
 pytestmark = pytest.mark.extended
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(11)
 
 
 def size_of(folder):

@@ -8,7 +8,6 @@ import subprocess
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-import numpy as np
 import pytest
 from daemon.single import short_path
 from local_fleet import COMMAND, CommandError, Node, clean_environment
@@ -22,11 +21,6 @@ from patchswarm.storage.space import DISK_SHARE, Space
 pytestmark = pytest.mark.extended
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small tmpfs takes root")
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(10)
 
 
 @contextmanager

@@ -2,18 +2,12 @@
 
 import json
 
-import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 from support.logs import said
 from support.timing import wait_until
 
 pytestmark = pytest.mark.extended
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(8)
 
 
 def configured(node, stream, **keys):

@@ -22,11 +22,6 @@ from patchswarm.daemon.trainer.tensors.arrays import Raw
 
 
 @pytest.fixture
-def random():
-    return np.random.default_rng(12)
-
-
-@pytest.fixture
 def publisher(fleet, stream, tmp_path):
     return Publisher(stream, client=fleet.head.client, staging=tmp_path / "staging")
 

@@ -2,16 +2,10 @@
 
 import os
 
-import numpy as np
 import pytest
 from safetensors import safe_open
 from support.checkpoints import BITS, files_of, model, stepped, tensor, weights, write
 from workloads.trainer import Tensor, write_safetensors
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(7)
 
 
 def test_a_first_version_and_its_steps_are_identical_everywhere(fleet, stream, tmp_path, random):

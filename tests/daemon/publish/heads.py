@@ -52,11 +52,3 @@ class Rig:
         made = await self.head.publish(STREAM, self.last, **options)
         assert contents(made.slot.path) == contents(self.last)
         assert self.count == 1 or made.patch_bytes < made.full_bytes / 20
-
-
-def flip(path, offset=5000):
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 4]))

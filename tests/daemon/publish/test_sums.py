@@ -7,11 +7,10 @@ import msgspec
 import numpy as np
 import pytest
 from daemon.nodes import make_head
-from daemon.publish.heads import flip
 from daemon.single import Single, head_of, member_of
 from support.ranks.socket_ranks import Ranks, steps
 from support.storage.sums import every_kind, named_sums, sums_of_tree
-from support.streams import read_tree, safetensors_bytes, write_tree
+from support.streams import flip, read_tree, safetensors_bytes, write_tree
 from support.timing import until
 
 from patchswarm import Client, Publisher

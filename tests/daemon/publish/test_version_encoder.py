@@ -8,9 +8,8 @@ import threading
 import msgspec
 import pytest
 from daemon.nodes import make_head
-from daemon.publish.heads import flip
 from daemon.single import Single, head_of, member_of
-from support.streams import model, read_tree, write_tree
+from support.streams import flip, model, read_tree, write_tree
 from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.errors import NotRisingError, RefusedError

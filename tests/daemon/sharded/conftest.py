@@ -12,7 +12,6 @@ import pytest
 from daemon.single import short_path
 from local_fleet import LocalFleet, Node
 from safetensors import deserialize
-from support.running import forking, patient_peers
 from support.storage.sums import plain_sum
 from support.timing import PATIENCE_S, wait_until
 from workloads.rank_pool import RankPool
@@ -108,13 +107,6 @@ def configure(node, settings):
 
 def tensors(folder):
     return {name: each for path in folder.glob("*.safetensors") for name, each in deserialize(path.read_bytes())}
-
-
-@pytest.fixture
-def no_late_peers(monkeypatch):
-    """For tests that count bytes: a chunk that is late would be fetched again from another peer."""
-    monkeypatch.setattr(forking.Popen, "patient_peers", True)
-    patient_peers.apply(monkeypatch.setattr)
 
 
 @pytest.fixture(scope="module")

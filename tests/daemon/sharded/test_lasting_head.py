@@ -214,7 +214,7 @@ def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, t
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("no_late_peers")
+@pytest.mark.usefixtures("patient_peers")
 def test_a_trainer_outlasts_a_restore_of_its_far_head_which_takes_no_copy(own_fleet, tmp_path):
     fleet, head = own_fleet, own_fleet.head
     token, hosts = head.invite("--publish", "s"), [fleet.add(name, head.site) for name in ("h1", "h2")]
@@ -332,7 +332,7 @@ def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(
 
 @pytest.mark.extended
 @pytest.mark.parametrize("successor", ["new", "survivor"])
-@pytest.mark.usefixtures("no_late_peers")
+@pytest.mark.usefixtures("patient_peers")
 def test_a_job_that_is_killed_with_its_last_step_costs_the_hosts_no_snapshot(own_fleet, tmp_path, successor):
     fleet, head, data = own_fleet, own_fleet.head, steps()
     host, token = fleet.add("host", head.site), head.invite("--publish", "s")

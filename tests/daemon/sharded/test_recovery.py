@@ -51,7 +51,7 @@ pytest.importorskip("torch")
 
 from support.ranks import row_shards
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server", "no_late_peers")]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server", "patient_peers")]
 
 SHAPE = 384, 251
 SIZE = 6 * 2 * SHAPE[0] * SHAPE[1]

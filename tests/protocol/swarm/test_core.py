@@ -24,16 +24,6 @@ from patchswarm.protocol.wire.messages import (
     Request,
 )
 
-
-def copies_out_of(world, version, site):
-    """Count how often each chunk of a version was sent across sites into `site`."""
-    return sum(
-        count
-        for (name, chunk), count in world.received.items()
-        if chunk in version.chunks and world.hosts[name].site == site
-    )
-
-
 # -- delivering a version ------------------------------------------------------------------------------------
 
 

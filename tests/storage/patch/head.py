@@ -55,11 +55,3 @@ class Head:
 
     def contents(self):
         return [self.store.get(made.name) for made in self.made]
-
-
-def flip(path, offset, bit=3):
-    with path.open("r+b") as file:
-        file.seek(offset)
-        byte = file.read(1)[0]
-        file.seek(offset)
-        file.write(bytes([byte ^ 1 << bit]))

@@ -4,8 +4,8 @@ import os
 
 import numpy as np
 import pytest
-from storage.patch.head import Head, flip
-from support.streams import Stream, manifest_of, model, safetensors_bytes
+from storage.patch.head import Head
+from support.streams import Stream, flip, manifest_of, model, safetensors_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.dtypes import Kind

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-from storage.patch.head import Head, flip
+from storage.patch.head import Head
 from support.storage.sums import every_kind, named_sums, sums_of_tree
-from support.streams import manifest_of
+from support.streams import flip, manifest_of
 
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.storage.errors import SlotDamagedError

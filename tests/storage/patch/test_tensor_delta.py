@@ -7,6 +7,7 @@ import pytest
 from safetensors.numpy import load
 from support import streams
 from support.checkpoints import BITS
+from support.storage.deltas import every_dtype
 from support.streams import Stream, manifest_of, model, resharded, safetensors_bytes, weights
 
 from patchswarm.protocol.errors import BaseMismatchError
@@ -79,22 +80,6 @@ def along(stream, tmp_path, start, *versions):
         return write_delta(tensors, compose_legs(tensors, held, legs), tmp_path, {}, 2)
 
 
-def every_dtype(seed, steps):
-    """Files with a tensor of each dtype: random bits, some of which move at each step."""
-    random = np.random.default_rng(seed)
-    tensors = {}
-    for dtype, bits in BITS.items():
-        shape = (37, 24)
-        data = random.integers(0, 2 if dtype == "BOOL" else 256, 37 * 24 * bits // 8, dtype=np.uint8)
-        for step in range(steps):
-            moves = np.random.default_rng((seed, step, bits)).random(data.size) < 0.03
-            data[moves] ^= 1
-        tensors[f"t {dtype}"] = (dtype, shape, data.tobytes())
-    tensors["scalar"] = ("F64", (), bytes([steps] * 8))
-    tensors["empty"] = ("F16", (0, 3), b"")
-    return tensors
-
-
 def test_what_differs_between_two_slots_is_exactly_what_is_listed(stream, tmp_path):
     stream.add(1, model(1))
     stream.add(2, model(1, 1) | {"config.json": b"something else, and longer", "new.txt": b"x"})
@@ -115,7 +100,7 @@ def test_what_differs_between_two_slots_is_exactly_what_is_listed(stream, tmp_pa
 
 @pytest.mark.parametrize("way", ["slots", "chain"])
 def test_every_dtype_arrives_bit_for_bit(stream, tmp_path, way):
-    trees = {version: every_dtype(3, version) for version in (1, 2, 3)}
+    trees = {version: every_dtype(3, version, (37, 24)) for version in (1, 2, 3)}
     for version, tensors in trees.items():
         stream.add(version, {"model.safetensors": safetensors_bytes(tensors)})
     stream.commit(None, 1)

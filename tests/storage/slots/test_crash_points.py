@@ -14,8 +14,8 @@ import msgspec
 import numpy as np
 import pytest
 from daemon_simulator.disk import Disks
-from support.storage.crashing import FaultyFiles, Stopped
-from support.streams import Stream, manifest_of, model, read_tree, resharded, write_tree
+from support.storage.crashing import FaultyFiles, LaterBoot, Stopped
+from support.streams import Stream, flip, manifest_of, model, read_tree, resharded, write_tree
 from workloads import minilm
 from workloads.trainer import Trainer
 
@@ -48,11 +48,6 @@ TREES[6] = {**model(1, 5, elements=ELEMENTS), "config.json": b"{}", "tokenizer/m
 del TREES[6]["tokenizer/vocab.txt"]
 TRANSITIONS = {}
 SAMPLE = 23  # the default run plays about so many points of each scenario
-
-
-class LaterBoot(Files):
-    def boot_id(self):
-        return b"a later boot id."
 
 
 @pytest.fixture(scope="module")
@@ -294,6 +289,17 @@ def chosen(start, end, every):
     return range(start, end) if every else sorted({start + (end - start) * k // SAMPLE for k in range(SAMPLE)})
 
 
+def finish_and_restart(world, files, count):
+    world.go_on()
+    world.close()
+    files.end()
+    again = World(world.path, count=count)
+    again.stream.slots.recover()
+    again.committed = 5
+    again.check()
+    again.close()
+
+
 @everywhere
 @pytest.mark.parametrize("how", ["stop", "tear"])
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -335,14 +341,7 @@ def test_any_call_may_fail(root, beginnings, name, how, every):
         world.stream.slots.retry_rollback()
         if world.committed:
             assert world.stream.holds(world.stream.slots.current(), world.stream.slots.current().version)
-        world.go_on()
-        world.close()
-        files.end()
-        again = World(world.path, count=count)
-        again.stream.slots.recover()
-        again.committed = 5
-        again.check()
-        again.close()
+        finish_and_restart(world, files, count)
 
 
 @everywhere
@@ -369,14 +368,7 @@ def test_the_file_system_is_full_from_any_call_on(root, beginnings, name, every)
         files.how = "space again"
         with suppress(StorageError):
             world.stream.slots.recover()
-        world.go_on()
-        world.close()
-        files.end()
-        again = World(world.path, count=count)
-        again.stream.slots.recover()
-        again.committed = 5
-        again.check()
-        again.close()
+        finish_and_restart(world, files, count)
 
 
 @everywhere
@@ -470,7 +462,7 @@ def test_killed_at_any_call_of_a_repair(root, beginnings, every):
             slots = world.stream.slots
             slot = slots.current()
             slots.leases.take(None, 100, now=0)
-            flip(slot.path / "model-00002.safetensors")
+            flip(slot.path / "model-00002.safetensors", 1000)
             bad = slots.verifier.verify_slot(slot, digests)
             slot = slots.withdraw(slot)
             found = True
@@ -493,14 +485,6 @@ def test_killed_at_any_call_of_a_repair(root, beginnings, every):
         again.committed = 2
         again.check()
         again.close()
-
-
-def flip(path):
-    with path.open("r+b") as file:
-        file.seek(1000)
-        byte = file.read(1)[0]
-        file.seek(1000)
-        file.write(bytes([byte ^ 1]))
 
 
 @everywhere

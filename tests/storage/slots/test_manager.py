@@ -6,6 +6,7 @@ import threading
 import msgspec
 import numpy as np
 import pytest
+from support.storage.crashing import LaterBoot
 from support.streams import Stream, manifest_of, model, read_tree, resharded, safetensors_bytes, transition, write_tree
 from support.timing import PATIENCE_S
 
@@ -474,11 +475,6 @@ def test_a_restart_in_the_middle_of_a_building_restores_the_twin(stream):
     stream.reopen()
     assert names(stream) == [".twin-2", "v2"]
     assert read_tree(stream.slots.directory / ".twin-2") == stream.trees[2]
-
-
-class LaterBoot(Files):
-    def boot_id(self):
-        return b"another boot id."
 
 
 def test_after_a_reboot_nothing_is_served_before_it_was_verified(stream):

@@ -4,12 +4,12 @@ import os
 
 import numpy as np
 import pytest
-from support.streams import Stream, manifest_of, model, resharded
+from support.storage.crashing import LaterBoot
+from support.streams import Stream, flip, manifest_of, model, resharded
 
 from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.storage.checkpoint.sigbus import outlive_cut_files
 from patchswarm.storage.errors import LeaseGoneError, SlotDamagedError, SlotsBusyError, StorageError
-from patchswarm.storage.files import Files
 from patchswarm.storage.verify import block_digests
 
 
@@ -28,17 +28,9 @@ def digests(stream, version):
         return block_digests(source, 1)
 
 
-def flip(slot, name="model-00001.safetensors", at=2000):
-    with (slot.path / name).open("r+b") as file:
-        file.seek(at)
-        byte = file.read(1)[0]
-        file.seek(at)
-        file.write(bytes([byte ^ 4]))
-
-
 def flipped(stream):
     slot = stream.slots.current()
-    flip(slot)
+    flip(slot.path / "model-00001.safetensors", 2000)
     bad = stream.slots.verifier.verify_slot(slot, digests(stream, 2))
     assert bad == [1]
     return stream.slots.withdraw(slot), bad
@@ -76,13 +68,13 @@ def test_bytes_that_do_not_hash_to_the_table_are_never_written(stream, given):
 def test_a_twin_with_the_same_damage_does_not_count(stream):
     twin = stream.twin(1, 2)
     slot, bad = flipped(stream)
-    flip(twin)
+    flip(twin.path / "model-00001.safetensors", 2000)
     assert stream.slots.repairer.repair(slot, bad, digests(stream, 2)) == bad
 
 
 def test_the_twin_is_mended_from_the_committed_slot(stream):
     twin = stream.twin(1, 2)
-    flip(twin)
+    flip(twin.path / "model-00001.safetensors", 2000)
     bad = stream.slots.verifier.verify_slot(twin, digests(stream, 2))
     assert stream.slots.repairer.repair(twin, bad, digests(stream, 2)) == []
     assert stream.holds(twin, 2)
@@ -92,7 +84,7 @@ def test_a_reader_of_the_withdrawn_version_keeps_what_it_has_mapped(stream):
     stream.twin(1, 2)
     slot = stream.slots.current()
     lease = stream.slots.leases.take(None, 60, 0)
-    flip(slot)
+    flip(slot.path / "model-00001.safetensors", 2000)
     seen = np.memmap(slot.path / "model-00001.safetensors", np.uint8, "r")
     before = bytes(seen)
     bad = stream.slots.verifier.verify_slot(slot, digests(stream, 2))
@@ -286,11 +278,6 @@ def test_a_new_layout_in_one_slot_stands_beside_the_old_one_until_it_is_committe
     building.commit(1, 4, manifest_of(4), "", proven=True)
     assert names(single) == ["v4"]
     assert single.holds(single.slots.current(), 4)
-
-
-class LaterBoot(Files):
-    def boot_id(self):
-        return b"another boot id."
 
 
 def test_after_a_reboot_in_the_middle_the_only_slot_is_undone_and_verified(single):

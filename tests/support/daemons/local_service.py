@@ -50,6 +50,20 @@ from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role, check_layout
 
 STREAM = "qwen"
+RESULT = PublishResult(
+    stream=STREAM,
+    epoch=1,
+    version=8,
+    label="step 8",
+    manifest="ab" * 32,
+    changed_fraction=0.01,
+    changed_elements=12,
+    full_bytes=1000,
+    patch_bytes=10,
+    ratio=100.0,
+    chunks=1,
+    seconds={"read": 0.1, "encode": 0.2},
+)
 
 
 def write_checkpoint(folder: Path, seed: int) -> None:

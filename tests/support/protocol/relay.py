@@ -3,6 +3,8 @@
 import random
 from types import SimpleNamespace
 
+from support.protocol.plans import record
+
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.chunk_picker import Requester
 from patchswarm.protocol.scheduler.endgame import RequestRebalancer
@@ -12,17 +14,12 @@ from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_re
 from patchswarm.protocol.swarm.effects import Send
 from patchswarm.protocol.swarm.patch_state import ChunkSet
 from patchswarm.protocol.swarm.peer import PeerState
-from patchswarm.protocol.wire.manifest import NodeRecord
 from patchswarm.protocol.wire.messages import Request
 
 ORIGIN = digest(b"seed")
 ATTEMPT = bytes(16)
 SIZE, COUNT = 500_000, 64
 ALL = (1 << COUNT) - 1
-
-
-def record(site):
-    return NodeRecord(bytes(32), bytes(16), 1, site, ("host:1",), (), b"")
 
 
 NODES = {ORIGIN: record("home")} | {

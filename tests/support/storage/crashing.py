@@ -19,6 +19,11 @@ PRIMITIVES = sorted(name for name in vars(Files) if not name.startswith("_") and
 _NEED_SPACE = {"allocate", "make_folder", "commit"}
 
 
+class LaterBoot(Files):
+    def boot_id(self):
+        return b"a later boot id."
+
+
 class Stopped(BaseException):
     """The process was killed here. Not an Exception: no handler of the program may live on."""
 

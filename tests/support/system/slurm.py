@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from support.system import hosts
+from support.system.systemd import remove_cgroup
 
 FREEZER = Path("/sys/fs/cgroup/freezer")
 GRACE_S = 120
@@ -101,7 +102,7 @@ def slurm_on(controller, nodes, folder):
             host.environment["SLURM_CONF"] = str(folder / "slurm.conf")
             group = FREEZER / own / f"patchswarm-test-{os.getpid()}-{host.name}"
             group.mkdir()
-            stack.callback(_remove, group)
+            stack.callback(remove_cgroup, group)
             line = ["sh", "-c", CONFINED, "sh", group, "slurmctld" if host is controller else "slurmd", "-D"]
             with (folder / f"{host.name}.out").open("w") as log:
                 daemon = host.call(subprocess.Popen, line, env=host.environment, stdout=log, stderr=log)
@@ -110,13 +111,3 @@ def slurm_on(controller, nodes, folder):
         slurm = Slurm(controller, folder)
         slurm.until(lambda: controller.run("sinfo", "--noheader", "--format=%T").split() == ["idle"], 60)
         yield slurm
-
-
-def _remove(group):
-    """Remove a cgroup and those in it, once their processes have ended."""
-    for _ in range(600):
-        with contextlib.suppress(OSError):
-            for folder, _, _ in os.walk(group, topdown=False):
-                Path(folder).rmdir()
-            return
-        time.sleep(0.05)

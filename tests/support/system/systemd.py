@@ -114,7 +114,7 @@ def manager_of(units: Path) -> Iterator[Manager]:
                 outer.wait(10)
         finally:
             for group in groups:
-                _remove(group)
+                remove_cgroup(group)
 
 
 def _answering(outer: subprocess.Popen[bytes], log: IO[str]) -> Manager:
@@ -133,9 +133,9 @@ def _answering(outer: subprocess.Popen[bytes], log: IO[str]) -> Manager:
     raise AssertionError(f"the manager did not start:\n{log.read()}")
 
 
-def _remove(group: Path) -> None:
+def remove_cgroup(group: Path) -> None:
     """Remove a control group and those in it, which are folders without files of their own."""
-    for _ in range(100):
+    for _ in range(600):
         with contextlib.suppress(OSError):
             for folder, _, _ in os.walk(group, topdown=False):
                 Path(folder).rmdir()

@@ -5,26 +5,13 @@ import json
 import urllib.parse
 
 import pytest
+from support.daemons.local_service import RESULT
 
 from patchswarm.daemon.client.errors import BadSourceError, VersionNotRisingError
-from patchswarm.daemon.client.schemas import PublishProgress, PublishResult
+from patchswarm.daemon.client.schemas import PublishProgress
 from patchswarm.storage.errors import SourceChangedError
 
 VERSIONS = "/v1/streams/qwen/versions"
-RESULT = PublishResult(
-    stream="qwen",
-    epoch=1,
-    version=8,
-    label="step 8",
-    manifest="ab" * 32,
-    changed_fraction=0.01,
-    changed_elements=12,
-    full_bytes=1000,
-    patch_bytes=10,
-    ratio=100.0,
-    chunks=1,
-    seconds={"read": 0.1, "encode": 0.2},
-)
 
 
 def at(stage, done=0):
