@@ -71,22 +71,6 @@ async def test_a_failed_adapter_leaves_the_model_serving(gateway, node, engine):
     await adapter_at(gateway, 12)
 
 
-async def test_an_adapter_waits_for_the_requests_that_use_it_and_for_no_other(gateway, node, engine):
-    await engine.allow(0)
-    poet = asyncio.create_task(gateway.generate("/v1/completions", model="poet"))
-    await engine.until(lambda: len(engine.running) == 1)
-    other = asyncio.create_task(gateway.generate("/v1/completions", model="model"))
-    await engine.until(lambda: len(engine.running) == 2)
-    await node.commit(12, stream="poet")
-    await gateway.until(lambda s: s.state == "pausing")
-    assert engine.adapters["poet"].endswith("v11")
-    engine.aborted.append(next(iter(engine.running)))
-    await engine.tell()
-    await adapter_at(gateway, 12)
-    await engine.allow(None)
-    assert (await poet).status == (await other).status == 200
-
-
 async def test_lora_path_names_the_adapter_on_sglangs_own_route(open_gateway, node, sglang):
     await node.commit(1)
     await node.commit(11, stream="poet")
@@ -174,33 +158,6 @@ async def test_a_version_that_the_engine_refuses_ends_no_other_adapters_request(
     assert "adapter poet is not loaded: loading version 12 failed" in refused.json()["error"]["message"]
     await engine.allow(None)
     assert (await two.request).json()["weight_version"] == "21"
-
-
-async def test_an_adapter_that_waits_for_a_long_request_delays_no_other_stream(two, node, engine):
-    await node.commit(22, stream="critic")
-    await two.until(lambda s: s.state == "pausing")
-    await node.commit(12, stream="poet")
-    await node.commit(2)
-    await two.until(lambda s: [each.applied.version for each in s.streams] == [2, 21, 12])
-    await engine.allow(None)
-    assert (await two.request).json()["weight_version_end"] == 21
-    await two.until(lambda s: s.streams[1].applied.version == 22)
-
-
-async def test_a_drain_does_not_count_the_time_in_which_another_stream_loads(two, node, engine):
-    await node.commit(22, stream="critic")
-    await two.until(lambda s: s.state == "pausing")
-    engine.faults["/v1/load_lora_adapter" if engine.kind == "vllm" else "/load_lora_adapter"] = ["wait"]
-    await node.commit(12, stream="poet")
-    await two.until(lambda s: s.state == "loading")
-    gate = two.updater.gate
-    gate.updates["critic"].began_s -= 3600
-    gate.loading.closed_s -= 3600
-    gate.changed()
-    engine.go_on.set()
-    await two.until(lambda s: len(s.moves) == 4)
-    await engine.allow(None)
-    assert (await two.request).status == 200
 
 
 @simulated

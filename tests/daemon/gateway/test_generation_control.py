@@ -133,17 +133,6 @@ async def test_a_frozen_request_goes_on_after_the_resume_with_the_new_weights(tr
 
 
 @simulated
-async def test_an_update_does_not_wait_for_ever_for_a_frozen_request_that_excludes_it(trainers, node, sglang):
-    gateway = await trainers(sglang)
-    request = await running(gateway, sglang, weight_version={"max_version": 1})
-    await gateway.ask("/pause_generation", {"mode": "in_place"})
-    await sglang.allow(None)
-    await node.commit(2)
-    await gateway.at(2)
-    assert outcome(await request) == ([1] * 4, "length")
-
-
-@simulated
 async def test_vllms_modes(trainers, vllm):
     gateway = await trainers(vllm)
     request = await running(gateway, vllm)

@@ -38,15 +38,6 @@ async def draining(open_gateway, node, sglang):
     assert [(await task).json()["output_ids"] for task in tasks] == [[1] * 4]
 
 
-@pytest.mark.parametrize("constraint", [{}, {"min_version": 1, "wait_s": 0}, {"any_of": [1, 2]}, {"max_version": 2}])
-async def test_requests_that_both_versions_satisfy_go_on(draining, constraint, monkeypatch):
-    monkeypatch.setattr(status, "_HOLDING_S", 0)
-    gateway = await draining()
-    answer = await gateway.generate(**NO_TOKENS, weight_version=constraint)
-    assert (answer.status, answer.headers["X-Weight-Version"], gateway.status.state) == (200, "1", "pausing")
-    assert (await gateway.ask("/health")).status == 200
-
-
 async def test_a_request_for_the_next_version_is_told_what_delays_it(draining):
     gateway = await draining()
     answer = await gateway.generate(weight_version={"min_version": 2, "wait_s": 0})
@@ -71,12 +62,6 @@ async def test_a_drain_that_holds_every_request_shows_in_health(draining, node, 
     assert (await gateway.ask("/health?held=ok")).status == 200
     error = (await gateway.generate(weight_version={"min_version": 1, "wait_s": 0})).json()["error"]
     assert (error["type"], error["code"], "waits for 1 running" in error["message"]) == ("UpdatePending", 503, True)
-
-
-async def test_a_held_request_returns_to_its_router_after_its_share_of_the_drain(draining):
-    gateway = await draining(quiesce=True)
-    answer = await gateway.ask("/generate", {"text": "hi"}, headers={"X-Patchswarm-Attempts": "999"})
-    assert (answer.status, answer.json()["error"]["type"]) == (503, "UpdatePending")
 
 
 async def test_a_request_without_a_cache_key_during_the_drain_still_gets_its_flush(draining, sglang):

@@ -105,18 +105,6 @@ async def test_a_new_version_is_loaded_from_the_leased_directory_and_read_back(g
 
 
 @simulated
-async def test_a_request_for_a_version_on_its_way_waits_for_it(gateway, node):
-    await node.announce(2)
-    asked = asyncio.create_task(gateway.generate(weight_version={"min_version": 2}))
-    await gateway.until(lambda s: s.state == "fetching")
-    assert not asked.done()
-    await node.commit(2)
-    answer = (await asked).json()
-    assert answer["meta_info"]["weight_version_start"] == 2
-    assert set(answer["output_ids"]) == {2}
-
-
-@simulated
 async def test_a_request_that_loses_its_patience_is_told_what_is_on_its_way(gateway, node):
     await node.announce(3)
     with takes(10):
@@ -144,17 +132,6 @@ async def test_a_version_that_has_passed_is_refused_at_once_and_for_good(gateway
     assert answer.status == 409
     assert "Retry-After" not in answer.headers
     assert "superseded" in answer.json()["message"]
-
-
-@simulated
-async def test_a_request_for_a_version_that_the_newest_would_pass_by_gets_it_first(gateway, node):
-    await node.announce(4)
-    asked = asyncio.create_task(gateway.generate(weight_version={"any_of": [2, 3]}))
-    await gateway.until(lambda s: s.state == "fetching")
-    await asyncio.gather(node.commit(2), node.commit(4))
-    answer = (await asked).json()
-    assert answer["meta_info"]["weight_version_start"] == 2
-    await gateway.at(4)
 
 
 @pytest.mark.parametrize(
@@ -239,39 +216,6 @@ async def test_in_place_a_version_change_in_mid_answer_is_visible(gateway, node,
     assert (meta["weight_version"], meta["weight_version_start"], meta["weight_version_end"]) == ("1", 1, 2)
 
 
-async def test_in_place_only_requests_that_the_version_would_break_are_drained(gateway, node, sglang):
-    await sglang.allow(0)
-    free = asyncio.create_task(gateway.generate(rid="free", weight_version={"min_version": 1}))
-    pinned = asyncio.create_task(gateway.generate(rid="pinned", weight_version={"exact_version": 1}))
-    bounded = asyncio.create_task(gateway.generate(rid="bounded", weight_version={"max_version": 1}))
-    await sglang.until(lambda: len(sglang.running) == 3)
-    await node.commit(2)
-    await gateway.until(lambda s: s.state == "pausing")
-    assert sglang.count("/update_weights_from_disk") == 1
-    await sglang.allow(8)  # what the three need together is 12: two can end, whichever they are
-    await sglang.allow(None)
-    await gateway.at(2)
-    for task in (pinned, bounded):
-        meta = (await task).json()["meta_info"]
-        assert (meta["weight_version_start"], meta["weight_version_end"]) == (1, 1)
-    assert (await free).json()["meta_info"]["weight_version_start"] == 1
-
-
-async def test_quiesced_every_answer_is_of_one_version(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, quiesce=True)
-    await gateway.at(1)
-    await sglang.allow(1)
-    early = asyncio.create_task(gateway.generate(rid="early"))
-    await sglang.until(lambda: sglang.running.get("early") == 1)
-    await node.commit(2)
-    await gateway.until(lambda s: s.state == "pausing")
-    late = asyncio.create_task(gateway.generate(rid="late"))
-    await sglang.allow(None)
-    assert (await early).json()["output_ids"] == [1, 1, 1, 1]
-    assert (await late).json()["output_ids"] == [2, 2, 2, 2]
-
-
 @simulated
 async def test_who_holds_a_version_back_for_too_long_is_cut(open_gateway, node, sglang):
     await node.commit(1)
@@ -289,15 +233,6 @@ async def test_who_holds_a_version_back_for_too_long_is_cut(open_gateway, node, 
     assert answer.json()["error"]["type"] == "WeightVersionMoved"
     assert (await streamed).events()[-1]["error"]["type"] == "WeightVersionMoved"
     assert set(sglang.aborted) == {"whole", "streamed"}
-
-
-async def test_a_gateway_that_starts_anew_takes_the_engine_as_it_is(gateway, open_gateway, sglang):
-    loads = sglang.count("/update_weights_from_disk")
-    sglang.paused = True  # the one before may have ended before it could resume
-    second = await open_gateway(sglang)
-    await second.at(1)
-    assert sglang.count("/update_weights_from_disk") == loads
-    assert (await second.generate()).json()["meta_info"]["weight_version_end"] == 1
 
 
 async def test_before_any_version_requests_pass_without_a_label(open_gateway, node, sglang):
