@@ -46,6 +46,8 @@ async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_a
         epoch = rotation.rotate(home, own, own.ca_key)[STREAM]
         await cluster.start("head")
         await until(lambda: len(list(cluster.head.driver.swarm.connected())) == 2)
+        nodes = cluster.head.driver.view.records.nodes
+        await until(lambda: [each.version for each in nodes[host.driver.node].heads] == [2])
         file = await cluster.backup()
         result = await cluster.head.node.service.history.rollback(STREAM, 1, "")
         assert result.epoch == epoch
