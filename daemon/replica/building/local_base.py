@@ -21,6 +21,10 @@ from .patch_reader import read_digests, read_layout
 
 _log: Final = structlog.get_logger(__name__)
 
+_POLL_S: Final = 0.1
+_RECORDS_POLLS: Final = 100
+"""Records arrive in any order, so a base that matches nothing waits this many polls for the missing ones."""
+
 
 @dataclass(frozen=True)
 class PartialBase:
@@ -65,11 +69,15 @@ class LocalBase:
         path = self._path
         if path is None or self.source is not None:
             return True
-        for transition in self._view.with_metadata(self._stream):
-            if transition.attempt not in self._tried and await self._is_same(path, transition):
-                return True
-        if self._view.metadata_pending(self._stream):
-            return False
+        for _ in range(_RECORDS_POLLS):
+            for transition in self._view.with_metadata(self._stream):
+                if transition.attempt not in self._tried and await self._is_same(path, transition):
+                    return True
+            if self._view.metadata_pending(self._stream):
+                return False
+            if not (self._view.is_receiving_history(self._stream) or self._view.records.lacks_records(self._stream)):
+                break
+            await asyncio.sleep(_POLL_S)
         self.partial = await asyncio.to_thread(self._match_blocks, path, self._view.with_metadata(self._stream))
         self._path = None
         return True
