@@ -211,7 +211,7 @@ class Bootstrap:
 
     async def _join(self, base: PartialBase | None = None) -> None:
         driver, replica, copy = self._driver, self._replica, self._copy
-        copier, resumed = BlockCopier(replica, driver), None  # it forgets which sources stalled in earlier attempts
+        copier, resumed = BlockCopier(replica, driver), None  # each attempt tries the stalled sources again
         try:
             if replica.before_build:
                 await replica.before_build(None)

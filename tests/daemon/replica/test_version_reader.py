@@ -173,7 +173,7 @@ async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypa
     assert ((await host.committed("s", 5)).path / "weights").read_bytes() == DATA[2]
 
     async with host.node.service.history.export("s", 3) as checkout:  # backwards from the slot
-        assert (checkout.files / "weights").read_bytes() == DATA[3]
+        assert {path.name: path.read_bytes() for path in checkout.files.iterdir()} == {"weights": DATA[3]}
 
 
 async def test_the_head_downloads_a_block_once_for_all_nodes_that_ask(fleet):
