@@ -78,9 +78,10 @@ async def test_the_copy_is_rebuilt_from_the_base_after_a_power_cut(rig, monkeypa
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("baseline", "is_touched"), [("auto", False), ("standby", False), ("auto", True)])
+@pytest.mark.virtual_clock
 async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, monkeypatch, baseline, is_touched):
     def slowly(*arguments):
-        time.sleep(4000 * MS)  # longer than a host without a chain waits before it copies blocks
+        time.sleep(4)  # longer than a host without a chain waits before it copies blocks
         return verify_base(*arguments)
 
     async with contextlib.AsyncExitStack() as stack:

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 from aiohttp import web
 from support.system.certificates import write_certificate
-from support.timing import MS, PATIENCE_S, until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.gateway.access import server_tls
 from patchswarm.daemon.runtime import delivery
@@ -63,8 +63,8 @@ def test_a_tls_server_waits_for_a_client_that_has_not_read(tmp_path, monkeypatch
             uvloop.run(run(listener, client))
 
 
-async def test_a_daemon_that_hangs_does_not_use_up_the_grace_period(monkeypatch):
-    monkeypatch.setattr(supervised, "_SILENT_S", 10 * MS)
+@pytest.mark.virtual_clock
+async def test_a_daemon_that_hangs_does_not_use_up_the_grace_period():
     answer = asyncio.Future()
     await asyncio.wait_for(supervised.until_tunneled(SimpleNamespace(node=lambda: answer)), PATIENCE_S)
     assert answer.cancelled()
