@@ -188,10 +188,16 @@ def root():
         yield path
 
 
+@pytest.fixture(autouse=True)
+def chosen_storage():
+    """The storage settings in which `head` and its members differ from the defaults. See `each_step`."""
+    return {}
+
+
 @pytest.fixture
-async def head(root):
+async def head(root, chosen_storage):
     """A running head."""
-    async with head_of(root) as running:
+    async with head_of(root, **chosen_storage) as running:
         yield running
 
 

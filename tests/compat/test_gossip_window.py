@@ -11,7 +11,6 @@ from support.released import FIFTH, released_command
 from support.timing import until
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.config.schema import Config
 from patchswarm.protocol.gossip.anti_entropy import AntiEntropy
 from patchswarm.protocol.wire.messages import Buckets, Inventory, Pull, Summary
 
@@ -52,7 +51,7 @@ async def test_distant_numbers_reach_every_host_and_gossip_falls_silent(root, tm
         new.stop()
         monkeypatch.setattr(AntiEntropy, "handle_message", count)
         home = Home.at(new.home)
-        async with Single(home, Config.load(home)).running():
+        async with Single(home).running():
             await until(lambda: len(agreed) == 2 and min(agreed.values()) >= 3)
         switch(new, released)
         publish()

@@ -6,7 +6,6 @@ import time
 from unittest import mock
 
 import pytest
-from daemon.single import head_of, short_path
 from support.streams import Stream, model, write_tree
 
 from patchswarm.daemon.replica import read_gate
@@ -72,28 +71,24 @@ def test_a_method_that_moved_to_a_part_can_be_overridden_and_patched(tmp_path):
     assert table.leases.count() == 0
 
 
-async def test_a_released_replica_leases_withdraws_and_reports(tmp_path):
-    with short_path() as root:
-        async with head_of(root) as head:
-            await head.publish("qwen", write_tree(tmp_path / "model", model(1)))
-            slot, replica = await head.committed("qwen", 1), head.node.replicas["qwen"]
-            await head.settled("qwen")
-            assert replica.committed_at(slot) <= time.time()
-            assert (replica.rebuilding, replica.unchecked(), replica.compares_base) == (None, None, False)
-            lease = await replica.lease_when_served(
-                lambda: asyncio.to_thread(replica.slots.lease, None, 60, time.time())
-            )
-            assert lease.manifest == slot.manifest
+async def test_a_released_replica_leases_withdraws_and_reports(head, tmp_path):
+    await head.publish("qwen", write_tree(tmp_path / "model", model(1)))
+    slot, replica = await head.committed("qwen", 1), head.node.replicas["qwen"]
+    await head.settled("qwen")
+    assert replica.committed_at(slot) <= time.time()
+    assert (replica.rebuilding, replica.unchecked(), replica.compares_base) == (None, None, False)
+    lease = await replica.lease_when_served(lambda: asyncio.to_thread(replica.slots.lease, None, 60, time.time()))
+    assert lease.manifest == slot.manifest
 
-            replica.report("the disk is slow")
-            assert replica.failure.detail == "the disk is slow"
-            replica.failure = None
-            assert replica.failures.last is None
+    replica.report("the disk is slow")
+    assert replica.failure.detail == "the disk is slow"
+    replica.failure = None
+    assert replica.failures.last is None
 
-            changed = replica.changes()
-            assert (await asyncio.to_thread(replica.withdraw, slot)).withdrawn
-            await changed.wait()
-            assert replica.slots.lease_count() == 0
+    changed = replica.changes()
+    assert (await asyncio.to_thread(replica.withdraw, slot)).withdrawn
+    await changed.wait()
+    assert replica.slots.lease_count() == 0
 
 
 def test_a_star_import_of_the_table_gives_the_names_that_moved():

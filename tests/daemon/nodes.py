@@ -13,6 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from local_fleet import free_port
 
+from patchswarm.daemon.cli.cluster.setup import new_storage
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.pki import ca as authority
@@ -36,8 +37,9 @@ class Head:
 
 
 def make_head(root: Path, listen: str | None = None, now: dt.datetime | None = None) -> Head:
-    home = Home.at(root)
-    config = identity.init(home, site="us-east/a", listen=listen or f"127.0.0.1:{free_port()}", now=now)
+    home, listen = Home.at(root), listen or f"127.0.0.1:{free_port()}"
+    storage = new_storage(home, None, 0, is_head=True)
+    config = identity.init(home, site="us-east/a", listen=listen, storage=storage, now=now)
     return Head(home, config, Identity.load(home))
 
 

@@ -62,7 +62,7 @@ async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(
     await head.stop()
     home, checkpoint = Home.at(root / "new"), write(root / "1", model(1))
     backup.restore(root / "backup", home, {})
-    async with Single(home, Config.load(home)).running() as restored:
+    async with Single(home).running() as restored:
         with pytest.raises(UnreachableError, match="restored from a backup"):
             await restored.publish("qwen", checkpoint)
         (home.root / RESTORED).unlink()
@@ -78,7 +78,7 @@ async def test_a_restored_head_recognizes_its_own_versions_and_says_that_it_lack
     backup.restore(root / "backup", home := Home.at(root / "new"), {})
     manifests = read_gossip(head.identity, home, ObjectKind.HEADER, ObjectKind.MANIFEST).manifests
     assert {each.version for each in manifests.values()} == ({2} if small else {1, 2})
-    async with Single(home, Config.load(home)).running() as restored:
+    async with Single(home).running() as restored:
         problems = "".join(restored.node.service.node().problems)
         assert "stolen" not in problems
         assert "publish it again" in problems

@@ -17,7 +17,6 @@ from support.system.cleaner import clean
 from support.timing import until
 
 from patchswarm.daemon.cli.weights.train import _is_usable
-from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.serve import model_folder
 from patchswarm.daemon.serve.nodes import link_folder
 from patchswarm.daemon.serve.train import seat_in
@@ -81,5 +80,5 @@ async def test_the_next_job_gets_a_home_that_works(root, lost):
         assert (seat.home == old.home) == (lost in {"chunks", "slots"})
         if not seat.home.is_initialised():
             make_head(seat.home.root)
-        async with Single(seat.home, Config.load(seat.home)).running() as node:
+        async with Single(seat.home).running() as node:
             assert node.node.service.streams() == []

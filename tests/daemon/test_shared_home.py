@@ -17,7 +17,6 @@ from patchswarm.daemon.runtime import home_holder
 from patchswarm.daemon.serve import daemon
 
 from .nodes import make_head
-from .single import short_path
 
 pytestmark = pytest.mark.preload("patchswarm.daemon")
 
@@ -37,9 +36,8 @@ with Home.at(sys.argv[1]).lock():
 
 
 @pytest.fixture
-def home():
-    with short_path() as root:
-        yield make_head(root / "home").home
+def home(root):
+    return make_head(root / "home").home
 
 
 @contextlib.contextmanager

@@ -369,7 +369,7 @@ async def rig(setup, started, head, tmp_path, monkeypatch):
 async def on_demand(rig, root):
     """Move the rig's gateway to a host that rebuilds on demand. The engine is reloaded, as on a new host."""
     async with (
-        member_of(rig.head, root, rebuild="on_demand", slots=1, pending_share=1000.0) as member,
+        member_of(rig.head, root, pending_share=1000.0) as member,
         contextlib.aclosing(rig.stack),
     ):
         await member.committed(host.STREAM, 1)

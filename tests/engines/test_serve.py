@@ -114,7 +114,7 @@ async def test_a_renamed_tensor_and_an_unknown_model_type_leave_the_last_good_ve
     outside = "--home", root / "none", "--stream", "qwen", "--max-starts", "1"
     await head.publish("qwen", first)
     async with (
-        member_of(head, root, slots=1, rebuild="on_demand") as member,
+        member_of(head, root) as member,
         Serve(root, [*outside, "--socket", member.config.local.socket, *arguments], environment, 900) as serve,
     ):
         await serve.serving(1)

@@ -27,7 +27,7 @@ async def test_a_new_host_loads_once_and_rebuilds_nothing(setup, head, root):
         environment["XDG_CACHE_HOME"] = str(own / "cache")
         arguments = ["--home", own / "none", "--stream", "qwen", *arguments]
         async with (
-            member_of(head, own, rebuild="on_demand", slots=1, pending_share=1000.0) as member,
+            member_of(head, own, pending_share=1000.0) as member,
             Serve(own, ["--socket", member.config.local.socket, *arguments], environment, 900) as serve,
         ):
             if name == "witness":

@@ -7,11 +7,10 @@ import asyncio
 import contextlib
 import random
 import shutil
-import tempfile
 from pathlib import Path
 
 import pytest
-from daemon.single import Single, head_of, member_of
+from daemon.single import EACH_STEP, head_of, short_path
 from support.storage import tampering
 from support.storage.tampering import OPERATIONS, exact_tree
 from support.streams import model, resharded, write_tree
@@ -27,9 +26,9 @@ STREAM = "qwen"
 ELEMENTS = 2000
 
 
-class Fleet:
-    def __init__(self, root, stack, head, host, seed):
-        self.root, self.stack = root, stack
+class History:
+    def __init__(self, root, head, host, seed):
+        self.root = root
         self.nodes = {"head": head, "host": host}
         self.random = random.Random(seed)
         self.version = 0
@@ -75,7 +74,7 @@ class Fleet:
         node = self.nodes[name]
         await node.stop()
         yield
-        self.nodes[name] = await self.stack.enter_async_context(Single(node.home, node.config).running())
+        self.nodes[name] = await node.enter(node.again())
         await until(lambda: STREAM in self.nodes[name].node.replicas)
 
     def tamper(self, operation, slot):
@@ -134,38 +133,39 @@ def quick_retries(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def fleet_of(slots, seed):
-    async with contextlib.AsyncExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm", prefix="ps-")))
-        head = await stack.enter_async_context(head_of(root, slots=slots))
-        fleet = Fleet(root, stack, head, await stack.enter_async_context(member_of(head, root)), seed)
-        await fleet.publish()
-        yield fleet
+async def history_of(slots, seed):
+    with short_path("/dev/shm") as root:
+        async with head_of(root, **EACH_STEP | {"slots": slots}) as head:
+            history = History(root, head, await head.add(), seed)
+            await history.publish()
+            yield history
 
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("name", ["head", "host"])
 async def test_a_file_replaced_under_a_lease_does_not_come_back_in_later_versions(name, slots):
-    async with fleet_of(slots, 0) as fleet:
-        async with fleet.leased(name) as lease:
+    async with history_of(slots, 0) as history:
+        async with history.leased(name) as lease:
             slot = Path(lease.path)
-            tampering.rename_a_copy_over(slot, slot / "model-00001.safetensors", fleet.root / "t")
+            tampering.rename_a_copy_over(slot, slot / "model-00001.safetensors", history.root / "t")
         for _ in range(6):
-            await fleet.publish()
-        assert all(step.source for step in fleet.nodes["head"].driver.swarm.gossip.routes(STREAM) if step.version == 2)
+            await history.publish()
+        assert all(
+            step.source for step in history.nodes["head"].driver.swarm.gossip.routes(STREAM) if step.version == 2
+        )
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 async def test_every_version_is_the_published_tree(slots, seed):
-    async with fleet_of(slots, f"{slots} {seed}") as fleet:
-        for operation in fleet.random.sample(OPERATIONS, len(OPERATIONS)):
-            names = fleet.random.sample(["head", "host"], 2)
-            await fleet.disturb(names[0], operation)
-            if fleet.random.random() < 0.5:
-                await fleet.publish()
-            await fleet.disturb(names[1], fleet.random.choice(OPERATIONS))
-            await fleet.publish()
-        await fleet.publish()
+    async with history_of(slots, f"{slots} {seed}") as history:
+        for operation in history.random.sample(OPERATIONS, len(OPERATIONS)):
+            names = history.random.sample(["head", "host"], 2)
+            await history.disturb(names[0], operation)
+            if history.random.random() < 0.5:
+                await history.publish()
+            await history.disturb(names[1], history.random.choice(OPERATIONS))
+            await history.publish()
+        await history.publish()

@@ -4,7 +4,7 @@ import asyncio
 import time
 
 import pytest
-from daemon.nodes import Head, make_member
+from daemon.nodes import make_member
 from measuring.targets import MISSED, exit_code
 from support.running.little_room import keep_little
 from support.timing import until
@@ -69,7 +69,7 @@ def test_a_member_lies_for_as_long_as_it_is_told_to(tmp_path):
 
 async def attacked(head, root, attack, condition):
     """Carry out an attack on a head until something holds; the attacker."""
-    home = make_member(Head(head.home, head.config, head.identity), root)
+    home = make_member(head, root)
     attacker = Attacker(home)
     attacking = asyncio.create_task(attacker.keep_on(attack, head.config.node.listen))
     try:

@@ -1,7 +1,6 @@
 """A member's router may send requests, but controls generation only with the right. These use the real HAProxy."""
 
 import asyncio
-import contextlib
 import json
 import shutil
 from types import SimpleNamespace
@@ -12,6 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.route.routers import router_of
 from daemon.single import Single
 from local_fleet import free_port
 from security.command import run
@@ -19,16 +19,13 @@ from support.timing import until
 
 from daemon.gateway import host
 from patchswarm import Client, Publisher
-from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.gateway.proxy.router_stop import tag_of
 from patchswarm.daemon.pki import enrollment, rotation
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
-from patchswarm.daemon.route.identity import identify
-from patchswarm.daemon.route.main import _serve_api, _Syncer
-from patchswarm.daemon.route.workers import Worker, WorkerSelector
+from patchswarm.daemon.route.workers import Worker
 from patchswarm.daemon.service.control_rights import controllers
 from patchswarm.protocol.wire.messages import ObjectKind
 
@@ -38,38 +35,23 @@ BODY = {"abort_all": True, "target_version": 1}
 
 
 @pytest.fixture
-async def site(head, fleet, root):
+async def site(head, root):
     """A head with version 1, a rollout host, and a rented member that can be dialed."""
     write_weights(root / "v1", 1)
     await head.publish(host.STREAM, root / "v1", label="weight_v000001")
-    rollout, rented = await fleet("rollout"), await fleet("rented", listen=f"127.0.0.1:{free_port()}")
-    async with contextlib.AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        session, engine = await enter(aiohttp.ClientSession()), await enter(ContractSglang())
-        gateway = await enter(
-            host.gateway(rollout.config.local.socket, engine_url=engine.url, wait_on_update_calls=True)
-        )
+    rollout, rented = await head.add("rollout"), await head.add("rented", listen=f"127.0.0.1:{free_port()}")
+    enter = head.enter
+    session, engine = await enter(aiohttp.ClientSession()), await enter(ContractSglang())
+    gateway = await enter(host.gateway(rollout.config.local.socket, engine_url=engine.url, wait_on_update_calls=True))
 
-        async def router(node, *, direct, **settings):
-            config, client = (
-                RouterConfig(listen=("127.0.0.1", free_port()), **settings),
-                await enter(AsyncClient(node.config.local.socket)),
-            )
-            selector = WorkerSelector(
-                node.identity.node_id.hex(), lambda _: direct, max_lag=1, require_tls=False, identify=identify
-            )
-            syncer = _Syncer(client, host.STREAM, selector, config)
-            task = asyncio.create_task(
-                syncer.run(await enter(run_haproxy(config)), await enter(_serve_api(syncer.api)))
-            )
-            stack.push_async_callback(asyncio.wait, [task])
-            stack.callback(task.cancel)
-            await until(lambda: any(each.working and bool(each.worker.tunnel) != direct for each in selector.gateways))
-            return host.Gateway(f"http://127.0.0.1:{config.listen[1]}", session, None), syncer
+    async def router(node, *, direct, **settings):
+        made = await enter(router_of(node, allows=lambda _: direct, **settings))
+        await until(lambda: any(g.working and bool(g.worker.tunnel) != direct for g in made.selector.gateways))
+        return made, made.syncer
 
-        yield SimpleNamespace(
-            rollout=rollout, rented=rented, engine=engine, gateway=gateway, router=router, session=session
-        )
+    return SimpleNamespace(
+        rollout=rollout, rented=rented, engine=engine, gateway=gateway, router=router, session=session
+    )
 
 
 async def control(node, *arguments):
@@ -176,8 +158,8 @@ async def test_a_router_without_the_right_ends_only_its_own_requests_when_it_sto
     assert (await other).json()["meta_info"]["finish_reason"]["type"] == "length"
 
 
-async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_revocation(head, fleet):
-    first, second = await fleet("first"), await fleet("second")
+async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_revocation(head):
+    first, second = await head.add("first"), await head.add("second")
     name = second.identity.node_id
     await until(lambda: name in first.driver.swarm.gossip.nodes)
     refused = await control(first, "grant", name.hex())
@@ -196,7 +178,7 @@ async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_re
         assert (result.returncode != 0, text in result.stderr) == (True, True), result.stderr
     await control(head, "grant", name.hex())
     await head.stop()
-    async with Single(head.home, head.config).running() as again:
+    async with head.again() as again:
         listed = json.loads((await control(again, "list", "--json")).stdout)["controllers"]
         assert {each["node"]: each["addresses"] for each in listed} == {
             head.identity.node_id.hex(): [head.config.node.listen],
@@ -206,11 +188,11 @@ async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_re
         assert not has_right(again, second)
 
 
-async def test_a_node_that_adopts_a_stream_has_the_right_for_that_stream(head, fleet, root):
-    member = await fleet()
+async def test_a_node_that_adopts_a_stream_has_the_right_for_that_stream(head, root):
+    member = await head.add()
     await member.stop()
     rotation.adopt(member.home, member.identity, head.identity.ca_key, "own")
-    async with Single(member.home, member.config).running() as publisher:
+    async with member.again() as publisher:
         write_weights(root / "v1", 1)
         await publisher.publish("own", root / "v1")
         await head.committed("own", 1)

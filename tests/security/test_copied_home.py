@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 from daemon.nodes import free_port
-from daemon.single import Single
 from support.daemons.copied_home import copy_of, said
 from support.timing import until
 
@@ -20,9 +19,9 @@ from patchswarm.storage.catalog.database import Catalog
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("meet", ["through a member", "face to face"])
-async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so(head, fleet, root, checkpoints, meet):
+async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so(head, root, checkpoints, meet):
     await head.publish("qwen", next(checkpoints))
-    member = await fleet(listen=f"127.0.0.1:{free_port()}")
+    member = await head.add(listen=f"127.0.0.1:{free_port()}")
     await member.committed("qwen", 1)
     await head.settled("qwen")
     seeds = (member.config.node.listen,) if meet == "through a member" else (head.config.node.listen,)
@@ -50,8 +49,8 @@ def test_a_copy_waits_for_the_daemon_that_serves_and_not_for_another_that_stands
     assert copy.stands_by == stands_by
 
 
-async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monkeypatch):
-    member = await fleet()
+async def test_a_home_from_a_backup_is_told_and_goes_on(head, root, monkeypatch):
+    member = await head.add()
     await until(lambda: list(head.driver.swarm.connected()))
     await member.stop()
     # Its serial and the clock went back: the fleet knows a later record of it.
@@ -59,16 +58,16 @@ async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monke
     with contextlib.closing(Catalog(member.home.catalog)) as catalog:
         catalog.put("node serial", (1).to_bytes(8, "big"))
         catalog.forget([name for kind, name, _ in catalog.objects() if kind is ObjectKind.NODE])
-    async with Single(member.home, member.config).running() as again:
+    async with member.again() as again:
         await until(lambda: "restored from a backup" in said(again))
         await until(lambda: list(again.driver.swarm.connected()))
         assert not again.driver.renewal.is_copied
 
 
-async def test_a_restart_is_no_copy(head, fleet):
-    member = await fleet()
+async def test_a_restart_is_no_copy(head):
+    member = await head.add()
     await until(lambda: list(head.driver.swarm.connected()))
     await member.stop()
-    async with Single(member.home, member.config).running() as again:
+    async with member.again() as again:
         await until(lambda: list(again.driver.swarm.connected()))
         assert said(again) == ""

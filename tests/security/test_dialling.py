@@ -103,12 +103,12 @@ async def test_hosts_that_are_counted_are_bounded(monkeypatch):
     assert len(reach._dialled) == 4
 
 
-async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet):
+async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head):
     """A whole daemon: what a compromised member says of itself reaches the dialler, and stops there."""
     knocks = []
     victim = await asyncio.start_server(lambda _, writer: (knocks.append(1), writer.close()), "127.0.0.1", 0)
     port = victim.sockets[0].getsockname()[1]
-    member = await fleet()
+    member = await head.add()
     head.driver.handshaker.dial_policy = DialPolicy(PUBLIC)  # as on a host that is not a lab on loopback
     refused = []
     resolve = head.driver.handshaker.dial_policy.resolve_all

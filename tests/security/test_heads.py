@@ -7,7 +7,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import Single
 from support.protocol.versions import Publisher, key_of, raw
 from support.timing import until
 
@@ -67,9 +66,9 @@ def test_beacon_of_a_key_that_was_rotated_away_counts_no_more(gossip):
     assert gossip.learn(*beacon(NOW, epoch=2)) is not None
 
 
-async def test_frozen_head_is_seen_by_its_age(head, fleet, checkpoints, monkeypatch):
+async def test_frozen_head_is_seen_by_its_age(head, checkpoints, monkeypatch):
     await head.publish("qwen", next(checkpoints))
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 1)
     Heartbeat(head.node.publisher, head.driver, head.identity.publisher_key).say(int(time.time()))
     await until(lambda: member.node.service.status("qwen").head_age_s is not None)
@@ -82,9 +81,9 @@ async def test_frozen_head_is_seen_by_its_age(head, fleet, checkpoints, monkeypa
     assert re.search(r"publisher.*last heard", problems(member))
 
 
-async def test_version_that_is_held_back_is_missed(head, fleet, checkpoints):
+async def test_version_that_is_held_back_is_missed(head, checkpoints):
     await head.publish("qwen", next(checkpoints))
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 1)
     member.driver.publish(*beacon(int(time.time()) + 5, key=head.identity.publisher_key, version=7))
     assert re.search(r"version 7.*manifest", problems(member))
@@ -116,11 +115,9 @@ def test_alarms(headers, said):
     assert all(re.match(start, each) for each, start in zip(found, said, strict=True))
 
 
-async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equivocation_by_all(
-    head, fleet, checkpoints
-):
+async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equivocation_by_all(head, checkpoints):
     await head.publish("qwen", next(checkpoints))
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 1)
     key = head.identity.publisher_key
     member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 1, NAME), key))
@@ -136,10 +133,10 @@ async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equ
 # -- rollback ------------------------------------------------------------------------------------------------
 
 
-async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, fleet, checkpoints):
+async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, checkpoints):
     for _ in range(2):
         await head.publish("qwen", next(checkpoints))
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 2)
     old = [
         (kind, data)
@@ -148,7 +145,7 @@ async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, fleet, c
     ]
     await head.stop()
     await member.stop()
-    async with Single(member.home, member.config).running() as again:
+    async with member.again() as again:
         for kind, data in old:
             again.driver.publish(kind, data)
         await again.committed("qwen", 2)

@@ -63,9 +63,9 @@ def again_as(member):
     return other
 
 
-async def lives_on(head, fleet, checkpoints):
+async def lives_on(head, checkpoints):
     """Whether the daemon still serves honest members."""
-    honest = await fleet("honest")
+    honest = await head.add("honest")
     made = await head.publish("qwen", next(checkpoints))
     return (await honest.committed("qwen", made.slot.version)).manifest == made.slot.manifest
 
@@ -204,7 +204,7 @@ async def test_headers_of_streams_that_do_not_exist_fill_a_bounded_room(head, ho
 
 
 @pytest.mark.virtual_clock
-async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hostile, checkpoints):
+async def test_who_broke_a_rule_comes_back_only_after_a_while(head, hostile, checkpoints):
     await hostile.greet()
     hostile.raw(bytes(4))
     assert await hostile.hung_up()
@@ -216,7 +216,7 @@ async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hosti
     later = again_as(hostile)
     await later.dial()
     assert await later.greet()
-    assert await lives_on(head, fleet, checkpoints)
+    assert await lives_on(head, checkpoints)
     for each in (again, later):
         await each.close()
 
@@ -248,7 +248,7 @@ def test_each_offence_is_longer_remembered_and_the_last_forgiven():
 # -- floods --------------------------------------------------------------------------------------------------
 
 
-async def test_request_flood_is_answered_and_bounded(head, fleet, hostile, checkpoints):
+async def test_request_flood_is_answered_and_bounded(head, hostile, checkpoints):
     """What fits the allowance is answered at once, the rest as the allowance fills up: it costs a bounded time."""
     await hostile.greet()
     at_once = int(message_limit.BURST / message_limit.REFUSAL)
@@ -260,10 +260,10 @@ async def test_request_flood_is_answered_and_bounded(head, fleet, hostile, check
     assert time.monotonic() - began_s > 200 / (message_limit.RATE / message_limit.REFUSAL)
     queues = [peer.uploader for peer in head.driver.peers.by_number.values()]
     assert sum(each._plain.qsize() + each._secure.qsize() for each in queues) == 0
-    assert await lives_on(head, fleet, checkpoints)
+    assert await lives_on(head, checkpoints)
 
 
-async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, fleet, root, checkpoints, monkeypatch):
+async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, root, checkpoints, monkeypatch):
     keep_little(monkeypatch)
     monkeypatch.setattr(message_limit, "PING", 0.0)
     hostile = await RawMember(head, root / "hostile").dial()  # only a new connection gets the small buffer
@@ -278,7 +278,7 @@ async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, fleet, roo
             await asyncio.sleep(0)
     await until(lambda: not head.driver.peers.by_number)
     await hostile.close()
-    assert await lives_on(head, fleet, checkpoints)
+    assert await lives_on(head, checkpoints)
 
 
 async def test_object_flood_costs_its_sender_the_link(head, hostile, monkeypatch):
@@ -332,14 +332,14 @@ async def test_bytes_that_nobody_asked_for_are_not_kept(head, hostile):
     assert not list(head.home.chunks.rglob("*.chunk"))
 
 
-async def test_block_that_is_not_held_is_rejected(head, fleet, hostile, checkpoints):
+async def test_block_that_is_not_held_is_rejected(head, hostile, checkpoints):
     await hostile.greet()
     hostile.say(BlockRequest(1, NAME, 0), BlockRequest(2, NAME, 2**32 - 1))
     assert {(await hostile.hear(BlockReject)).request for _ in range(2)} == {1, 2}
-    assert await lives_on(head, fleet, checkpoints)
+    assert await lives_on(head, checkpoints)
 
 
-async def test_certificates_that_are_none_end_nothing(head, fleet, hostile, checkpoints):
+async def test_certificates_that_are_none_end_nothing(head, hostile, checkpoints):
     """Also such as the library refuses with an error of its own: one message would have ended the daemon."""
     await hostile.greet()
     issued = hostile.own.certificate.public_bytes(Encoding.DER)
@@ -347,24 +347,24 @@ async def test_certificates_that_are_none_end_nothing(head, fleet, hostile, chec
         hostile.say(Renewed(der, hostile.own.membership))
     hostile.say(Ping(1))
     assert await hostile.hear(Pong) is not None
-    assert await lives_on(head, fleet, checkpoints)
+    assert await lives_on(head, checkpoints)
 
 
-async def test_a_mistake_in_a_piece_of_work_costs_that_piece_alone(head, fleet, checkpoints):
+async def test_a_mistake_in_a_piece_of_work_costs_that_piece_alone(head, checkpoints):
     async def mistaken():
         raise OverflowError("int too large to convert to float")
 
     head.driver._spawn(mistaken())
-    assert await lives_on(head, fleet, checkpoints)
+    assert await lives_on(head, checkpoints)
 
 
-async def test_false_have_and_rejects_without_end_only_delay(head, fleet, hostile, checkpoints):
+async def test_false_have_and_rejects_without_end_only_delay(head, hostile, checkpoints):
     """It offers every chunk of the version and brings none: the honest member gets it from the head."""
     await hostile.greet()
     made = await head.publish("qwen", next(checkpoints))
     (transition,) = head.driver.swarm.gossip.routes("qwen")
     hostile.say(Have(transition.attempt, ((0, 5),)))
-    honest = await fleet("honest")
+    honest = await head.add("honest")
     assert (await honest.committed("qwen", 1)).manifest == made.slot.manifest
 
 

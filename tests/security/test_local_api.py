@@ -8,10 +8,9 @@ import os
 import re
 import socket
 
-import msgspec
 import pytest
 from daemon.nodes import free_port, make_head
-from daemon.single import Single
+from daemon.single import Single, configured
 from support.checkpoints import model, write
 from support.daemons.local_service import MemoryService
 from support.timing import PATIENCE_S
@@ -149,9 +148,7 @@ async def test_link_to_a_secret_in_a_checkpoint_is_not_published(head, root, sec
 
 async def test_a_daemon_takes_its_tokens_from_the_home(root):
     made = make_head(root / "h")
-    config = msgspec.structs.replace(
-        made.config, local=msgspec.structs.replace(made.config.local, tcp=f"127.0.0.1:{free_port()}")
-    )
+    config = configured(made.config, local={"tcp": f"127.0.0.1:{free_port()}"})
     async with Single(made.home, config).running():
         pass
     (made.home.root / "token-admin").chmod(0o666)

@@ -9,7 +9,6 @@ from daemon.single import Single
 from support.timing import until
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, HomeError, RefusedError
 from patchswarm.daemon.pki import ca, enrollment, identity, offline_ca, revocation, rotation
 from patchswarm.daemon.pki.identity import Identity
@@ -38,7 +37,7 @@ async def joined(head, root, name):
     token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
     await enrollment.join(token, Home.at(root / name), site="b", listen="")
     home = Home.at(root / name)
-    return Single(home, Config.load(home))
+    return Single(home)
 
 
 def test_the_cas_key_is_on_the_stick_and_nowhere_in_the_home(made, root):

@@ -8,7 +8,7 @@ import ssl
 
 import msgspec
 import pytest
-from daemon.nodes import UTC_NOW, Head, make_head, make_member
+from daemon.nodes import UTC_NOW, make_head, make_member
 from support.daemons.raw_member import RawMember
 from support.timing import PATIENCE_S, until
 
@@ -24,7 +24,7 @@ from patchswarm.protocol.wire.messages import Hello
 
 
 def identity_of(head, root, **options):
-    return Identity.load(make_member(Head(head.home, head.config, head.identity), root, **options))
+    return Identity.load(make_member(head, root, **options))
 
 
 def place(head):
@@ -65,7 +65,7 @@ async def test_outsider_with_a_certificate_of_another_cluster_hears_nothing(head
 
 async def test_outsider_with_a_certificate_that_names_our_ca_but_is_not_signed_by_it_hears_nothing(head, root):
     forger = make_head(root / "forger").identity
-    made = Head(head.home, head.config, head.identity)
+    made = head
     keys = make_member(made, root / "forged", signer=forger.ca_key).keys
     context = tls.client_context(head.identity.ca_der, keys / "node.crt", keys / "node.key")
     assert await answered(head, context) == b""
@@ -137,8 +137,8 @@ async def test_token_expired_lets_nobody_in(head, root):
 # -- lanes ---------------------------------------------------------------------------------------------------
 
 
-async def test_lane_guessed_opens_nothing(head, fleet):
-    member = await fleet()
+async def test_lane_guessed_opens_nothing(head):
+    member = await head.add()
     await until(lambda: any(peer.lanes for peer in head.driver.peers.by_number.values()))
     before = sum(len(peer.lanes) for peer in head.driver.peers.by_number.values())
     for _ in range(20):
@@ -147,8 +147,8 @@ async def test_lane_guessed_opens_nothing(head, fleet):
     assert list(member.driver.swarm.connected())
 
 
-async def test_lane_offered_once_is_not_opened_twice_nor_without_its_key(head, fleet):
-    await fleet()
+async def test_lane_offered_once_is_not_opened_twice_nor_without_its_key(head):
+    await head.add()
     await until(lambda: list(head.driver.swarm.connected()))
     desk, (peer,) = head.driver.peers.pool, head.driver.peers.by_number.values()
     offers = []
@@ -190,12 +190,12 @@ async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
             task.cancel()
 
 
-async def test_strangers_that_join_for_ever_keep_nobody_out(head, fleet, root, monkeypatch):
+async def test_strangers_that_join_for_ever_keep_nobody_out(head, root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.net.control_connection.MAX_JOINERS", 2)
     context = tls.joiner_context(None)
     held = [await asyncio.open_connection(*place(head), ssl=context) for _ in range(8)]
     await until(lambda: len(head.driver.handshaker.joiners) == 2)
-    member = await fleet()
+    member = await head.add()
     await until(lambda: list(member.driver.swarm.connected()))
     await join(enrollment.invite(head.home, head.identity, head.config, ttl_s=600), root / "joiner")
     for _, writer in held:

@@ -2,10 +2,9 @@
 
 import asyncio
 
-import msgspec
 import pytest
-from daemon.nodes import Head, free_port, make_head, make_member
-from daemon.single import Single
+from daemon.nodes import free_port, make_head
+from daemon.single import Single, head_of, member_of
 from support.checkpoints import files_of
 from support.timing import until
 
@@ -37,9 +36,9 @@ def same_files(slot, directory):
     return files_of(slot.path) == files_of(directory)
 
 
-async def test_nobody_publishes_under_anothers_stream(head, fleet, checkpoints):
+async def test_nobody_publishes_under_anothers_stream(head, checkpoints):
     await head.publish("qwen", next(checkpoints))
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 1)
     with pytest.raises(RefusedError, match="no publisher key"):
         await member.publish("qwen", next(checkpoints))
@@ -51,11 +50,11 @@ async def test_nobody_publishes_under_anothers_stream(head, fleet, checkpoints):
         head.driver.publish(ObjectKind.STREAM, own)
 
 
-async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, fleet, root, checkpoints):
+async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, root, checkpoints):
     first, second = next(checkpoints), next(checkpoints)
     await head.publish("qwen", first)
-    heir = await fleet("heir", listen=f"127.0.0.1:{free_port()}")
-    other = await fleet("other")
+    heir = await head.add("heir", listen=f"127.0.0.1:{free_port()}")
+    other = await head.add("other")
     await asyncio.gather(heir.committed("qwen", 1), other.committed("qwen", 1))
     await until(lambda: heir.driver.node in other.driver.swarm.gossip.nodes)
     ca_key = head.identity.ca_key
@@ -64,7 +63,7 @@ async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, 
 
     await heir.stop()  # the command wants the home for itself
     assert rotation.adopt(heir.home, heir.identity, ca_key, "qwen") == 2
-    async with Single(heir.home, heir.config).running() as again:
+    async with heir.again() as again:
         published = await again.publish("qwen", second)
         assert (published.slot.epoch, published.slot.version) == (2, 2), "it goes on from the swarm's head"
         assert published.patch_bytes < published.full_bytes / 2, "as a step from it"
@@ -74,11 +73,11 @@ async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, 
 
 
 async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_published_the_last_number(
-    head, fleet, checkpoints
+    head, checkpoints
 ):
     first, second = next(checkpoints), next(checkpoints)
     await head.publish("qwen", first)
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 1)
     stolen = head.identity.publisher_key
     for said in forged_version(stolen, LAST):
@@ -89,7 +88,7 @@ async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_pub
 
     await head.stop()
     assert rotation.rotate(head.home, head.identity, head.identity.ca_key) == {"qwen": 2}
-    async with Single(head.home, head.config).running() as again:
+    async with head.again() as again:
         published = await again.publish("qwen", second)
         assert (published.slot.epoch, published.slot.version) == (2, 2)
         slot = await member.committed("qwen", 2)
@@ -123,28 +122,18 @@ def _newest(node, stream="qwen"):
     return header.epoch, header.version
 
 
-async def test_a_lost_ca_is_replaced_by_a_new_cluster_and_nothing_is_transferred(head, fleet, root, checkpoints):
+async def test_a_lost_ca_is_replaced_by_a_new_cluster_and_nothing_is_transferred(head, root, checkpoints):
     """As docs/reference/security.md says: a new `init`, `publish --base`, and new homes that name their old slots."""
     directory = next(checkpoints)
     await head.publish("qwen", directory)
-    member = await fleet()
+    member = await head.add()
     old = await member.committed("qwen", 1)
     await head.stop()
     await member.stop()
 
-    made = make_head(root / "new-head")
-    async with Single(made.home, made.config).running() as new_head:
+    async with head_of(root / "new") as new_head:
         await new_head.publish("qwen", directory, register_only=True)
-        home = make_member(Head(made.home, made.config, made.identity), root / "new-member")
-        replace = msgspec.structs.replace
-        config = replace(
-            made.config,
-            node=replace(made.config.node, listen="", advertise=(), seeds=(made.config.node.listen,)),
-            local=replace(made.config.local, socket=home.root / "s"),
-            storage=replace(made.config.storage, slot_dir=home.root / "slots"),
-            stream={"qwen": Stream(base=old.path)},
-        )
-        async with Single(home, config).running() as again:
+        async with member_of(new_head, root / "new", sections={"stream": {"qwen": Stream(base=old.path)}}) as again:
             slot = await again.committed("qwen", 1)
             assert same_files(slot, directory)
             sent = new_head.driver.peers.stats.sent_bytes

@@ -37,8 +37,8 @@ async def revoke(head, node, ca_dir=None):
     return await asyncio.to_thread(local.spread, head.config.local.socket, "revocation", data)
 
 
-async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, fleet, checkpoints):
-    thief, honest = await fleet("thief"), await fleet("honest")
+async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, checkpoints):
+    thief, honest = await head.add("thief"), await head.add("honest")
     await head.publish("qwen", next(checkpoints))
     await asyncio.gather(thief.committed("qwen", 1), honest.committed("qwen", 1))
     await until(lambda: lanes_to(head, thief))
@@ -67,11 +67,11 @@ def test_all_nodes_disconnect_within_seconds_of_a_virtual_clock():
     assert not any(thief.name in each.peers() for each in honest)
 
 
-async def test_revocation_survives_restarts_and_reaches_who_was_away(head, fleet, root, checkpoints):
-    thief = await fleet("thief")
+async def test_revocation_survives_restarts_and_reaches_who_was_away(head, root, checkpoints):
+    thief = await head.add("thief")
     await until(lambda: linked(head, thief))
     await revoke(head, thief.driver.node)
-    late = await fleet("late")
+    late = await head.add("late")
     await until(lambda: late.driver.swarm.gossip.members.is_revoked(thief.driver.node))
     await late.stop()
     again = Single(late.home, late.config)
@@ -80,8 +80,8 @@ async def test_revocation_survives_restarts_and_reaches_who_was_away(head, fleet
     again.catalog.close()
 
 
-async def test_nobody_revokes_without_a_key_that_may(head, fleet):
-    member = await fleet()
+async def test_nobody_revokes_without_a_key_that_may(head):
+    member = await head.add()
     await until(lambda: linked(head, member))
     forged = sign(Revocation(head.driver.node, 1, b""), member.identity.node_key)
     with pytest.raises(InvalidRequestError, match="not signed"):
@@ -90,8 +90,8 @@ async def test_nobody_revokes_without_a_key_that_may(head, fleet):
     assert not member.driver.swarm.gossip.members.is_revoked(head.driver.node)
 
 
-async def test_a_revocation_is_spread_once(head, fleet):
-    member = await fleet()
+async def test_a_revocation_is_spread_once(head):
+    member = await head.add()
     await until(lambda: linked(head, member))
     name = digest(b"some node that was lost")
     assert await revoke(head, name)

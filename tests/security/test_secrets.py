@@ -82,10 +82,10 @@ def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_p
             assert secret not in titles
 
 
-async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, fleet, checkpoints):
+async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, checkpoints):
     """Everything the head signs and everything a member stores of it, sealed or not."""
     await head.publish("qwen", next(checkpoints))
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 1)
     await until(lambda: len(member.catalog.objects()) >= len(head.catalog.objects()))
     said = b"".join(data for _, _, data in member.catalog.objects())
@@ -100,11 +100,11 @@ async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, flee
         assert secret not in said + chunks + layout
 
 
-async def test_what_lies_in_a_cache_or_crosses_a_lane_cannot_be_read(head, fleet, checkpoints):
+async def test_what_lies_in_a_cache_or_crosses_a_lane_cannot_be_read(head, checkpoints):
     """Sealed chunks hold no byte run of the weights, and open under no key but the transition's."""
     directory = next(checkpoints)
     await head.publish("qwen", directory)
-    member = await fleet()
+    member = await head.add()
     await member.committed("qwen", 1)
     plain = (directory / "model.safetensors").read_bytes()
     sealed = await stored_by(member)

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 from daemon.nodes import UTC_NOW
-from daemon.single import Single
 from security.command import run
 from support.timing import MS, until
 
@@ -35,7 +34,7 @@ async def report(node, result, head):
     await until(lambda: result in getattr(head.driver.swarm.gossip.nodes.get(node.driver.node), "checks", ()))
 
 
-async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(head, fleet, monkeypatch):
+async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(head, monkeypatch):
     token = (await run(head, "invite", "--uses", "5")).stdout.strip()
     invite = decode_token(token).invite.hex()
     for verb, name in ("grant", token), ("withdraw", invite), ("grant", invite):
@@ -43,8 +42,8 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
         assert (invite in (await run(head, "vouch", "list")).stdout) == (verb == "grant")
     with monkeypatch.context() as patch:
         patch.setattr(ca, "issue", partial(ca.issue, invite=decode_token(token).invite))
-        witness = await fleet("witness")
-    other = await fleet("other")
+        witness = await head.add("witness")
+    other = await head.add("other")
     monkeypatch.setattr(other.driver, "set_checks", lambda own, _, tell=other.driver.set_checks: tell(own, (B,)))
     await report(other, B, head)
     await report(other, CheckResult(A.key, failed=True), head)
@@ -58,9 +57,9 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
     await witness.stop()
     await head.stop()
     await other.stop()
-    async with Single(other.home, other.config).running() as again:
+    async with other.again() as again:
         assert vouched(again) == [A]
-    async with Single(head.home, head.config).running() as again:
+    async with head.again() as again:
         await report(again, C, again)
         await until(lambda: vouched(again) == [A, C])
         again.driver.publish(ObjectKind.REVOCATION, revocation(head.identity, witness.driver.node, None))
@@ -70,9 +69,7 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("publishes", [False, True])
-async def test_a_renewal_keeps_the_invite_unless_that_could_give_the_right_to_publish(
-    head, fleet, monkeypatch, publishes
-):
+async def test_a_renewal_keeps_the_invite_unless_that_could_give_the_right_to_publish(head, monkeypatch, publishes):
     token = (await run(head, "invite", "--uses", "5", *["--publish=s"] * publishes)).stdout.strip()
     invite, issue = decode_token(token).invite, ca.issue
 
@@ -81,7 +78,7 @@ async def test_a_renewal_keeps_the_invite_unless_that_could_give_the_right_to_pu
         return issue(*arguments, invite=invite)
 
     monkeypatch.setattr(ca, "issue", enroll)
-    member = await fleet("old", enrolled=UTC_NOW - dt.timedelta(days=60))
+    member = await head.add("old", enrolled=UTC_NOW - dt.timedelta(days=60))
     records, first = member.driver.swarm.gossip.nodes, member.identity.membership
     await until(lambda: records[member.driver.node].membership != first)
     assert invite_of(first) == invite

@@ -88,6 +88,28 @@ def write(directory: Path, tensors, *, shards=1, side=None):
     return directory
 
 
+class Training:
+    """Writes checkpoints, and keeps each version's tensors and `files_of`. `side(version)` gives its side files."""
+
+    def __init__(self, root, tensors=None, *, fraction=0.001, shards=2, side=lambda _: {}, seed=5):
+        self.root, self.tensors, self.random = root, tensors or model(layers=1), np.random.default_rng(seed)
+        self.fraction, self.shards, self.side = fraction, shards, side
+        self.versions, self.truth = {}, {}
+
+    @property
+    def version(self):
+        return len(self.versions)
+
+    def save(self, tensors=None, *, fraction=None, shards=None, side=None):
+        """Write these tensors, or else a step from the last ones, and return the folder."""
+        number = self.version + 1
+        self.tensors = self.versions[number] = tensors or stepped(self.tensors, self.random, fraction or self.fraction)
+        self.folder = self.root / "trainer" / str(number)
+        write(self.folder, self.tensors, shards=shards or self.shards, side=side or self.side(number))
+        self.truth[number] = files_of(self.folder)
+        return self.folder
+
+
 def files_of(directory: Path):
     """SHA-256 of every file below a directory by its path, symlinks followed, a slot's own state files aside."""
     sums = {}

@@ -82,12 +82,9 @@ def init(
 
     The head enrolls other nodes and publishes weights.
     """
-    from ...config.sizing import is_on_volume
     from ...pki import identity
 
-    storage = _storage(home, slot_dir, model_bytes, is_head=True)
-    storage["baseline"] = "slot_dir" if slot_dir or is_on_volume(home.root) else "auto"
-    storage["rebuild"] = "on_demand"
+    storage = new_storage(home, slot_dir, model_bytes, is_head=True)
     local = _local(socket, status_page)
     config = identity.init(
         home, site=site, listen=listen, advertise=advertise, storage=storage, local=local, ca_dir=ca_dir, mirror=mirror
@@ -203,7 +200,7 @@ def enroll(
     from ...pki import enrollment
     from ...runtime.signals import with_deferred_signals
 
-    storage = _storage(home, slot_dir, model_bytes, is_head=False, rebuild=rebuild)
+    storage = new_storage(home, slot_dir, model_bytes, is_head=False, rebuild=rebuild)
     with console.steps(quiet=quiet) as told:
         joining = enrollment.join(
             token,
@@ -232,17 +229,19 @@ def slot_directory(home: Home, slot_dir: Path | None) -> Path:
     return slot_dir.expanduser().absolute() if slot_dir else home.root / Storage().slot_dir
 
 
-def _storage(
+def new_storage(
     home: Home, slot_dir: Path | None, model_bytes: int, *, is_head: bool, rebuild: str | None = None
 ) -> dict[str, object]:
     """Return the storage settings of a new home. Raises BadInputError if the model does not fit."""
-    from ...config.sizing import choose_slots
+    from ...config.sizing import choose_slots, is_on_volume
 
     directory = slot_directory(home, slot_dir)
     settings: dict[str, object] = {"slot_dir": directory} if slot_dir else {}
     if model_bytes and choose_slots(directory, home.root, model_bytes, is_head=is_head) == 1:
         settings["slots"] = 1
-    if rebuild == "on_demand":
+    if is_head:
+        settings |= {"baseline": "slot_dir" if slot_dir or is_on_volume(home.root) else "auto", "rebuild": "on_demand"}
+    elif rebuild == "on_demand":
         settings |= {"rebuild": rebuild, "slots": 1}
     return settings
 

@@ -4,7 +4,6 @@ import random
 
 import pytest
 from daemon.single import head_of, member_of
-from support.streams import model, write_tree
 from support.system.browser import CHROMIUM, tab_of_chromium
 
 from patchswarm import __version__
@@ -42,10 +41,6 @@ async def head(root):
 
 def address_of(single):
     return f"http://{single.config.local.tcp}/#token={single.config.local.token_file.read_text().strip()}"
-
-
-async def publish(head, root, step):
-    await head.publish(STREAM, write_tree(root / "trainer" / str(step), model(1, step)))
 
 
 def fleet_of(count):
@@ -98,7 +93,7 @@ async def test_it_follows_a_real_fleet_and_shows_markup_as_text(head, root, tmp_
         tab.complaints.clear()
 
         for step, summary in enumerate(["v1,1 of 1,1 of 1,0,0,v1,v1", "v2,0 of 1,1 of 1,1,0,v2,v2"]):
-            await publish(head, root, step)
+            await head.publish_step(step)
             streams = {STREAM: ServedVersion(epoch=1, version=1)}
             member.node.service.hosts.register("g", Registration(url="http://127.0.0.1:1", streams=streams, ttl_s=600))
             await tab.until(f"{SUMMARY} === '{summary}'")
@@ -125,7 +120,7 @@ async def test_3_and_200_hosts_fit_and_the_laggards_come_first(head, root, tmp_p
 
     fleet = fleet_of(3)
     monkeypatch.setattr(head.node.service.hosts, "status", status)
-    await publish(head, root, 0)
+    await head.publish_step(0)
     async with tab_of_chromium() as tab:
         await tab.open(address_of(head))
         await tab.until(f"{SUMMARY} === 'v42,2 of 3,3 of 3,1,0,nothing,v1'")

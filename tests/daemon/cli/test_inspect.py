@@ -16,7 +16,7 @@ from patchswarm.daemon.client import client as client_module
 from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.errors import Exit
 
-from ..single import head_of, member_of, short_path
+from ..single import head_of, member_of
 
 STREAM = "qwen"
 
@@ -240,34 +240,33 @@ async def command(*arguments, code=Exit.OK):
 
 
 @pytest.mark.extended
-async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(tmp_path):
-    with short_path() as root:
-        async with head_of(root) as head, member_of(head, root) as member:
-            tensors = [model(1)]
-            tensors.append(stepped(tensors[0], np.random.default_rng(2)))
-            directories = [write(tmp_path / f"{number}", each, shards=2) for number, each in enumerate(tensors)]
-            here = ("--stream", STREAM, "--socket", member.config.local.socket)
+async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(root, tmp_path):
+    async with head_of(root) as head, member_of(head, root) as member:
+        tensors = [model(1)]
+        tensors.append(stepped(tensors[0], np.random.default_rng(2)))
+        directories = [write(tmp_path / f"{number}", each, shards=2) for number, each in enumerate(tensors)]
+        here = ("--stream", STREAM, "--socket", member.config.local.socket)
 
-            await head.publish(STREAM, directories[0])
-            await member.committed(STREAM, 1)
-            _, error = await command(*here, code=Exit.NOT_FOUND)
-            assert re.search(rf"^error: .*{STREAM!r} before 1.*has 1;.*--from\n$", error)
+        await head.publish(STREAM, directories[0])
+        await member.committed(STREAM, 1)
+        _, error = await command(*here, code=Exit.NOT_FOUND)
+        assert re.search(rf"^error: .*{STREAM!r} before 1.*has 1;.*--from\n$", error)
 
-            await member.node.service.lease(STREAM, 1, 60)
-            published = await head.publish(STREAM, directories[1])
-            await member.committed(STREAM, 2)
-            (found,) = json.loads((await command(*here, "--json"))[0])["transitions"]
-            (same,) = json.loads((await command("--dirs", *directories, "--json"))[0])["transitions"]
-            assert (found.pop("old"), found.pop("new")) == (f"{STREAM} 1", f"{STREAM} 2")
-            del same["old"], same["new"]
-            assert found == same
-            assert found["patch_bytes"] == pytest.approx(published.patch_bytes, rel=0.02)
+        await member.node.service.lease(STREAM, 1, 60)
+        published = await head.publish(STREAM, directories[1])
+        await member.committed(STREAM, 2)
+        (found,) = json.loads((await command(*here, "--json"))[0])["transitions"]
+        (same,) = json.loads((await command("--dirs", *directories, "--json"))[0])["transitions"]
+        assert (found.pop("old"), found.pop("new")) == (f"{STREAM} 1", f"{STREAM} 2")
+        del same["old"], same["new"]
+        assert found == same
+        assert found["patch_bytes"] == pytest.approx(published.patch_bytes, rel=0.02)
 
-            (back,) = json.loads((await command(*here, "--version", 1, "--from", 2, "--json"))[0])["transitions"]
-            assert back["changed"] == found["changed"]
-            assert member.node.replicas[STREAM].slots.leases.count() == 1  # the command's own are given back
+        (back,) = json.loads((await command(*here, "--version", 1, "--from", 2, "--json"))[0])["transitions"]
+        assert back["changed"] == found["changed"]
+        assert member.node.replicas[STREAM].slots.leases.count() == 1  # the command's own are given back
 
-            await until(lambda: all(slot.version == 2 for slot in head.node.replicas[STREAM].slots.slots()))
-            printed, said = await command("--stream", STREAM, "--socket", head.config.local.socket, "--json")
-            assert "rebuilding version 1" in said
-            assert json.loads(printed)["transitions"][0]["changed"] == found["changed"]
+        await until(lambda: all(slot.version == 2 for slot in head.node.replicas[STREAM].slots.slots()))
+        printed, said = await command("--stream", STREAM, "--socket", head.config.local.socket, "--json")
+        assert "rebuilding version 1" in said
+        assert json.loads(printed)["transitions"][0]["changed"] == found["changed"]

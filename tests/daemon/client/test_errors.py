@@ -5,7 +5,6 @@ import pickle
 
 import numpy as np
 import pytest
-from daemon.single import head_of
 from support.daemons.local_api import TOKEN
 
 import patchswarm
@@ -46,12 +45,11 @@ def test_a_token_may_end_with_a_newline_and_a_malformed_one_is_refused(api):
             Client(url, token=token)
 
 
-async def test_a_name_that_safetensors_cannot_hold_is_refused(root):
-    async with head_of(root) as head:
-        publisher = patchswarm.Publisher("qwen", client=Client(head.config.local.socket))
-        for name in (3, "__metadata__"):
-            tensors = {name: np.zeros(4, np.float32)}
-            for source in (tensors, iter(tensors.items())):
-                with pytest.raises(patchswarm.BadTensorError, match=str(name)):
-                    await asyncio.to_thread(publisher.publish, source)
-        assert publisher.last is None
+async def test_a_name_that_safetensors_cannot_hold_is_refused(head):
+    publisher = patchswarm.Publisher("qwen", client=Client(head.config.local.socket))
+    for name in (3, "__metadata__"):
+        tensors = {name: np.zeros(4, np.float32)}
+        for source in (tensors, iter(tensors.items())):
+            with pytest.raises(patchswarm.BadTensorError, match=str(name)):
+                await asyncio.to_thread(publisher.publish, source)
+    assert publisher.last is None

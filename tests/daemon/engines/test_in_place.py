@@ -11,16 +11,16 @@ from typing import ClassVar, Generic, TypeVar
 
 import numpy as np
 import pytest
+from daemon.single import Pair
 
 torch = pytest.importorskip("torch")
 
-from support.checkpoints import Tensor, stepped, weights, write  # noqa: E402
+from support.checkpoints import Tensor, weights  # noqa: E402
 
 from patchswarm.daemon.client.errors import UnknownVersionError  # noqa: E402
 from patchswarm.daemon.engines import sglang_loader, vllm_plugin  # noqa: E402
 from patchswarm.daemon.engines.in_place import Move, move_in_place  # noqa: E402
 from patchswarm.daemon.errors import BadInputError  # noqa: E402
-from tests.daemon.single import head_of, short_path  # noqa: E402
 
 STREAM = "qwen"
 HIDDEN, KV, INNER, VOCAB = 16, 8, 24, 40
@@ -107,115 +107,94 @@ def same(engine, other):
     return ours.keys() == theirs.keys() and all(torch.equal(ours[name], theirs[name]) for name in ours)
 
 
-class Fleet:
-    def __init__(self, head, root):
-        self.head = head
-        self.root = root
-        self.random = np.random.default_rng(3)
-        self.versions = [checkpoint(self.random)]
-
-    @property
-    def socket(self):
-        return str(self.head.config.local.socket)
-
-    async def publish(self, tensors=None):
-        number = len(self.versions)
-        await self.head.publish(STREAM, write(self.root / f"c{number}", self.versions[-1]))
-        await self.head.node.service.lease(STREAM, number, 600)
-        self.versions.append(stepped(self.versions[-1], self.random, 0.05) if tensors is None else tensors)
-
-    def move(self, start=1, end=2):
-        return Move(stream=STREAM, start=start, end=end, socket=self.socket)
-
-
 @pytest.fixture
-async def fleet():
-    with short_path() as root:
-        async with head_of(root, slots=3) as head:
-            fleet = Fleet(head, root)
-            await fleet.publish()
-            await fleet.publish()
-            yield fleet
+async def fleet(head, root):
+    """Two versions under leases, and the move between them."""
+    run = Pair(head, head, root, checkpoint(np.random.default_rng(3)), fraction=0.05, shards=1)
+    for _ in range(2):
+        await run.service.lease(STREAM, await run.publish(), 600)
+    run.move = Move(stream=STREAM, start=1, end=2, socket=str(head.socket))
+    return run
 
 
 @pytest.mark.parametrize("world", [1, 2, 4])
 async def test_every_rank_of_a_fused_model_ends_with_its_share_of_the_version(fleet, build, world):
-    before, after = fleet.versions[:2]
+    before, after = fleet.versions.values()
     for rank in range(world):
         engine = build(before, rank, world)
         assert not same(engine, Engine(after, rank, world))
-        assert await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=rank, world=world) > 0
+        assert await asyncio.to_thread(move_in_place, engine, fleet.move, rank=rank, world=world) > 0
         assert same(engine, Engine(after, rank, world))
 
 
 async def test_a_model_that_holds_another_version_is_left_as_it_is(fleet, build):
-    engine = build(fleet.versions[1])
+    engine = build(fleet.versions[2])
     with pytest.raises(BadInputError, match="version 1"):
-        await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
-    assert same(engine, Engine(fleet.versions[1]))
+        await asyncio.to_thread(move_in_place, engine, fleet.move, rank=0, world=1)
+    assert same(engine, Engine(fleet.versions[2]))
 
 
 @pytest.mark.extended_after(1)
 async def test_a_parameter_that_was_transformed_after_loading_is_refused(fleet, build):
-    engine = build(fleet.versions[0])
+    engine = build(fleet.versions[1])
     name = "model.layers.0.mlp.down_proj.weight"
     engine._named[name] = torch.nn.Parameter(engine._named[name].t().contiguous(), requires_grad=False)
     before = engine.bits()
     with pytest.raises(BadInputError, match="down_proj"):
-        await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
+        await asyncio.to_thread(move_in_place, engine, fleet.move, rank=0, world=1)
     assert all(torch.equal(engine.bits()[name], before[name]) for name in before)
 
 
 async def test_a_parameter_that_was_reordered_after_loading_is_refused(fleet):
-    engine = LoadingEngine(fleet.versions[0])
+    engine = LoadingEngine(fleet.versions[1])
     name = "model.layers.0.self_attn.o_proj.weight"
     engine._named[name].data = engine._named[name].t().contiguous()
     before = engine.bits()
     with pytest.raises(BadInputError, match=r"proj\.weight.* repacked"):
-        await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
+        await asyncio.to_thread(move_in_place, engine, fleet.move, rank=0, world=1)
     assert all(torch.equal(engine.bits()[name], before[name]) for name in before)
 
 
 async def test_a_traced_pipeline_stage_takes_what_its_loader_takes(fleet):
-    engine, whole = LoadingEngine(fleet.versions[0]), Engine(fleet.versions[1])
+    engine, whole = LoadingEngine(fleet.versions[1]), Engine(fleet.versions[2])
     for name in [name for name in engine._named if "layers.0" in name]:
         del engine._named[name], whole._named[name]
-    await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
+    await asyncio.to_thread(move_in_place, engine, fleet.move, rank=0, world=1)
     assert same(engine, whole)
 
 
 async def test_replicated_heads_are_refused_not_guessed(fleet):
     """Eight ranks share eight rows of k: one each. Sixteen could not; an engine then holds each head twice."""
-    engine = Engine(fleet.versions[0], 0, 4)
+    engine = Engine(fleet.versions[1], 0, 4)
     with pytest.raises(BadInputError, match="load in full"):
-        await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=8)
+        await asyncio.to_thread(move_in_place, engine, fleet.move, rank=0, world=8)
 
 
 async def test_a_rank_of_a_pipeline_takes_the_layers_that_it_has(fleet):
-    before, after = fleet.versions[:2]
+    before, after = fleet.versions.values()
     engine, whole = Engine(before), Engine(after)
     gone = [name for name in engine._named if "layers.0" in name]
     for name in gone:
         del engine._named[name], whole._named[name]
     with pytest.raises(BadInputError, match="no parameter for tensor"):
-        await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
-    await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1, partial=True)
+        await asyncio.to_thread(move_in_place, engine, fleet.move, rank=0, world=1)
+    await asyncio.to_thread(move_in_place, engine, fleet.move, rank=0, world=1, partial=True)
     assert same(engine, whole)
 
 
 async def test_sglangs_loader_does_what_the_request_says(fleet, build):
-    body = sglang_loader.request(STREAM, 1, 2, socket=fleet.socket, ranks=2)
+    body = sglang_loader.request(STREAM, 1, 2, socket=fleet.move.socket, ranks=2)
     assert body["weight_version"] == "2"
     assert body["flush_cache"] is False
     assert len(body["serialized_named_tensors"]) == 2
     module, _, name = body["load_format"].rpartition(".")
     loader = getattr(importlib.import_module(module), name)
-    engine = build(fleet.versions[0])
+    engine = build(fleet.versions[1])
     named = pickle.loads(base64.b64decode(body["serialized_named_tensors"][0]))
     await asyncio.to_thread(loader, engine, named)
-    assert same(engine, Engine(fleet.versions[1]))
+    assert same(engine, Engine(fleet.versions[2]))
     with pytest.raises(UnknownVersionError):
-        await asyncio.to_thread(loader, engine, _named(sglang_loader.request(STREAM, 9, 2, socket=fleet.socket)))
+        await asyncio.to_thread(loader, engine, _named(sglang_loader.request(STREAM, 9, 2, socket=fleet.move.socket)))
 
 
 def _named(body):
@@ -284,19 +263,19 @@ async def test_vllms_backend_is_registered_and_updates_its_share(fleet, vllm):
     vllm_plugin.register()
     vllm_plugin.register()  # every process of vLLM may call it again
     parallel = types.SimpleNamespace(tensor_parallel_size=2, pipeline_parallel_size=1)
-    model = LoadingEngine(fleet.versions[0], 1, 2)
+    model = LoadingEngine(fleet.versions[1], 1, 2)
     model.process_weights_after_loading = lambda: setattr(model, "derived", model.bits())
     kind = vllm.registry["patchswarm"]()
     engine = kind(None, types.SimpleNamespace(parallel_config=parallel), torch.device("cpu"), model)
     with pytest.raises(BadInputError, match="init_weight_transfer_engine"):
         engine.update_weights({"start": 1, "end": 2})
-    engine.init_transfer_engine(kind.init_info_cls(stream=STREAM, socket=fleet.socket))
+    engine.init_transfer_engine(kind.init_info_cls(stream=STREAM, socket=fleet.move.socket))
     engine.start_weight_update()
     with pytest.raises(ValueError, match="Invalid update_info"):
         engine.update_weights({"from": 1})
     await asyncio.to_thread(engine.update_weights, {"start": 1, "end": 2})
     engine.finish_weight_update()
-    assert same(model, Engine(fleet.versions[1], 1, 2))
+    assert same(model, Engine(fleet.versions[2], 1, 2))
     assert all(torch.equal(model.derived[name], bits) for name, bits in model.bits().items())
     engine.shutdown()
 

@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.single import head_of
 
 from daemon.gateway import host, simulated
 
@@ -70,12 +69,6 @@ async def gateway(open_gateway, node, sglang):
 
 
 @pytest.fixture
-async def head(root, request):
-    async with head_of(root, slots=getattr(request, "param", 2)) as running:
-        yield running
-
-
-@pytest.fixture
 def serve(head, vllm):
     """Opens gateways beside the head, for the plugin's real workers."""
     from daemon.engines.sharded_model import new_workers  # torch is optional
@@ -105,7 +98,7 @@ async def idle(root, vllm):
     """Version 1 is on a host that rebuilds on demand, and no gateway runs."""
     from daemon.gateway.plugin_host import PluginHost
 
-    async with PluginHost.running(root, vllm, rebuild="on_demand", slots=1, pending_share=1000.0) as made:
+    async with PluginHost.running(root, vllm, pending_share=1000.0) as made:
         await made.publish(1)
         await made.member.settled(host.STREAM, 1)
         yield made

@@ -1,13 +1,11 @@
 """A host whose slots a test damages. They are on tmpfs, where a write through a mapping changes no timestamp."""
 
 import contextlib
-import tempfile
-from pathlib import Path
 
 import pytest
 from daemon.engines.sharded_model import Model, checkpoint, save
 from daemon.gateway.plugin_host import PluginHost
-from daemon.single import Single
+from daemon.single import short_path
 from support.timing import MS, until
 
 from daemon.gateway import host
@@ -43,7 +41,7 @@ class DamagedHost(PluginHost):
     @contextlib.asynccontextmanager
     async def restarted(self):
         await self.member.stop()
-        async with Single(self.member.home, self.member.config).running() as self.member, self.stack:
+        async with self.member.again() as self.member, self.stack:
             await until(lambda: STREAM in self.member.node.replicas)
             yield
 
@@ -88,11 +86,11 @@ class DamagedHost(PluginHost):
 
 @contextlib.asynccontextmanager
 async def fleet_of(vllm, *, on_head=False, **storage):
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder, pytest.MonkeyPatch.context() as patch:
+    with short_path("/dev/shm") as root, pytest.MonkeyPatch.context() as patch:
         patch.setattr(schedule, "FAILURE_RETRY_S", 50 * MS)
         patch.setattr(bootstrap, "LOOK_S", 10 * MS)
         patch.setattr("patchswarm.daemon.gateway.update.follower.LOOK_S", 200 * MS)
-        async with DamagedHost.running(Path(folder), vllm, storage) as fleet:
+        async with DamagedHost.running(root, vllm, storage) as fleet:
             fleet.head.config.stream[STREAM] = Stream(bands=1)
             fleet.member = fleet.head if on_head else fleet.member
             yield fleet

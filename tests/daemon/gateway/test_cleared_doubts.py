@@ -90,7 +90,7 @@ async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(vllm, r
 
 
 async def test_a_new_gateway_clears_the_doubt_of_an_engine_that_is_behind(vllm):
-    async with fleet_of(vllm, rebuild="on_demand") as fleet:
+    async with fleet_of(vllm) as fleet:
         await start(fleet)
         await fleet.stack.aclose()
         await publish(fleet, 2)
@@ -112,7 +112,7 @@ async def test_an_answer_is_held_back_until_the_sums_have_decided(vllm, monkeypa
         return await clear_doubt(*given)
 
     monkeypatch.setattr(Loader, "clear_doubt", held)
-    async with fleet_of(vllm, rebuild="on_demand") as fleet:
+    async with fleet_of(vllm) as fleet:
         await start(fleet, "experts" * is_loaded)
         flip(fleet, "q")
         await fleet.verify()
@@ -155,7 +155,7 @@ async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_thei
 
 
 async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(vllm):
-    async with fleet_of(vllm, rebuild="on_demand") as fleet:
+    async with fleet_of(vllm) as fleet:
         for version in 1, 2:
             await publish(fleet, version)
             await fleet.settled(version)
@@ -168,7 +168,7 @@ async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(v
 async def test_an_engine_with_an_older_plugin_is_reloaded(vllm, monkeypatch):
     describe = Worker._describe
     monkeypatch.setattr(Worker, "_describe", lambda self: msgspec.structs.replace(describe(self), clears_doubts=False))
-    async with fleet_of(vllm, rebuild="on_demand") as fleet:
+    async with fleet_of(vllm) as fleet:
         await start(fleet)
         flip(fleet, "experts")
         await fleet.verify()

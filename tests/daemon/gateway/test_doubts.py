@@ -8,6 +8,7 @@ import contextlib
 import os
 
 import pytest
+from daemon.single import EACH_STEP
 
 torch = pytest.importorskip("torch")
 
@@ -64,7 +65,7 @@ async def commits_held(monkeypatch):
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("storage", [{"slots": 1}, {"slots": 2}, {"verify": "on_read"}], ids=str)
 async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(vllm, storage):
-    async with fleet_of(vllm, **storage) as fleet:
+    async with fleet_of(vllm, **EACH_STEP | storage) as fleet:
         await fleet.load_damaged()
         fleet.vllm.calls.clear()
         assert sum(slot.bad for slot in await fleet.verify()) == 1
@@ -89,7 +90,7 @@ async def test_a_later_step_that_finds_the_damage_reloads_the_engine(vllm, slots
             yield lease
 
     monkeypatch.setattr(Group, "holding", holding)
-    async with fleet_of(vllm, slots=slots, on_head=on_head) as fleet:
+    async with fleet_of(vllm, on_head=on_head, **EACH_STEP | {"slots": slots}) as fleet:
         await fleet.load_damaged()
         for version in (2, 3):
             async with only_slot:
@@ -100,7 +101,7 @@ async def test_a_later_step_that_finds_the_damage_reloads_the_engine(vllm, slots
 
 
 async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_standby_slot(vllm):
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.commit(1)
         for element in (UNTOUCHED, IN_STEP_2):
             fleet.damage(element)
@@ -113,7 +114,7 @@ async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_stan
 
 
 async def test_damage_that_a_rollback_repairs_reloads_the_engine_when_the_patch_proves_good(vllm):
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.commit(1)
         fleet.damage()
         await fleet.start()
@@ -150,7 +151,7 @@ async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_re
         await fleet.gateway.until(lambda status: status.applied is None)
         await apply_delta(loader, *given)
 
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.start()
         await fleet.step(1)
         monkeypatch.setattr(Loader, "apply_delta", late)
@@ -182,7 +183,7 @@ async def test_the_export_after_a_finding_is_a_full_checkpoint(vllm):
         with Exporter(Client(fleet.socket), STREAM, fleet.root / "out", Options()) as exporter:
             return exporter.step(PATIENCE_S).full
 
-    async with fleet_of(vllm, slots=4) as fleet:
+    async with fleet_of(vllm, **EACH_STEP | {"slots": 4}) as fleet:
         await fleet.commit(1)
         fleet.damage()
         assert await asyncio.to_thread(export)
@@ -206,7 +207,7 @@ async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(vl
         await repair(*given)
 
     monkeypatch.setattr(Group, "repair", failing)
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.start()
         await fleet.step(1)
         await fleet.stack.aclose()
@@ -220,7 +221,7 @@ async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(vl
 
 @pytest.mark.parametrize("restart", [False, True])
 async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(vllm, restart):
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.commit(1)
         await fleet.member.stop()
         with contextlib.closing(Catalog(fleet.member.home.catalog)) as catalog:
@@ -242,7 +243,7 @@ async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(vllm
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(vllm, slots, monkeypatch):
-    async with fleet_of(vllm, slots=slots) as fleet, AsyncClient(fleet.socket) as client:
+    async with fleet_of(vllm, **EACH_STEP | {"slots": slots}) as fleet, AsyncClient(fleet.socket) as client:
         await follow_by_deltas(fleet)
         with monkeypatch.context() as patch:
             patch.setattr(bootstrap.Bootstrap, "_can_join", lambda _: False)
@@ -262,7 +263,7 @@ async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("found_by", ["verify", "a peer"])
 async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(vllm, found_by):
-    async with fleet_of(vllm, verify="on_read") as fleet:
+    async with fleet_of(vllm, verify="on_read", **EACH_STEP) as fleet:
         await follow_by_deltas(fleet)
         with losing_chunks():
             await fleet.commit(3)
@@ -282,7 +283,7 @@ async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(vllm, monk
     def full(*_):
         raise NoSpaceError("the disk is full")
 
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await follow_by_deltas(fleet)
         monkeypatch.setattr(VersionBuilder, "rebuild", full)
         async with commits_held(monkeypatch):
@@ -303,7 +304,7 @@ async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(vllm, monkey
             os.pwrite(writable.fileno(), b"\1", os.fstat(file.fileno()).st_size - 1)
         return file
 
-    async with fleet_of(vllm) as fleet, AsyncClient(fleet.socket) as client:
+    async with fleet_of(vllm, **EACH_STEP) as fleet, AsyncClient(fleet.socket) as client:
         await follow_by_deltas(fleet)
         with monkeypatch.context() as patch:
             patch.setattr(_Absolute, "_make", damaged)
@@ -321,7 +322,7 @@ async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(vllm, monkey
 
 
 async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_reload(vllm, monkeypatch):
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await follow_by_deltas(fleet)
         for version in (3, 4):
             async with commits_held(monkeypatch):  # so that the gateway takes no lease
@@ -339,7 +340,7 @@ async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_r
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(vllm, slots):
-    async with fleet_of(vllm, slots=slots) as fleet:
+    async with fleet_of(vllm, **EACH_STEP | {"slots": slots}) as fleet:
         await fleet.start(update="full")
         for version in (1, 2):
             await fleet.step(version)
@@ -351,7 +352,7 @@ async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(vl
 
 @pytest.mark.parametrize("while_read", [False, True])
 async def test_a_touched_slot_that_is_replaced_casts_a_doubt_only_if_it_was_being_read(vllm, while_read):
-    async with fleet_of(vllm) as fleet, AsyncClient(fleet.socket) as client:
+    async with fleet_of(vllm, **EACH_STEP) as fleet, AsyncClient(fleet.socket) as client:
         await fleet.commit(1)
         async with fleet.member.node.upkeeps[STREAM]._lock:  # as if hashing took longer than a step
             lease = await client.lease(STREAM).__aenter__()

@@ -3,6 +3,7 @@
 import threading
 
 import pytest
+from daemon.single import EACH_STEP
 
 torch = pytest.importorskip("torch")
 
@@ -23,7 +24,9 @@ def weights(version):
 @pytest.fixture
 async def fleet(root, vllm, request):
     """An engine that has had a full load and a first delta, and whose gateway waits for the next."""
-    async with PluginHost.running(root, vllm, {"slots": 1, "verify": getattr(request, "param", "background")}) as made:
+    async with PluginHost.running(
+        root, vllm, EACH_STEP | {"slots": 1, "verify": getattr(request, "param", "background")}
+    ) as made:
         made.weights = weights
         await made.start()
         assert [(await made.step(version)).method for version in (1, 2)] == ["full", "delta"]

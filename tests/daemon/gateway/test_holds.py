@@ -5,13 +5,14 @@ import contextlib
 from unittest.mock import AsyncMock
 
 import pytest
+from daemon.single import EACH_STEP
 
 pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import new_workers
 from daemon.gateway.drivers.contract_engine import read_weights, write_weights
 from daemon.gateway.plugin_host import PluginHost
-from daemon.single import Single, head_of
+from daemon.single import head_of
 from local_fleet import free_port
 from support.timing import MS, PATIENCE_S, until
 
@@ -145,7 +146,7 @@ async def test_a_held_version_outlasts_its_records_and_every_restart(root, vllm,
 
         await fleet.stack.aclose()
         await fleet.member.stop()
-        async with Single(fleet.member.home, fleet.member.config).running() as fleet.member, fleet.stack:
+        async with fleet.member.again() as fleet.member, fleet.stack:
             await fleet.start(hold=1)
             assert (await fleet.gateway.at(2)).moves == [], "the engine is adopted, and the moved hold wins"
             assert await fleet.verifies() == 2
@@ -263,7 +264,7 @@ async def test_a_gateway_with_a_new_address_takes_over_a_hold_unless_its_holder_
 
 
 async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(root, sglang):
-    async with head_of(root, min_interval_s=0.0, slots=1) as head:
+    async with head_of(root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as head:
         for version in 1, 2, 3:
             write_weights(root / str(version), version)
             for stream in host.STREAM, "poet":

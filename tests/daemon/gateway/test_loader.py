@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+from daemon.single import EACH_STEP
 
 torch = pytest.importorskip("torch")
 
@@ -18,7 +19,7 @@ from patchswarm.daemon.gateway.core import profile
 
 
 @pytest.mark.extended_after(1)
-@pytest.mark.parametrize("head", [1, 2], indirect=True)
+@pytest.mark.parametrize("chosen_storage", [{}, EACH_STEP], ids=["default", "each_step"])
 async def test_every_step_after_the_first_is_a_delta(serve, step, vllm):
     async with serve(delta_check=False) as gateway:
         assert (await step(gateway, 1)).method == "full"
@@ -261,7 +262,6 @@ async def test_a_changed_config_is_refused_and_reported_until_the_engine_restart
         assert (await gateway.at(2)).streams[0].refusal == ""
 
 
-@pytest.mark.parametrize("head", [1], indirect=True)
 async def test_a_version_that_was_published_while_no_gateway_ran_is_a_delta(serve, step, head, root):
     async with serve() as gateway:
         await step(gateway, 1)

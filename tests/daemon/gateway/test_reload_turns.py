@@ -8,7 +8,7 @@ import pytest
 from daemon.gateway.reloads import BUSY, WAITS, occupy, publish, slow_host
 from daemon.gateway.simulated import simulated
 from daemon.serve.hosts import outcome
-from daemon.single import member_of
+from daemon.single import EACH_STEP, member_of
 from local_fleet import COMMAND, free_port
 from support.timing import MS, takes, until
 
@@ -23,7 +23,10 @@ from patchswarm.protocol.wire.manifest import Phase, Reload
 
 @pytest.fixture
 async def fleet(head, root):
-    async with AsyncClient(head.config.local.socket) as client, member_of(head, root, slots=1) as member:
+    async with (
+        AsyncClient(head.config.local.socket) as client,
+        member_of(head, root, **EACH_STEP | {"slots": 1}) as member,
+    ):
         await publish(client, root, 1)
         yield SimpleNamespace(client=client, member=member, socket=member.config.local.socket)
 

@@ -5,12 +5,12 @@ import contextlib
 
 import msgspec
 import pytest
+from daemon.single import EACH_STEP
 
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from daemon.single import head_of, member_of
 from support.timing import MS, until
 
 from patchswarm import AsyncClient
@@ -55,23 +55,19 @@ class Host:
 
 
 @pytest.fixture
-async def host(root, vllm, request):
-    async with (
-        head_of(root, slots=getattr(request, "param", 2), min_interval_s=0.0) as head,
-        member_of(head, root) as member,
-    ):
-        socket = member.config.local.socket
-        config = GatewayConfig(
-            engine="vllm", engine_url=vllm.url, listen=("127.0.0.1", 0), socket=socket, stream="qwen", delta_check=False
-        )
-        async with AsyncClient(socket) as client, serve_gateway(config, updater_type=SupervisedUpdater) as gateway:
-            made = Host(root, head, member, client, gateway, vllm)
-            async with made.holds:
-                yield made
+async def host(head, member, root, vllm):
+    socket = member.config.local.socket
+    config = GatewayConfig(
+        engine="vllm", engine_url=vllm.url, listen=("127.0.0.1", 0), socket=socket, stream="qwen", delta_check=False
+    )
+    async with AsyncClient(socket) as client, serve_gateway(config, updater_type=SupervisedUpdater) as gateway:
+        made = Host(root, head, member, client, gateway, vllm)
+        async with made.holds:
+            yield made
 
 
 @pytest.mark.extended_after(1)
-@pytest.mark.parametrize("host", [1, 2], indirect=True)
+@pytest.mark.parametrize("chosen_storage", [{}, EACH_STEP | {"slots": 1}, EACH_STEP])
 async def test_versions_that_arrive_during_the_start_follow_as_deltas(host):
     await host.publish(1)
     await host.start(weights(1))

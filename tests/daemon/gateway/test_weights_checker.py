@@ -1,15 +1,13 @@
 """`--check-weight-update-equal` of slime and miles: the router's API, real gateways, and the plugin's real workers."""
 
 import asyncio
-import contextlib
 from types import SimpleNamespace
 from unittest import mock
 
-import aiohttp
 import msgspec
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
+from daemon.route.routers import api_of
 
 pytest.importorskip("torch")
 
@@ -21,7 +19,7 @@ from support.timing import MS
 from daemon.gateway import host
 from patchswarm.daemon.client.errors import ForbiddenError
 from patchswarm.daemon.gateway.update.group_lease import Group
-from patchswarm.daemon.route.api import FleetApi, Target
+from patchswarm.daemon.route.api import Target
 from patchswarm.daemon.route.workers import Worker
 
 
@@ -56,42 +54,32 @@ class SglangWithPlugin(ContractSglang):
 async def fleet(head, root):
     """Two hosts that serve `weights(1)`."""
     hosts, folders = [], (root / f"folder{number}" for number in range(9))
-    async with contextlib.AsyncExitStack() as stack:
 
-        async def join():
-            engine = await stack.enter_async_context(SglangWithPlugin())
-            settings = {"engine_url": engine.url, "wait_on_update_calls": True, "delta_check": False}
-            gateway = await stack.enter_async_context(
-                host.gateway(head.config.local.socket, watch_s=host.PLUGIN_WATCH_S, **settings)
-            )
-            await gateway.until(lambda status: status.moves)
-            worker = Worker(gateway.url, "127.0.0.1", "127.0.0.1", int(gateway.url.rpartition(":")[2]), tls=False)
-            hosts.append(SimpleNamespace(engine=engine, gateway=gateway, target=Target(worker, True, None)))
+    async def join():
+        engine = await head.enter(SglangWithPlugin())
+        settings = {"engine_url": engine.url, "wait_on_update_calls": True, "delta_check": False}
+        gateway = await head.enter(host.gateway(head.config.local.socket, watch_s=host.PLUGIN_WATCH_S, **settings))
+        await gateway.until(lambda status: status.moves)
+        worker = Worker(gateway.url, "127.0.0.1", "127.0.0.1", int(gateway.url.rpartition(":")[2]), tls=False)
+        hosts.append(SimpleNamespace(engine=engine, gateway=gateway, target=Target(worker, True, None)))
 
-        async def publish(tensors):
-            save(folder := next(folders), tensors)
-            write_weights(folder, 0)
-            await head.publish(host.STREAM, folder, label="weight_v000000")
+    async def publish(tensors):
+        save(folder := next(folders), tensors)
+        write_weights(folder, 0)
+        await head.publish(host.STREAM, folder, label="weight_v000000")
 
-        async def check(action, **fields):
-            return await router.ask("/weights_checker", {"action": action, **fields})
+    async def check(action, **fields):
+        return await router.ask("/weights_checker", {"action": action, **fields})
 
-        async def begin():
-            for action in ("snapshot", "reset_tensors"):
-                assert (await check(action)).json()["success"]
+    async def begin():
+        for action in ("snapshot", "reset_tensors"):
+            assert (await check(action)).json()["success"]
 
-        await publish(weights(1))
-        await join()
-        await join()
-        api = FleetApi(
-            lambda: {str(number): each.target for number, each in enumerate(hosts)},
-            lambda: asyncio.sleep(0),
-            stream=host.STREAM,
-        )
-        server = await stack.enter_async_context(TestServer(api.application()))
-        session = await stack.enter_async_context(aiohttp.ClientSession())
-        router = host.Gateway(f"http://127.0.0.1:{server.port}", session, None)
-        yield SimpleNamespace(hosts=hosts, router=router, join=join, publish=publish, check=check, begin=begin)
+    await publish(weights(1))
+    await join()
+    await join()
+    router = await head.enter(api_of(lambda: {str(number): each.target for number, each in enumerate(hosts)}))
+    return SimpleNamespace(hosts=hosts, router=router, join=join, publish=publish, check=check, begin=begin)
 
 
 def problem(answer):

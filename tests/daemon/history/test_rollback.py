@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of
+from daemon.single import head_of, member_of
 from support.checkpoints import files_of, model, stepped, write
 from support.timing import until
 
@@ -105,7 +105,7 @@ async def test_a_snapshot_stays_as_long_as_a_retained_version_needs_it(root, run
 
 
 async def test_a_stream_that_began_with_a_base_rolls_back_from_it(root, run, tmp_path):
-    async with head_of(root, slots=1) as head:
+    async with head_of(root) as head:
         await head.publish("qwen", run.step().rename(tmp_path / "base"), register_only=True)
         await run.publish(head, 4)
         await run.check(head, 1)
@@ -120,7 +120,7 @@ async def test_a_pin_outlasts_retention_the_gossip_window_and_a_restart(root, ru
         await run.publish(head, 3)
         assert (await call(head, "pin", 2)).pinned
         await run.publish(head, 6)
-    async with Single(head.home, head.config).running() as head:
+    async with head.again() as head:
         await until(lambda: min(head.driver.view.published("qwen")) == 6)
         assert [(each.version, each.pinned) for each in await call(head, "versions")][-2:] == [(6, False), (2, True)]
         await run.check(head, 2)
@@ -174,7 +174,7 @@ async def test_a_pin_whose_record_is_damaged_blocks_no_other_version_and_can_be_
 
 @pytest.mark.virtual_clock
 async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_again(root, run):
-    async with head_of(root, slots=1) as head:
+    async with head_of(root) as head:
         await run.publish(head, 2)
         for folder in head.home.chunks.glob("??"):
             shutil.rmtree(folder)
@@ -187,14 +187,13 @@ async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_aga
         assert len(snapshots(head)) == 1
 
 
-async def test_retention_survives_records_that_expire_while_it_deletes(root, run, monkeypatch):
-    async with head_of(root) as head:
-        await run.publish(head, 3)
-        retention, patches = head.node._chores._retention, head.driver.swarm.downloader.inventory.patches
-        here = head.driver.view.complete("qwen")
-        (old,) = (each for each in here if each.version == 2)
-        names = [name for name, _ in patches[old.attempt].chunks.values()]
-        asyncio.get_running_loop().call_soon(monkeypatch.delitem, patches, old.attempt)
-        await retention._delete(head.node.replicas["qwen"], here, [old], set(), set())
-        assert names
-        assert not any(map(head.store.has, names))
+async def test_retention_survives_records_that_expire_while_it_deletes(head, run, monkeypatch):
+    await run.publish(head, 3)
+    retention, patches = head.node._chores._retention, head.driver.swarm.downloader.inventory.patches
+    here = head.driver.view.complete("qwen")
+    (old,) = (each for each in here if each.version == 2)
+    names = [name for name, _ in patches[old.attempt].chunks.values()]
+    asyncio.get_running_loop().call_soon(monkeypatch.delitem, patches, old.attempt)
+    await retention._delete(head.node.replicas["qwen"], here, [old], set(), set())
+    assert names
+    assert not any(map(head.store.has, names))

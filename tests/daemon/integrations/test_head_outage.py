@@ -1,7 +1,6 @@
 """Hooks through a restart and a replacement of the head. The daemons are real, and run in the test's event loop."""
 
 import asyncio
-import contextlib
 import os
 import re
 import shutil
@@ -10,8 +9,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from daemon.nodes import Head, free_port, make_member
-from daemon.single import Single, head_of, short_path
+from daemon.nodes import free_port
 from safetensors.numpy import save_file
 from support.daemons.trainer_head import tensors_of
 from support.timing import MS, until
@@ -19,56 +17,40 @@ from support.timing import MS, until
 from patchswarm import Client, Publisher
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.client.errors import BarrierTimeoutError, NotRunningError
-from patchswarm.daemon.config import schema
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import miles, openrlhf, slime
 from patchswarm.daemon.integrations.rank_publisher import numbers_of
 from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
-from patchswarm.daemon.pki import invites
-from patchswarm.daemon.pki.identity import Identity
-from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.trainer import collective, outage, retry
 from patchswarm.protocol.wire.manifest import Route
 
 
-class Cluster(contextlib.AsyncExitStack):
-    def __init__(self, root):
-        super().__init__()
-        self.root, self.weights = root, {"w": np.random.default_rng(0).integers(0, 256, 400_000, np.uint8)}
+def weights(steps):
+    values = np.random.default_rng(0).integers(0, 256, 400_000, np.uint8)
+    values[::1000] += steps
+    return values
 
-    async def start(self, home):
-        return await self.enter_async_context(Single(home, schema.Config.load(home)).running())
 
-    async def add(self, name, *, publishes=False):
-        head = self.head
-        home = make_member(Head(head.home, head.config, head.identity), self.root / name)
-        node = {"site": head.config.node.site, "listen": f"127.0.0.1:{free_port()}", "seeds": [head.config.node.listen]}
-        schema.write(home, {"node": node, "storage": {"slot_dir": "slots", "min_interval_s": 0.0}})
-        if publishes:
-            PublishRight("s", head.driver.node).save(home.keys)
-            invite = invites.create(head.home.invites, ttl_s=600, uses=1, now_s=time.time(), publish="s")
-            invites.redeem(head.home.invites, *invite, Identity.load(home).node_id, now_s=time.time())
-        return await self.start(home)
+def step(publisher, steps):
+    return begin(publisher.publish, {"w": weights(steps)})
 
-    def step(self, publisher):
-        self.weights["w"][::1000] += 1
-        return begin(publisher.publish, self.weights)
 
-    async def check(self, host, version):
-        slot = await host.committed("s", version)
-        assert (slot.version, tensors_of(slot.path)["w"][2]) == (version, self.weights["w"].tobytes())
+async def check(host, version, steps):
+    slot = await host.committed("s", version)
+    assert (slot.version, tensors_of(slot.path)["w"][2]) == (version, weights(steps).tobytes())
+
+
+def add(head, name, **options):
+    return head.add(name, site=head.config.node.site, listen=f"127.0.0.1:{free_port()}", **options)
 
 
 @pytest.fixture
-async def cluster(monkeypatch):
+def head(head, monkeypatch):
     monkeypatch.setattr(outage, "PAUSE_S", 100 * MS)
     monkeypatch.setattr(outage, "_HOOK_RETRY_S", 60.0)
-    with short_path() as root:
-        async with Cluster(root) as cluster:
-            cluster.head = await cluster.enter_async_context(head_of(root, min_interval_s=0.0))
-            monkeypatch.setenv("PATCHSWARM_SOCKET", str(cluster.head.config.local.socket))
-            yield cluster
+    monkeypatch.setenv("PATCHSWARM_SOCKET", str(head.socket))
+    return head
 
 
 def begin(function, *arguments, **options):
@@ -103,15 +85,15 @@ def hooks(root):
     }
 
 
-async def test_hooks_wait_for_a_stopped_head_and_a_bare_publisher_does_not(cluster, caplog):
-    await cluster.head.stop()
-    calls = {name: begin(call) for name, call in hooks(cluster.root).items()}
+async def test_hooks_wait_for_a_stopped_head_and_a_bare_publisher_does_not(head, root, caplog):
+    await head.stop()
+    calls = {name: begin(call) for name, call in hooks(root).items()}
     await until(lambda: caplog.text.count("waiting up to 60 s for the daemon") == len(calls))
     for impatient in (Publisher("s"), PatchswarmCallback(Publisher("s", retry_s=0)).publisher):
         with pytest.raises(NotRunningError):
             impatient.fleet()
     assert caplog.text.count("waiting up to") == len(calls)
-    head = await cluster.start(cluster.head.home)
+    head = await head.enter(head.again())
     await asyncio.gather(*calls.values())
     for name in calls:
         slot = await head.committed(name, 1)
@@ -132,50 +114,50 @@ def test_a_wrong_address_fails_at_once(tmp_path, monkeypatch, caplog, is_old_hom
     assert "waiting" not in caplog.text
 
 
-async def test_the_variable_gives_a_bare_publisher_a_limit(cluster, monkeypatch, caplog):
+async def test_the_variable_gives_a_bare_publisher_a_limit(head, monkeypatch, caplog):
     monkeypatch.setenv("PATCHSWARM_RETRY_S", "0.2")
-    await cluster.step(Publisher("s"))
-    await cluster.head.stop()
-    shutil.rmtree(cluster.head.home.root)
+    await step(Publisher("s"), 1)
+    await head.stop()
+    shutil.rmtree(head.home.root)
     with pytest.raises(NotRunningError):
-        await cluster.step(Publisher("s"))
+        await step(Publisher("s"), 1)
     assert "gave up waiting for the daemon or the head after 0.2 s" in caplog.text
     monkeypatch.setenv("PATCHSWARM_RETRY_S", "-1")
     with pytest.raises(BadInputError, match="PATCHSWARM_RETRY_S"):
         Publisher("s")
 
 
-async def test_a_restart_neither_ends_a_barrier_nor_uses_up_its_timeout(cluster):
-    await cluster.step(publisher := Publisher("s", retry_s=60))
+async def test_a_restart_neither_ends_a_barrier_nor_uses_up_its_timeout(head):
+    await step(publisher := Publisher("s", retry_s=60), 1)
     short, long = (begin(publisher.wait_fleet, until="committed", hosts=n, timeout_s=s) for n, s in [(2, 1), (1, 60)])
-    await until(lambda: "s" in cluster.head.driver.swarm.reports.observed)
-    await cluster.head.stop()
+    await until(lambda: "s" in head.driver.swarm.reports.observed)
+    await head.stop()
     assert not (await asyncio.wait([long], timeout=1))[0]
     was_waiting, restarted_s = not short.done(), time.monotonic()
-    await cluster.start(cluster.head.home)
+    await head.enter(head.again())
     with pytest.raises(BarrierTimeoutError):
         await short
     assert not was_waiting or time.monotonic() > restarted_s + 1
-    await cluster.add("host")
+    await add(head, "host")
     assert ((await long).version, (await long).reached) == (1, 1)
 
 
-async def test_only_a_host_that_keeps_up_holds_a_publish(cluster, monkeypatch, caplog):
+async def test_only_a_host_that_keeps_up_holds_a_publish(head, monkeypatch, caplog):
     monkeypatch.setattr(retry, "COPY_S", 0.1)
     monkeypatch.setattr(retry, "_QUIET_S", 0.1)
-    publisher, peers = await begin(hooked, cluster.head), cluster.head.driver.peers
-    await cluster.step(publisher)
-    await cluster.add("host")
+    publisher, peers = await begin(hooked, head), head.driver.peers
+    await step(publisher, 1)
+    await add(head, "host")
     await begin(publisher.wait_fleet, until="committed")
     run = peers.run_effect
     peers.run_effect = lambda effect: type(effect).__name__ == "Serve" or run(effect)
-    assert [await cluster.step(each) for each in (publisher, await begin(hooked, cluster.head))] == [2, 3]
+    assert [await step(each, n) for n, each in enumerate((publisher, await begin(hooked, head)), 2)] == [2, 3]
     assert re.findall(r"waiting up to 0.1 s for version (\d) of s to reach a host", caplog.text) == ["2"]
 
 
-async def test_a_rank_keeps_its_claim_to_publish_while_its_daemon_restarts(cluster):
+async def test_a_rank_keeps_its_claim_to_publish_while_its_daemon_restarts(head):
     claim = await begin(collective._claim, publisher := Publisher("s"))
-    await cluster.head.stop()
+    await head.stop()
     assert claim == collective._claim(publisher) == 1
 
 
@@ -183,27 +165,29 @@ async def test_a_rank_keeps_its_claim_to_publish_while_its_daemon_restarts(clust
 @pytest.mark.extended
 @pytest.mark.parametrize("by_token", [False, True], ids=["on-the-head", "by-token"])
 @pytest.mark.parametrize("withheld", ["Serve", "Serve Send"], ids=["announced", "unannounced"])
-async def test_a_version_that_dies_with_the_head_is_published_again(cluster, monkeypatch, caplog, by_token, withheld):
-    head, host = cluster.head, await cluster.add("host")
-    publisher = await begin(hooked, await cluster.add("trainer", publishes=True) if by_token else head)
-    await cluster.check(host, await cluster.step(publisher))
-    (saved := cluster.root / "backup").write_bytes(backup.create(head.home))
-    await cluster.check(host, await cluster.step(publisher))
+async def test_a_version_that_dies_with_the_head_is_published_again(
+    head, root, monkeypatch, caplog, by_token, withheld
+):
+    host = await add(head, "host")
+    publisher = await begin(hooked, await add(head, "trainer", publishes="s") if by_token else head)
+    await check(host, await step(publisher, 1), 1)
+    (saved := root / "backup").write_bytes(backup.create(head.home))
+    await check(host, await step(publisher, 2), 2)
 
     run, is_lost, acknowledged = head.driver.peers.run_effect, retry.Attempts.is_lost, []
     head.driver.peers.run_effect = lambda effect: type(effect).__name__ in withheld.split() or run(effect)
     monkeypatch.setattr(retry.Attempts, "is_lost", lambda *both: acknowledged.append(both[1].version) or is_lost(*both))
-    publishing = cluster.step(publisher)
+    publishing = step(publisher, 3)
     await until(lambda: acknowledged)
     await head.stop()
     await until(lambda: "waiting up to" in caplog.text)
     shutil.rmtree(head.home.root)
     backup.restore(saved, head.home, {}, takes_over=True)
-    await cluster.start(head.home)
+    await head.enter(head.again())
 
     assert (await publishing, acknowledged) == (4, [3, 4])
-    await cluster.check(host, 4)
+    await check(host, 4, 3)
     assert publisher.last.ratio > 20
     assert list(numbers_of(publisher.last)) == [3, 4]
-    await cluster.check(host, await cluster.step(publisher))
+    await check(host, await step(publisher, 4), 4)
     assert [each.version for each in host.driver.swarm.gossip.routes("s") if each.kind is Route.FULL] == [1]

@@ -5,8 +5,8 @@ import itertools
 
 import msgspec
 from benchmarks.step.footprint import files_in
-from daemon.nodes import Head, make_head, make_member
-from daemon.single import Single
+from daemon.nodes import Head, make_head
+from daemon.single import Single, configured, enroll
 from local_fleet import free_port
 from support.streams import model, read_tree, write_tree
 from support.timing import until
@@ -50,11 +50,7 @@ class Place:
 
 
 def mirroring(config: Config, url, **storage) -> Config:
-    return msgspec.structs.replace(
-        config,
-        mirror=Mirror(url, 0.1),
-        storage=msgspec.structs.replace(config.storage, **storage),
-    )
+    return msgspec.structs.replace(configured(config, storage=storage), mirror=Mirror(url, 0.1))
 
 
 def a_head(root, place, **storage):
@@ -64,16 +60,8 @@ def a_head(root, place, **storage):
 
 def a_member(root, head_home, head_config, place, name="member"):
     """The home and configuration of a member that dials the head, and accepts nobody."""
-    home = make_member(Head(head_home, head_config, Identity.load(head_home)), root / name)
-    replace = msgspec.structs.replace
-    config = replace(
-        head_config,
-        node=replace(head_config.node, site="b", listen="", advertise=(), seeds=(head_config.node.listen,)),
-        local=replace(head_config.local, socket=home.root / "s"),
-        storage=replace(head_config.storage, slot_dir=home.root / "slots"),
-        mirror=Mirror(place.read, 0.1),
-    )
-    return home, config
+    home, config = enroll(Head(head_home, head_config, Identity.load(head_home)), root / name)
+    return home, mirroring(config, place.read)
 
 
 async def published(head, root, steps, **options):
@@ -132,7 +120,7 @@ class Heads:
         return self
 
     def running(self):
-        return Single(self.home, Config.load(self.home)).running()
+        return Single(self.home).running()
 
     def invite(self, **options):
         return enrollment.invite(self.home, Identity.load(self.home), Config.load(self.home), ttl_s=600, **options)

@@ -24,7 +24,6 @@ from support.timing import until
 
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import RefusedError, UnreachableError
 from patchswarm.daemon.mirror import bucket, parts, transfer, writer
 from patchswarm.daemon.pki import enrollment, rotation
@@ -58,7 +57,7 @@ class Loss:
     def restored(self):
         shutil.rmtree(self.home.root)
         backup.restore(self.root / "backup", self.home, {"mirror": {"url": self.place.write}})
-        return Single(self.home, Config.load(self.home)).running()
+        return Single(self.home).running()
 
     async def revoke(self, head):
         await head.driver.accept(ObjectKind.REVOCATION, sign(Revocation(bytes(32), 1_800_000_000, b""), self.ca_key))
@@ -331,7 +330,7 @@ async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root
 
     monkeypatch.setattr(WindowEncoder, "encode", fail_once)
     monkeypatch.setattr(bucket.Bucket, "put", flaky_put)
-    async with Single(loss.home, Config.load(loss.home)).running() as head:
+    async with Single(loss.home).running() as head:
         await published(head, root, 0)
         (snapshot,) = head.driver.swarm.downloader.inventory.patches.values()
         await published(head, root, 1)

@@ -19,11 +19,10 @@ async def test_a_node_that_reaches_nobody_names_whom_it_tried_and_why(root):
         assert "refused" in problem.lower()
 
 
-async def test_a_node_with_a_peer_reports_no_dial_problem(root):
-    async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: list(member.driver.swarm.connected()))
-        member.driver.handshaker._unreached["elsewhere:1"] = "no answer"
-        assert member.driver.handshaker.problems() == []
+async def test_a_node_with_a_peer_reports_no_dial_problem(head, member):
+    await until(lambda: list(member.driver.swarm.connected()))
+    member.driver.handshaker._unreached["elsewhere:1"] = "no answer"
+    assert member.driver.handshaker.problems() == []
 
 
 @pytest.mark.extended_after(1)

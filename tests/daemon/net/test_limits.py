@@ -40,26 +40,25 @@ async def test_traffic_stays_within_the_limit(root, tmp_path, side):
 
 
 @pytest.mark.extended
-async def test_a_member_keeps_committing_while_versions_are_published_faster_than_it_downloads(root, tmp_path):
-    async with head_of(root) as head, member_of(head, root) as member:
-        await head.publish(STREAM, checkpoint(tmp_path, 1))
-        await member.committed(STREAM, 1)
-        rate, reached_while_behind = 16 * MB, set()
-        for number in range(2, 60):
-            await head.publish(STREAM, checkpoint(tmp_path, number))
-            if (reached := member.node.replicas[STREAM].current().version) < number - 1:
-                reached_while_behind.add(reached)
-            else:  # slow the link down until it is slower than this machine's publishes
-                rate = rate * 2 // 3
-                member.driver.peers.chunk_io.set_limits(Limits(download=rate))
-            if len(reached_while_behind) == 4:
-                break
-            await asyncio.sleep(300 * MS)
-        assert len(reached_while_behind) == 4
-        member.driver.peers.chunk_io.set_limits(Limits())
-        slot = await member.committed(STREAM, number)
-        assert files_of(slot.path) == files_of(tmp_path / str(number))
-        await until(lambda: member.node.replicas[STREAM].failures.last is None)
+async def test_a_member_keeps_committing_while_versions_are_published_faster_than_it_downloads(head, member, tmp_path):
+    await head.publish(STREAM, checkpoint(tmp_path, 1))
+    await member.committed(STREAM, 1)
+    rate, reached_while_behind = 16 * MB, set()
+    for number in range(2, 60):
+        await head.publish(STREAM, checkpoint(tmp_path, number))
+        if (reached := member.node.replicas[STREAM].current().version) < number - 1:
+            reached_while_behind.add(reached)
+        else:  # slow the link down until it is slower than this machine's publishes
+            rate = rate * 2 // 3
+            member.driver.peers.chunk_io.set_limits(Limits(download=rate))
+        if len(reached_while_behind) == 4:
+            break
+        await asyncio.sleep(300 * MS)
+    assert len(reached_while_behind) == 4
+    member.driver.peers.chunk_io.set_limits(Limits())
+    slot = await member.committed(STREAM, number)
+    assert files_of(slot.path) == files_of(tmp_path / str(number))
+    await until(lambda: member.node.replicas[STREAM].failures.last is None)
 
 
 @pytest.mark.parametrize(("asked", "cores", "threads"), [("auto", 1, 1), ("auto", 4, 2), (3, 64, 3), (8, 2, 2)])
@@ -82,21 +81,20 @@ def test_a_quota_lowers_only_the_automatic_thread_count(monkeypatch, asked, thre
     assert _threads(Config(limits=Limits(threads=asked)), is_head=True) == threads
 
 
-async def test_an_engine_is_answered_while_long_work_occupies_all_default_threads(root, tmp_path):
-    async with head_of(root) as head:
-        first, client = model(), Client(head.config.local.socket)
-        await head.publish(STREAM, write(tmp_path / "1", first))
-        service, engine, over = head.node.service, Reserved("engine"), threading.Event()
-        held = await service.lease(STREAM, None, 60.0)
-        await head.publish(STREAM, write(tmp_path / "2", stepped(first, np.random.default_rng(1))))
-        long_work = [asyncio.get_running_loop().run_in_executor(None, over.wait) for _ in range(64)]
-        try:
-            async with asyncio.timeout(PATIENCE_S):
-                await service.renew(STREAM, held.lease, 60.0)
-                assert len((await engine.do(client.tensor_list, STREAM, 2)).tensors) == len(first)
-                async with service.open_delta(STREAM, 1, 2) as delta:
-                    assert delta.size_bytes
-                await service.release(STREAM, held.lease)
-        finally:
-            over.set()
-            await asyncio.gather(*long_work)
+async def test_an_engine_is_answered_while_long_work_occupies_all_default_threads(head, tmp_path):
+    first, client = model(), Client(head.config.local.socket)
+    await head.publish(STREAM, write(tmp_path / "1", first))
+    service, engine, over = head.node.service, Reserved("engine"), threading.Event()
+    held = await service.lease(STREAM, None, 60.0)
+    await head.publish(STREAM, write(tmp_path / "2", stepped(first, np.random.default_rng(1))))
+    long_work = [asyncio.get_running_loop().run_in_executor(None, over.wait) for _ in range(64)]
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            await service.renew(STREAM, held.lease, 60.0)
+            assert len((await engine.do(client.tensor_list, STREAM, 2)).tensors) == len(first)
+            async with service.open_delta(STREAM, 1, 2) as delta:
+                assert delta.size_bytes
+            await service.release(STREAM, held.lease)
+    finally:
+        over.set()
+        await asyncio.gather(*long_work)

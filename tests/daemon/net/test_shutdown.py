@@ -100,15 +100,14 @@ async def test_a_peer_that_stops_reading_does_not_delay_shutdown(root, tmp_path)
         assert sum(member.driver.peers.stats.received_bytes.values()) < 32 * MIB, "it waited for the peer"
 
 
-async def test_a_stopping_node_neither_dials_nor_accepts(root):
-    async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
-        await head.driver.leave()
-        await until(lambda: not member.driver.peers.by_number)
-        async with asyncio.timeout(PATIENCE_S):
-            await member.driver.handshaker.dial(head.config.node.listen)  # returns when the connection has ended
-        assert not head.driver.peers.by_number
-        assert not member.driver.peers.by_number
+async def test_a_stopping_node_neither_dials_nor_accepts(head, member):
+    await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
+    await head.driver.leave()
+    await until(lambda: not member.driver.peers.by_number)
+    async with asyncio.timeout(PATIENCE_S):
+        await member.driver.handshaker.dial(head.config.node.listen)  # returns when the connection has ended
+    assert not head.driver.peers.by_number
+    assert not member.driver.peers.by_number
 
 
 async def test_work_that_is_spawned_as_the_daemon_stops_is_closed(head):

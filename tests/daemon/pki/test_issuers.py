@@ -17,7 +17,6 @@ from support.timing import until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.pki import ca, identity, invites, issuers
 from patchswarm.daemon.pki.stored import read_gossip
@@ -43,7 +42,7 @@ async def join(home, token, *arguments, expect=0):
 
 
 def start(home):
-    return Single(Home.at(home), Config.load(Home.at(home))).running()
+    return Single(Home.at(home)).running()
 
 
 def linked(one, other):

@@ -38,13 +38,12 @@ async def test_an_old_certificate_is_renewed_over_the_link_and_shown_from_then_o
         assert list(member.driver.renewal.problems()) == []
 
 
-async def test_a_young_certificate_is_left_alone(root):
-    async with head_of(root) as head, member_of(head, root) as member:
-        before = (member.home.keys / "node.crt").read_bytes()
-        await until(lambda: list(member.driver.swarm.connected()))
-        await member.driver.renewal._renew(UTC_NOW)
-        assert member.driver.renewal._life(dt.datetime.now(dt.UTC)) < renewal.RENEW_AT
-        assert (member.home.keys / "node.crt").read_bytes() == before
+async def test_a_young_certificate_is_left_alone(head, member):
+    before = (member.home.keys / "node.crt").read_bytes()
+    await until(lambda: list(member.driver.swarm.connected()))
+    await member.driver.renewal._renew(UTC_NOW)
+    assert member.driver.renewal._life(dt.datetime.now(dt.UTC)) < renewal.RENEW_AT
+    assert (member.home.keys / "node.crt").read_bytes() == before
 
 
 async def test_the_head_renews_itself(root):
@@ -77,51 +76,47 @@ async def test_a_certificate_for_another_key_or_by_another_ca_is_not_taken(root)
         assert (member.home.keys / "node.crt").read_bytes() == before
 
 
-async def test_of_two_answers_that_arrive_together_the_longer_certificate_stays(root):
-    async with head_of(root) as head:
-        node, now = head.identity.node_public_key, dt.datetime.now(dt.UTC)
-        issued = [head.identity.issuing.issue(node, now + dt.timedelta(minutes=later)) for later in (2, 1)]
-        answers = [Renewed(ca.to_der(certificates), membership) for certificates, membership in issued]
-        await asyncio.gather(*map(head.driver.renewal.renewed, answers))
-        (longer,), membership = issued[0]
-        stored = Identity.load(head.home)
-        assert (stored.certificate, stored.membership) == (longer, membership)
-        assert head.driver.renewal.ends_at == longer.not_valid_after_utc.timestamp()
+async def test_of_two_answers_that_arrive_together_the_longer_certificate_stays(head):
+    node, now = head.identity.node_public_key, dt.datetime.now(dt.UTC)
+    issued = [head.identity.issuing.issue(node, now + dt.timedelta(minutes=later)) for later in (2, 1)]
+    answers = [Renewed(ca.to_der(certificates), membership) for certificates, membership in issued]
+    await asyncio.gather(*map(head.driver.renewal.renewed, answers))
+    (longer,), membership = issued[0]
+    stored = Identity.load(head.home)
+    assert (stored.certificate, stored.membership) == (longer, membership)
+    assert head.driver.renewal.ends_at == longer.not_valid_after_utc.timestamp()
 
 
-async def test_an_issuer_gives_one_node_one_certificate_at_a_time(root):
-    async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: list(head.driver.swarm.connected()))
-        told = []
-        head.driver.renewal._tell = lambda number, message: told.append(message)
-        (link,) = head.driver.swarm.connected()
-        head.driver.renewal.asked(link.number)
-        head.driver.renewal.asked(link.number)
-        assert len(told) == 1
-        member.driver.renewal.asked(next(iter(member.driver.swarm.peers)))  # holds no issuing key: says nothing
+async def test_an_issuer_gives_one_node_one_certificate_at_a_time(head, member):
+    await until(lambda: list(head.driver.swarm.connected()))
+    told = []
+    head.driver.renewal._tell = lambda number, message: told.append(message)
+    (link,) = head.driver.swarm.connected()
+    head.driver.renewal.asked(link.number)
+    head.driver.renewal.asked(link.number)
+    assert len(told) == 1
+    member.driver.renewal.asked(next(iter(member.driver.swarm.peers)))  # holds no issuing key: says nothing
 
 
-async def test_a_record_is_dated_by_its_serial(root):
-    async with head_of(root) as head:
-        record = peek(head.driver._record.sign(), NodeRecord)
-        assert abs((record.serial >> 24) - dt.datetime.now(dt.UTC).timestamp()) < 60
+async def test_a_record_is_dated_by_its_serial(head):
+    record = peek(head.driver._record.sign(), NodeRecord)
+    assert abs((record.serial >> 24) - dt.datetime.now(dt.UTC).timestamp()) < 60
 
 
-async def test_a_node_that_was_away_for_days_finds_the_others_where_it_left_them(root, monkeypatch):
+async def test_a_node_that_was_away_for_days_finds_the_others_where_it_left_them(head, root, monkeypatch):
     """All it knew is out of date by then, and its only seed is gone: it still knows where others were."""
-    async with head_of(root) as head:
-        other_address = f"127.0.0.1:{free_port()}"
-        async with (
-            member_of(head, root, "other", listen=other_address) as other,
-            member_of(head, root, "away") as away,
-        ):
-            await until(lambda: other.driver.node in away.driver.swarm.gossip.nodes)
-            await until(lambda: any(kind is ObjectKind.NODE for kind, _, _ in away.catalog.objects()))
-            await until(lambda: other_address in remembered(away.catalog))
-            await away.stop()
-            await head.stop()
-            monkeypatch.setattr(Members, "is_gone", lambda self, record: self.unix_s and record.serial < later)
-            later = other.driver.swarm.gossip.nodes[other.driver.node].serial + 1
-            other.driver._announce_record()
-            async with Single(away.home, away.config).running() as again:
-                await until(lambda: any(link.node == other.driver.node for link in again.driver.swarm.connected()))
+    other_address = f"127.0.0.1:{free_port()}"
+    async with (
+        member_of(head, root, "other", listen=other_address) as other,
+        member_of(head, root, "away") as away,
+    ):
+        await until(lambda: other.driver.node in away.driver.swarm.gossip.nodes)
+        await until(lambda: any(kind is ObjectKind.NODE for kind, _, _ in away.catalog.objects()))
+        await until(lambda: other_address in remembered(away.catalog))
+        await away.stop()
+        await head.stop()
+        monkeypatch.setattr(Members, "is_gone", lambda self, record: self.unix_s and record.serial < later)
+        later = other.driver.swarm.gossip.nodes[other.driver.node].serial + 1
+        other.driver._announce_record()
+        async with away.again() as again:
+            await until(lambda: any(link.node == other.driver.node for link in again.driver.swarm.connected()))

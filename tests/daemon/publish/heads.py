@@ -5,8 +5,7 @@ import os
 
 import numpy as np
 from daemon.nodes import make_head
-from daemon.single import Single
-from msgspec.structs import replace
+from daemon.single import Single, configured
 from support.checkpoints import model, stepped, write
 
 from patchswarm.daemon.config.schema import Stream
@@ -26,9 +25,8 @@ class Rig:
 
     @contextlib.asynccontextmanager
     async def running(self, baseline="auto", **options):
-        config = self.made.config
-        storage = replace(config.storage, baseline=baseline, min_interval_s=0.0)
-        config = replace(config, storage=storage, stream={STREAM: Stream(**options)})
+        storage = {"baseline": baseline, "min_interval_s": 0.0}
+        config = configured(self.made.config, storage=storage, stream={STREAM: Stream(**options)})
         async with Single(self.made.home, config).running() as self.head:
             yield self.head
 

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from daemon.publish.heads import STREAM, contents
-from daemon.single import Single, member_of
+from daemon.single import member_of
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.cli.weights.inspect import _leased
@@ -355,5 +355,5 @@ async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use
         (skip,) = rig.patches(Route.SKIP)
         assert (skip.source, skip.version, rig.copies()) == (first.manifest, 17, (1, 0))
         assert size_of(skip) < sum(map(size_of, rig.patches(Route.STEP)))
-        async with Single(member.home, member.config).running() as back:
+        async with member.again() as back:
             assert contents((await back.committed(STREAM, 17)).path) == contents(rig.last)

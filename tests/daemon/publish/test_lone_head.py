@@ -4,17 +4,13 @@ import shutil
 
 import pytest
 from daemon.single import Single, head_of, member_of
-from support.streams import model, read_tree, write_tree
+from support.streams import model, read_tree
 
 from patchswarm.daemon.errors import RefusedError
 from patchswarm.storage.catalog.database import log_path
 from patchswarm.storage.recovery import open_catalog
 
 STREAM = "qwen"
-
-
-async def published(head, root, steps, **options):
-    return await head.publish(STREAM, write_tree(root / "trainer" / str(steps), model(1, steps)), **options)
 
 
 def restarted(home, config):
@@ -43,13 +39,13 @@ def signed_by(head):
 async def test_a_head_without_its_catalog_publishes_the_next_version_and_all_get_it(root, harm):
     async with head_of(root) as head:
         for steps in range(3):
-            await published(head, root, steps)
+            await head.publish_step(steps)
         before, home, config = signed_by(head), head.home, head.config
     harm(home)
     async with restarted(home, config) as again:
         assert signed_by(again) == before
         assert again.node.replicas[STREAM].current().version == 3
-        made = await published(again, root, 3)
+        made = await again.publish_step(3)
         assert made.slot.version == 4
         assert made.patch_bytes < made.full_bytes / 4, "a step from the version before, not a new beginning"
         assert not {attempt for version, attempt in signed_by(again) if version == 4} & {each for _, each in before}
@@ -60,12 +56,12 @@ async def test_a_head_without_its_catalog_publishes_the_next_version_and_all_get
 async def test_its_slots_may_be_gone_too(root):
     async with head_of(root) as head:
         for steps in range(2):
-            await published(head, root, steps)
+            await head.publish_step(steps)
         home, config = head.home, head.config
     lose(home)
     shutil.rmtree(config.storage.slot_dir)
     async with restarted(home, config) as again:
-        made = await published(again, root, 2)
+        made = await again.publish_step(2)
         assert made.slot.version == 3
         async with member_of(again, root) as member:
             assert read_tree((await member.committed(STREAM, 3)).path) == model(1, 2)
@@ -73,7 +69,7 @@ async def test_its_slots_may_be_gone_too(root):
 
 async def test_it_still_knows_where_its_bases_are(root):
     async with head_of(root) as head:
-        made = await published(head, root, 0, register_only=True)
+        made = await head.publish_step(0, register_only=True)
         home, config = head.home, head.config
     lose(home)
     async with restarted(home, config) as again:
@@ -83,16 +79,16 @@ async def test_it_still_knows_where_its_bases_are(root):
 
 async def test_a_publish_that_failed_is_not_remembered_by_the_log_either(root, monkeypatch):
     async with head_of(root) as head:
-        await published(head, root, 0)
+        await head.publish_step(0)
         with monkeypatch.context() as patch:
             patch.setattr("patchswarm.storage.slots.manager.StreamSlots.commit_building", _full)
             with pytest.raises(OSError, match="full"):
-                await published(head, root, 1)
+                await head.publish_step(1)
         home, config = head.home, head.config
     lose(home)
     async with restarted(home, config) as again:
         assert {version for version, _ in signed_by(again)} == {1}
-        assert (await published(again, root, 2)).slot.version == 2
+        assert (await again.publish_step(2)).slot.version == 2
 
 
 def _full(*_arguments, **_options):
@@ -101,7 +97,7 @@ def _full(*_arguments, **_options):
 
 async def test_without_the_log_as_well_it_publishes_nothing_under_a_number_that_may_be_used(root):
     async with head_of(root) as head:
-        await published(head, root, 0)
+        await head.publish_step(0)
         home, config = head.home, head.config
     lose(home)
     log_path(home.catalog).unlink()
@@ -110,4 +106,4 @@ async def test_without_the_log_as_well_it_publishes_nothing_under_a_number_that_
     async with restarted(home, config) as again:
         again.node.replica(STREAM)
         with pytest.raises(RefusedError, match="its manifest is missing"):
-            await published(again, root, 1)
+            await again.publish_step(1)

@@ -66,53 +66,50 @@ def runs(root, monkeypatch):
 
 async def test_the_oldest_run_gives_way_and_resumes_with_an_ordinary_step(root, runs):
     runs.room = 2
-    async with head_of(root, baseline="auto") as head:
+    async with head_of(root) as head:
         await runs.publish(head, "aabbcc")
         assert runs.in_ram(head) == "bc"
         shown = await asyncio.to_thread(CliRunner().invoke, main, ["status", "--home", str(head.home.root)])
         assert {"a: the baseline is on disk", "c: the baseline is in RAM"} < set(shown.stdout.splitlines())
-    async with Single(head.home, head.config).running() as head:
+    async with head.again() as head:
         await runs.publish(head, "ca")
         assert runs.in_ram(head) == "ac"
         runs.check_files(head)
 
 
-async def test_two_live_runs_do_not_displace_each_other(root, runs):
-    async with head_of(root, baseline="auto") as head:
-        await runs.publish(head, "aa")
-        for stream in "babbab":
-            await runs.publish(head, stream)
-            assert runs.in_ram(head) == "a"
-        runs.now_s += 600
-        await runs.publish(head, "b")
-        assert runs.in_ram(head) == "b"
+async def test_two_live_runs_do_not_displace_each_other(head, runs):
+    await runs.publish(head, "aa")
+    for stream in "babbab":
+        await runs.publish(head, stream)
+        assert runs.in_ram(head) == "a"
+    runs.now_s += 600
+    await runs.publish(head, "b")
+    assert runs.in_ram(head) == "b"
 
 
 @pytest.mark.parametrize("obstacle", ["reader", "full disk", "failed copy", "no gain"])
-async def test_a_baseline_that_cannot_help_stays_and_the_publish_goes_on(root, runs, monkeypatch, obstacle):
-    async with head_of(root, baseline="auto") as head:
-        await runs.publish(head, "a")
-        if obstacle == "reader":
-            await head.node.service.lease("a", None, 60.0)
-        elif obstacle == "full disk":
-            monkeypatch.setattr(ram_tenants, "Files", lambda: Mock(free_bytes=lambda _: 2 * SIZE))
-        elif obstacle == "failed copy":
-            monkeypatch.setattr(shutil, "copytree", Mock(side_effect=OSError(errno.ENOSPC, "full")))
-        else:
-            runs.room = 0
-        await runs.publish(head, "b")
-        assert runs.in_ram(head) == "a"
-        runs.check_files(head)
+async def test_a_baseline_that_cannot_help_stays_and_the_publish_goes_on(head, runs, monkeypatch, obstacle):
+    await runs.publish(head, "a")
+    if obstacle == "reader":
+        await head.node.service.lease("a", None, 60.0)
+    elif obstacle == "full disk":
+        monkeypatch.setattr(ram_tenants, "Files", lambda: Mock(free_bytes=lambda _: 2 * SIZE))
+    elif obstacle == "failed copy":
+        monkeypatch.setattr(shutil, "copytree", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    else:
+        runs.room = 0
+    await runs.publish(head, "b")
+    assert runs.in_ram(head) == "a"
+    runs.check_files(head)
 
 
-async def test_a_baseline_that_no_chain_restores_is_kept_as_the_only_copy(root, runs, monkeypatch):
-    async with head_of(root, baseline="auto") as head:
-        await runs.publish(head, "a")
-        monkeypatch.setattr("patchswarm.daemon.publish.baseline.BaselinePlacement.chain", AsyncMock(return_value=None))
-        await runs.publish(head, "b")
-        slots = head.node.replicas["a"].slots
-        assert (slots.is_only_copy, slots.folder.is_in_ram) == (True, False)
-        runs.check_files(head)
+async def test_a_baseline_that_no_chain_restores_is_kept_as_the_only_copy(head, runs, monkeypatch):
+    await runs.publish(head, "a")
+    monkeypatch.setattr("patchswarm.daemon.publish.baseline.BaselinePlacement.chain", AsyncMock(return_value=None))
+    await runs.publish(head, "b")
+    slots = head.node.replicas["a"].slots
+    assert (slots.is_only_copy, slots.folder.is_in_ram) == (True, False)
+    runs.check_files(head)
 
 
 async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):

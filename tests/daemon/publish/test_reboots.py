@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 from daemon.publish.heads import STREAM, contents
-from daemon.single import Single, member_of
+from daemon.single import member_of
 from support.checkpoints import stepped, write
 from support.timing import PATIENCE_S, until
 
@@ -117,7 +117,7 @@ async def test_the_chain_outlasts_the_window_while_snapshots_fail(rig, monkeypat
 async def test_pending_steps_outlast_the_window_on_a_host_that_gets_only_records(rig, monkeypatch):
     monkeypatch.setattr(state, "WINDOW", 3)
     async with rig.running(full_every=4) as head:
-        async with member_of(head, rig.root, rebuild="on_demand", slots=1) as host:
+        async with member_of(head, rig.root) as host:
             for version in (2000, 4000, 6000):
                 files = await step(rig, version=version)
                 assert await host.node.service.wait(STREAM, version, PATIENCE_S)
@@ -125,10 +125,10 @@ async def test_pending_steps_outlast_the_window_on_a_host_that_gets_only_records
             await step(rig)
         await until(lambda: rig.patches(Route.FULL)[-1].version > 6000)
         records = [(kind, data) for kind, _, data in head.driver.swarm.gossip.durable()]
-    async with Single(host.home, host.config).running() as again:
+    async with host.again() as again:
         again.driver.learn(records)
         await until(lambda: 6001 not in again.driver.view.published(STREAM))
-    async with Single(host.home, host.config).running() as again:
+    async with host.again() as again:
         assert again.node.service.status(STREAM).files.pending_steps == 2
         async with again.node.service.open_version(STREAM, 6000) as opened:
             assert contents(opened.path) == files

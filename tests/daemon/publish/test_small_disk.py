@@ -140,7 +140,7 @@ async def test_a_head_publishes_more_than_its_disk_holds_and_a_new_host_joins(ri
         await until(lambda: max(rig.starts(), default=0) > 8)
         assert not rig.problems()
         rig.disks.add(rig.root / "member", int(DISK_SHARE * SIZE))
-        async with member_of(head, rig.root, rebuild="on_demand", slots=1) as host:
+        async with member_of(head, rig.root) as host:
             await rig.check(host)
             for _ in range(10):
                 await rig.steps()
@@ -187,7 +187,7 @@ async def test_a_full_disk_keeps_the_chain_of_a_baseline_in_ram_until_a_host_has
             await rig.steps(9)
         assert "too small" in rig.problems()
         assert len(head.driver.view.complete(STREAM)) == rig.version
-        async with member_of(head, rig.root, rebuild="on_demand") as host:
+        async with member_of(head, rig.root) as host:
             await rig.check(host)
             await until(lambda: not rig.problems())
             await rig.steps()
@@ -285,11 +285,11 @@ async def test_a_host_with_an_outdated_slot_catches_up_within_its_disk(rig, head
         rig.monkeypatch.setattr(snapshots.Snapshots, "_make", AsyncMock())
     async with rig.running() as head:
         rig.disks.add(rig.root / "member", int(DISK_SHARE * SIZE))
-        async with member_of(head, rig.root, rebuild="on_demand", slots=1) as host:
+        async with member_of(head, rig.root) as host:
             await rig.steps()
             await rig.check(host)
         await rig.steps(20 if head_share < 10 else 52)
-        async with Single(host.home, host.config).running() as back:
+        async with host.again() as back:
             await rig.check(back)
 
 
@@ -314,7 +314,7 @@ async def test_a_baseline_in_ram_keeps_its_chain_if_the_disk_could_never_take_it
     rig.place = "ram"
     for each in rig.tensors.values():
         each.data[:] = 0
-    async with rig.running() as head, member_of(head, rig.root, rebuild="on_demand") as host:
+    async with rig.running() as head, member_of(head, rig.root) as host:
         await rig.steps()
         await rig.check(host)
         await until(lambda: head.driver.view.synced_elsewhere(STREAM))
@@ -341,7 +341,7 @@ async def test_a_chunk_that_the_head_has_downloaded_survives_a_power_cut(rig):
 
 async def test_a_synced_slot_of_a_host_can_be_verified_without_peers_after_a_power_cut(rig, monkeypatch):
     disk = rig.disks.add(rig.root / "member", 10 * SIZE)
-    async with rig.running() as head, member_of(head, rig.root, rebuild="on_demand") as host:
+    async with rig.running() as head, member_of(head, rig.root) as host:
         disk.sync()
         await rig.steps()
         await rig.check(host)
@@ -349,6 +349,6 @@ async def test_a_synced_slot_of_a_host_can_be_verified_without_peers_after_a_pow
     monkeypatch.setattr(Files, "boot_id", Mock(return_value=os.urandom(16)))
     monkeypatch.setattr(scrubber, "DIGESTS_WAIT_S", -1.0)
     host.config.local.socket.unlink(missing_ok=True)
-    async with Single(host.home, host.config).running() as back:
+    async with host.again() as back:
         await until(lambda: (r := back.node.replicas.get(STREAM)) and (r.current() or not r.slots.slots()))
         assert files_of(back.node.replicas[STREAM].current().path) == rig.truth[1]

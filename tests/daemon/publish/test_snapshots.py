@@ -8,10 +8,8 @@ import threading
 from functools import partial
 from unittest.mock import Mock
 
-import msgspec
 import pytest
-from daemon.nodes import Head, make_head, make_member
-from daemon.single import Single, head_of
+from daemon.single import EACH_STEP, head_of, member_of
 from structlog.testing import CapturingLogger
 from support.streams import model, read_tree, write_tree
 from support.timing import PATIENCE_S, until
@@ -62,17 +60,7 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(ro
         assert registered.slot.manifest not in head.driver.swarm.gossip.manifests, (
             "the base's own manifest is forgotten"
         )
-        home = make_member(Head(head.home, head.config, head.identity), root / "member")
-        config = msgspec.structs.replace(
-            head.config,
-            node=msgspec.structs.replace(
-                head.config.node, site="b", listen="", advertise=(), seeds=(head.config.node.listen,)
-            ),
-            local=msgspec.structs.replace(head.config.local, socket=home.root / "s"),
-            storage=msgspec.structs.replace(head.config.storage, slot_dir=home.root / "slots"),
-            stream={STREAM: Stream(base=directory)},
-        )
-        async with Single(home, config).running() as late:
+        async with member_of(head, root, sections={"stream": {STREAM: Stream(base=directory)}}) as late:
             slot = await late.committed(STREAM, made.slot.version)
             assert read_tree(slot.path) == model(1, 3 * WINDOW - 1)
             kinds = {
@@ -87,9 +75,7 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(ro
 async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is_made_all_the_same(root, monkeypatch):
     monkeypatch.setattr(snapshots, "_log", log := CapturingLogger())
     monkeypatch.setattr(snapshots, "BaseSource", missed := Mock(wraps=snapshots.BaseSource))
-    made = make_head(root / "head")
-    config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1, full_every=8)})
-    async with Single(made.home, config).running() as head:
+    async with head_of(root, sections={"stream": {STREAM: Stream(anchor_every=1, full_every=8)}}) as head:
         base = write_tree(root / "trainer" / "0", model(1, 0))
         await head.publish(STREAM, base, register_only=True)
         shutil.rmtree(base)
@@ -105,9 +91,7 @@ async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is
 
 @pytest.mark.virtual_clock
 async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_there_is(root, monkeypatch):
-    made = make_head(root / "head")
-    config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=0, full_every=3)})
-    async with Single(made.home, config).running() as head:
+    async with head_of(root, sections={"stream": {STREAM: Stream(anchor_every=0, full_every=3)}}) as head:
         asked, reserve, room = [], Space.reserve, 0
 
         def watched(self, folder, size_bytes, what):
@@ -146,10 +130,9 @@ async def test_a_snapshot_in_progress_survives_any_number_of_publishes(root, mon
 
     monkeypatch.setattr(snapshots, "PatchEncoder", Slow)
     monkeypatch.setattr(snapshots, "_log", log := CapturingLogger())
-    made = make_head(root / "head")
-    storage = msgspec.structs.replace(made.config.storage, slots=slots)
-    config = msgspec.structs.replace(made.config, storage=storage, stream={STREAM: Stream(full_every=2)})
-    async with Single(made.home, config).running() as head:
+    async with head_of(
+        root, sections={"stream": {STREAM: Stream(full_every=2)}}, **EACH_STEP | {"slots": slots}
+    ) as head:
         for steps in range(3):
             await published(head, root, steps)
         await until(began.is_set)
@@ -178,9 +161,7 @@ async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged
     monkeypatch.setattr(snapshots, "PatchEncoder", Noted)
     # Patches from other versions would be made between the publishes, as time allows.
     monkeypatch.setattr(snapshots.Snapshots, "_next_start", lambda *_: None)
-    made = make_head(root / "head")
-    config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1)})
-    async with Single(made.home, config).running() as head:
+    async with head_of(root, sections={"stream": {STREAM: Stream(anchor_every=1)}}) as head:
         directory = write_tree(root / "trainer" / "0", model(1, 0))
         await head.publish(STREAM, directory, register_only=True)
         for steps in range(1, 4):

@@ -3,11 +3,9 @@
 import asyncio
 import shutil
 
-import msgspec
 import numpy as np
 import pytest
-from daemon.nodes import make_head
-from daemon.single import Single, head_of, member_of
+from daemon.single import EACH_STEP, head_of, member_of
 from support.ranks.socket_ranks import Ranks, steps
 from support.storage.sums import every_kind, named_sums, sums_of_tree
 from support.streams import flip, read_tree, safetensors_bytes, write_tree
@@ -59,7 +57,7 @@ async def publish(head, root, tree, **options):
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_steps_and_new_layouts_sum_only_the_tensors_that_the_parent_lacks(root, slots, summed_in_full):
-    async with head_of(root, slots=slots) as head, member_of(head, root) as member:
+    async with head_of(root, **EACH_STEP | {"slots": slots}) as head, member_of(head, root) as member:
         for step, moved in enumerate([False, False, True, True, False]):
             await publish(head, root, tree := every_kind(step, large=True, moved=moved))
             await member.committed(STREAM, step + 1)
@@ -70,7 +68,7 @@ async def test_steps_and_new_layouts_sum_only_the_tensors_that_the_parent_lacks(
 async def test_a_base_has_sums_and_a_restarted_head_continues_from_them(root, summed_in_full):
     async with head_of(root) as head:
         await publish(head, root, every_kind(0, large=True), register_only=True)
-    async with Single(head.home, head.config).running() as again:
+    async with head.again() as again:
         await publish(again, root, every_kind(1, large=True))
     assert summed_in_full == [0]
 
@@ -81,19 +79,18 @@ async def test_a_parent_without_sums_costs_one_full_sum(root, monkeypatch, summe
         with monkeypatch.context() as patch:
             patch.setattr(PublishContext, "keep_blob", lambda self, data, **_: keep(self, data))
             await head.publish(STREAM, write_tree(root / "older", every_kind(0)))
-    async with Single(head.home, head.config).running() as again:
+    async with head.again() as again:
         for step in (1, 2):
             await publish(again, root, tree := every_kind(step))
     assert summed_in_full[1:] == [len(sums_of_tree(tree)), 0]
 
 
 async def test_a_step_continues_from_the_sums_of_a_sharded_version(root, summed_in_full):
-    made, versions = make_head(root / "head"), steps()
-    config = msgspec.structs.replace(made.config, stream={STREAM: Stream(keep_replica=True)})
-    async with Single(made.home, config).running() as head, member_of(head, root, site=config.node.site) as member:
+    versions, sections = steps(), {"stream": {STREAM: Stream(keep_replica=True)}}
+    async with head_of(root, sections=sections) as head, member_of(head, root, site=head.config.node.site) as member:
 
         def publish_sharded():
-            with Ranks([config.local.socket, member.config.local.socket], next(versions)) as ranks:
+            with Ranks([head.config.local.socket, member.config.local.socket], next(versions)) as ranks:
                 ranks.commit()
 
         await asyncio.to_thread(publish_sharded)
@@ -124,22 +121,20 @@ async def test_tensors_from_a_trainers_memory_can_be_a_base(head):
 
 
 async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
-    made = make_head(root / "head")
-    config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1, full_every=2)})
-    async with Single(made.home, config).running() as head:
+    async with head_of(root, sections={"stream": {STREAM: Stream(anchor_every=1, full_every=2)}}) as head:
         await head.publish(STREAM, write_tree(root / "base", every_kind(0)), register_only=True)
         for step in (1, 2):
             await publish(head, root, every_kind(step))
         await until(lambda: {each.kind for each in patches_to(head, 3)} >= {Route.FULL, Route.SKIP})
         check(head, 3, every_kind(2))
-        await asyncio.to_thread(Client(config.local.socket).rollback, STREAM, 1)
+        await asyncio.to_thread(Client(head.config.local.socket).rollback, STREAM, 1)
         check(head, 4, every_kind(0))
 
 
 @pytest.mark.usefixtures("silent_damage")
 @pytest.mark.parametrize(("slots", "twin"), [(1, False), (2, False), (2, True)], ids=["only slot", "parent", "standby"])
 async def test_a_flipped_bit_on_the_head_does_not_reach_the_sums(root, slots, twin):
-    async with head_of(root, slots=slots) as head:
+    async with head_of(root, **EACH_STEP | {"slots": slots}) as head:
         await publish(head, root, every_kind(0))
         await head.settled(STREAM)
         (slot,) = [each for each in head.node.replicas[STREAM].slots.slots() if each.twin is twin]

@@ -5,10 +5,8 @@ import os
 import shutil
 import threading
 
-import msgspec
 import pytest
-from daemon.nodes import make_head
-from daemon.single import Single, head_of, member_of
+from daemon.single import EACH_STEP, each_step, head_of, member_of
 from support.streams import flip, model, read_tree, write_tree
 from support.timing import PATIENCE_S, until
 
@@ -141,6 +139,7 @@ async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, root):
         assert read_tree((await member.committed(STREAM, 2)).path) == model(1, 1)
 
 
+@each_step
 async def test_a_publish_succeeds_although_the_parent_and_its_standby_were_truncated(head, root):
     first = await publish(head, root, 0)
     await head.settled(STREAM)
@@ -260,8 +259,7 @@ async def test_a_commit_that_fails_leaves_no_version_not_even_after_a_restart(ro
             with pytest.raises(type(error)):
                 await publish(head, root, 1)
         await until(lambda: set(head.store.names()) == before)
-        home, config = head.home, head.config
-    async with Single(home, config).running() as again:
+    async with head.again() as again:
         await again.committed(STREAM, 1)
         assert known(again) == {(1, 1)}
         assert again.node.replicas[STREAM].current().version == 1
@@ -323,9 +321,7 @@ async def test_only_the_head_publishes(head, root):
 
 async def test_a_stream_that_the_head_does_not_follow_is_refused(root):
     """Nobody could fetch it: a node offers chunks of what it follows."""
-    made = make_head(root / "head")
-    streams = msgspec.structs.replace(made.config.streams, follow=("other",))
-    async with Single(made.home, msgspec.structs.replace(made.config, streams=streams)).running() as head:
+    async with head_of(root, sections={"streams": {"follow": ("other",)}}) as head:
         with pytest.raises(RefusedError, match=r"add it to streams\.follow"):
             await head.publish(STREAM, trained(root, 0)[0])
 
@@ -338,7 +334,7 @@ async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_
 ):
     if not repairs:
         monkeypatch.setattr("patchswarm.daemon.replica.version_reader.VersionReader.copies", lambda *_: iter(()))
-    async with head_of(root, slots=1) as head, member_of(head, root) as member:
+    async with head_of(root, **EACH_STEP | {"slots": 1}) as head, member_of(head, root) as member:
         made = await publish(head, root, 0)
         for step in range(1, 5):
             if step == 3:

@@ -4,10 +4,9 @@ import asyncio
 import shutil
 import threading
 
-import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of
-from support.checkpoints import files_of, stepped, weights, write
+from daemon.single import EACH_STEP, head_of, member_of
+from support.checkpoints import Training, files_of, weights
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.replica import bootstrap
@@ -22,13 +21,13 @@ def quick_polls(monkeypatch):
     monkeypatch.setattr(bootstrap, "LOOK_S", 20 * MS)
 
 
-class Source:
+class Source(Training):
     """A head node whose stream has no snapshot, and that serves only as many blocks as it is allowed."""
 
     def __init__(self, head, root):
-        self.head, self.root, self.random = head, root, np.random.default_rng(1)
+        super().__init__(root, shards=1, seed=1)
         self.tensors = {f"layer.{number}": weights((1100, 2000), self.random) for number in range(5)}
-        self.version, self.allowed, self.served = 0, 0, []
+        self.head, self.allowed, self.served = head, 0, []
         self._read, self._lock = head.driver.peers.blocks.read, asyncio.Lock()
         head.driver.peers.blocks.read = self.read
 
@@ -44,23 +43,20 @@ class Source:
         await until(lambda: len(self.served) == self.allowed)
 
     async def publish(self, note=b"note", changed=0.002):
-        self.version += 1
-        self.tensors = stepped(self.tensors, self.random, changed)
-        directory = write(self.root / "trainer" / str(self.version), self.tensors, side={"a/note": note})
+        directory = self.save(fraction=changed, side={"a/note": note})
         await self.head.publish("s", directory, register_only=self.version == 1)
-        self.truth = files_of(directory)
 
     async def finish(self, host):
         self.allowed = 1000
         slot = await host.committed("s", self.version)
-        assert files_of(slot.path) == self.truth
+        assert files_of(slot.path) == self.truth[self.version]
         await until(lambda: not (slot.path.parent / DIRECTORY_NAME).exists())
 
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_join_converges_when_each_version_lasts_for_two_blocks(root, slots):
-    async with head_of(root, slots=slots) as head:
+    async with head_of(root, **EACH_STEP | {"slots": slots}) as head:
         source = Source(head, root)
         await source.publish()
         async with member_of(head, root) as host:
@@ -80,7 +76,7 @@ async def test_a_join_resumes_after_a_restart_and_refetches_only_what_changed_sh
     config = host.config.storage.slot_dir / "s" / DIRECTORY_NAME / "config.json"
     config.write_bytes(bytes(config.stat().st_size))
     await source.publish(note=b"a longer note")
-    async with Single(host.home, host.config).running() as again:
+    async with host.again() as again:
         await source.finish(again)
     assert sorted(block for block in source.served if block > 1) == list(range(2, BLOCKS))
 
@@ -98,7 +94,7 @@ async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head,
         head.store.remove(name)
     head.driver.forget_chunks(lost.attempt)
     shutil.rmtree(root / "trainer")
-    async with Single(host.home, host.config).running() as again:
+    async with host.again() as again:
         await source.finish(again)
 
 
@@ -113,7 +109,7 @@ async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(r
         resume.wait(PATIENCE_S)
         return result
 
-    async with head_of(root, slots=1) as head:
+    async with head_of(root, **EACH_STEP | {"slots": 1}) as head:
         source = Source(head, root)
         await source.publish()
         source.allowed = BLOCKS
@@ -123,7 +119,7 @@ async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(r
             await until(overwritten.is_set)
             assert head.node.replicas["s"].slots.is_updating_in_place
             async with member_of(head, root) as host:
-                assert files_of((await host.committed("s", 1)).path) == source.truth
+                assert files_of((await host.committed("s", 1)).path) == source.truth[source.version]
         finally:
             resume.set()
             await publishing

@@ -3,12 +3,14 @@
 import asyncio
 
 import pytest
+from daemon.single import each_step
 from support.streams import model, read_tree, write_tree
 from support.timing import until
 
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.storage.errors import NoSpaceError
 
+pytestmark = each_step
 STREAM = "qwen"
 
 

@@ -2,14 +2,12 @@
 
 import asyncio
 import contextlib
-import tempfile
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of
-from support.checkpoints import Tensor, files_of, weights, write
+from daemon.single import EACH_STEP, Pair, head_of, short_path
+from support.checkpoints import Tensor, files_of, weights
 from support.timing import MS, until
 
 from patchswarm import AsyncClient, Client, LoadInFullError, LocalError
@@ -30,25 +28,11 @@ FILES, UNTOUCHED = 8, 1000
 """Each file is one block. Version N flips the lowest bit of byte 2N in each tensor."""
 
 
-class Pair:
-    def __init__(self, root, stack, head, host, dtype):
-        self.root, self.stack, self.head, self.host, self.version = root, stack, head, host, 0
-        random, shape = np.random.default_rng(0), (1 << 17 if dtype == "F4" else 1 << 15,)
-        self.tensors = {f"w{n}": Tensor(dtype, shape, weights((1 << 15,), random).data) for n in range(FILES)}
-
-    @property
-    def replica(self):
-        return self.host.node.replicas[STREAM]
-
-    @property
-    def service(self):
-        return self.host.node.service
-
+class DamagedPair(Pair):
     async def publish(self):
-        self.version += 1
         for tensor in self.tensors.values():
-            tensor.data[2 * self.version] ^= 1
-        return await self.head.publish(STREAM, write(self.root / str(self.version), self.tensors, shards=FILES))
+            tensor.data[2 * self.version + 2] ^= 1
+        return await self.head.publish(STREAM, self.save(self.tensors))
 
     async def step(self, count=1):
         for _ in range(count):
@@ -63,14 +47,8 @@ class Pair:
             files.resolve(next(p.number for p in slot.layout.placed() if p.region.name == "w0"), at, 1)[0] ^= bit
         return slot
 
-    async def read(self):
-        async with self.service.open_version(STREAM, self.version) as opened:
-            assert files_of(opened.path) == files_of(self.root / str(self.version))
-
     async def restart(self, name="host"):
-        old = getattr(self, name)
-        await old.stop()
-        setattr(self, name, new := await self.stack.enter_async_context(Single(old.home, old.config).running()))
+        setattr(self, name, new := await getattr(self, name).restart())
         await until(lambda: STREAM in new.node.replicas)
 
 
@@ -81,10 +59,12 @@ async def pair_of(monkeypatch):
     async with contextlib.AsyncExitStack() as stack:
 
         async def make(dtype="BF16", **storage):
-            root = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
-            head = await stack.enter_async_context(head_of(root, min_interval_s=0.0, **storage))
+            root = stack.enter_context(short_path("/dev/shm"))
+            head = await stack.enter_async_context(head_of(root, min_interval_s=0.0, **EACH_STEP | storage))
             head.config.stream[STREAM] = Stream(bands=1)
-            pair = Pair(root, stack, head, await stack.enter_async_context(member_of(head, root)), dtype)
+            random, shape = np.random.default_rng(0), (1 << 17 if dtype == "F4" else 1 << 15,)
+            tensors = {f"w{n}": Tensor(dtype, shape, weights((1 << 15,), random).data) for n in range(FILES)}
+            pair = DamagedPair(head, await head.add(), root, tensors, shards=FILES)
             await pair.step()
             return pair
 
@@ -123,7 +103,7 @@ async def test_no_delta_is_made_from_a_flipped_bit(pair_of, source, dtype, versi
 @pytest.mark.parametrize("version", [1, 2])
 async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
     pair = await pair_of(slots=3)
-    with Exporter(Client(pair.host.config.local.socket), STREAM, pair.root / "out", Options()) as exporter:
+    with Exporter(Client(pair.host.config.local.socket), STREAM, pair.root / "trainer" / "out", Options()) as exporter:
         try:
             await asyncio.to_thread(exporter.step, 20)
             await pair.step()
@@ -133,7 +113,7 @@ async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
             await asyncio.to_thread(exporter.step, 0)
         finally:
             await asyncio.to_thread(exporter._let_go)
-    assert files_of(pair.root / "out/weight_v000002") == files_of(pair.root / "2")
+    assert files_of(pair.root / "trainer" / "out/weight_v000002") == files_of(pair.root / "trainer" / "2")
 
 
 @pytest.mark.parametrize("dtype", ["BF16", "F4"])
@@ -143,7 +123,9 @@ async def test_the_deltas_of_an_undisturbed_step_hash_no_slot(pair_of, monkeypat
     monkeypatch.setattr(delta_sources, "_FRESH_S", 1000)
     for owner, name in (delta_sources, "block_digests"), (delta_sources, "wrong_blocks"), (Exporter, "_is_intact"):
         monkeypatch.delattr(owner, name)
-    with Exporter(client := Client(pair.host.config.local.socket), STREAM, pair.root / "out", Options()) as exporter:
+    with Exporter(
+        client := Client(pair.host.config.local.socket), STREAM, pair.root / "trainer" / "out", Options()
+    ) as exporter:
         try:
             await asyncio.to_thread(exporter.step, 20)
             await pair.step()
@@ -168,7 +150,7 @@ async def test_sums_that_miss_a_wrong_block_narrow_no_doubt(pair_of):
 
 async def test_the_rollback_of_an_early_build_leaves_loaded_damage_to_be_found(pair_of):
     pair = await pair_of()
-    await pair.read()
+    await pair.read(pair.version)
     pair.flip(1)
     await pair.step()
     pair.tensors["w1"].data[:] = np.random.default_rng(1).integers(0, 256, 1 << 16)  # a record without old values
@@ -191,7 +173,7 @@ async def test_the_rollback_of_an_early_build_leaves_loaded_damage_to_be_found(p
 async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restart(pair_of):
     pair = await pair_of()
     pair.replica._may_begin = lambda _: False  # a rollback that copies extents would move the damage
-    await pair.read()
+    await pair.read(pair.version)
     pair.flip(1)
     await pair.step()
     failed = asyncio.Event()
@@ -210,11 +192,11 @@ async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restar
 
 async def test_a_wrong_block_that_a_peer_has_met_is_not_forgotten_in_a_restart(pair_of):
     pair = await pair_of(slots=1)
-    await pair.read()
+    await pair.read(pair.version)
     await pair.host.node.upkeeps[STREAM]._lock.acquire()
     assert await BlockReader(pair.host.node.replicas).read(pair.flip(1).manifest, 1) is None
     await pair.restart()
-    await pair.read()
+    await pair.read(pair.version)
     assert pair.replica.slots.doubts.covering((1, 1))
 
 
@@ -223,7 +205,7 @@ async def test_a_doubt_that_a_full_disk_kept_out_of_the_catalog_outlasts_a_resta
         raise NoSpaceError("the disk is full")
 
     pair = await pair_of()
-    await pair.read()
+    await pair.read(pair.version)
     pair.host.catalog.put = full
     pair.flip(1)
     await pair.service.verify(STREAM, repair=True)
@@ -293,7 +275,7 @@ async def test_a_flipped_bit_costs_one_block_of_any_version(pair_of, monkeypatch
         await pair.restart("head")
     await until(lambda: sent or finder == "rebuild")
     await pair.step(2)
-    await pair.read()
+    await pair.read(pair.version)
     assert sent == [slot.layout.files[1].size]
     assert not any(map(pair.host.store.has, snapshot))
 
@@ -309,7 +291,7 @@ async def test_a_flipped_bit_on_the_head_leaves_the_step_an_ordinary_one(pair_of
     async with AsyncClient(pair.host.config.local.socket) as client:
         assert (await client.delta(STREAM, 3, 4, relative=True))["w0"].indices.tolist() == [4]
     assert (pair.replica.pending.base().version, sent) == (1, [slot.layout.files[1].size])
-    await pair.read()
+    await pair.read(pair.version)
 
 
 async def test_a_slot_that_no_peer_can_repair_is_fetched_again(pair_of, monkeypatch):
@@ -319,4 +301,4 @@ async def test_a_slot_that_no_peer_can_repair_is_fetched_again(pair_of, monkeypa
     pair.flip(1)
     assert [each.left for each in await pair.service.verify(STREAM, repair=True)] == [1]
     await pair.host.committed(STREAM, 1)
-    await pair.read()
+    await pair.read(pair.version)

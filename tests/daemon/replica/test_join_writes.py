@@ -1,8 +1,7 @@
 """A new host's files get each page once, whenever the kernel writes them back."""
 
 import pytest
-from daemon.replica.hosts import STREAM, Pair
-from daemon.single import head_of, member_of
+from daemon.single import STREAM, Pair, head_of, member_of
 from support.checkpoints import files_of, weights
 from support.timing import MS, PATIENCE_S
 
@@ -49,7 +48,7 @@ async def pair(root, monkeypatch):
     monkeypatch.setattr(builder, "window_bytes", lambda _: BLOCK_BYTES)
     for module in builder, single_pass:
         monkeypatch.setattr(module, "for_each", lambda work, items, _: list(map(work, items)))
-    async with head_of(root, rebuild="on_demand", slots=1) as head:
+    async with head_of(root) as head:
         pair = Pair(head, head, root)
         pair.tensors |= {f"big.{n}": weights((2100, 1024), pair.random) for n in range(2)}
         for _ in range(LATEST):
@@ -60,7 +59,7 @@ async def pair(root, monkeypatch):
 async def test_a_snapshot_and_its_steps_are_written_once(pair, monkeypatch):
     """Only a host that rebuilds on demand waits for the steps. Another's writes depend on when they arrive."""
     written = Writeback(monkeypatch)
-    async with member_of(pair.head, pair.root, rebuild="on_demand") as host:
+    async with member_of(pair.head, pair.root) as host:
         slot = await host.committed(STREAM, LATEST)
         assert files_of(slot.path) == pair.truth[LATEST]
         written.look(slot.path, slot.layout)
@@ -91,9 +90,7 @@ async def test_a_base_is_patched_while_it_is_copied(pair, monkeypatch, count):
 async def test_the_buffer_stays_within_half_of_the_memory_limit(pair, monkeypatch, blocks):
     sizes, start = [], WriteBuffer.__init__
     monkeypatch.setattr(WriteBuffer, "__init__", lambda *given, **rest: sizes.append(given[2]) or start(*given, **rest))
-    async with member_of(
-        pair.head, pair.root, rebuild="on_demand", memory_limit=2 * max(blocks, 1) * BLOCK_BYTES
-    ) as host:
+    async with member_of(pair.head, pair.root, memory_limit=2 * max(blocks, 1) * BLOCK_BYTES) as host:
         assert files_of((await host.committed(STREAM, LATEST)).path) == pair.truth[LATEST]
     assert set(sizes) == {blocks * BLOCK_BYTES}
 
@@ -118,8 +115,7 @@ async def test_a_join_recovers_from_a_fault_between_two_patches_with_any_buffer(
         apply(self, plan, piece)
 
     monkeypatch.setattr(SinglePass, "_apply", failing)
-    async with member_of(pair.head, pair.root, rebuild="on_demand") as pair.host:
-        pair.service = pair.host.node.service
+    async with member_of(pair.head, pair.root) as pair.host:
         assert await pair.service.wait(STREAM, LATEST, PATIENCE_S)
         assert await pair.read() == LATEST
         assert len(set(passes)) > 1

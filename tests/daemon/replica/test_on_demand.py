@@ -5,10 +5,8 @@ import shutil
 from types import SimpleNamespace
 
 import pytest
-from daemon.nodes import make_head
-from daemon.replica.hosts import STREAM, Pair
-from daemon.single import Single, head_of, member_of
-from msgspec.structs import replace
+from daemon.replica.hosts import hold_rebuilds
+from daemon.single import EACH_STEP, STREAM, Pair, head_of, member_of
 from support.checkpoints import files_of, stepped, weights, write
 from support.timing import MS, PATIENCE_S, until
 
@@ -42,7 +40,7 @@ async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_comm
     await pair.step(3)
     monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 1000 * MS)
     clock = iter(range(10**9))  # each look at the clock takes a second
-    lengths, go = pair.hold_rebuilds()
+    lengths, go = hold_rebuilds(pair)
     monkeypatch.setattr(policy, "MIN_PENDING_BYTES", 0)
     pair.replica.rebuilds.pending_share = 1e-9
     pair.replica.schedule.wake()
@@ -60,7 +58,7 @@ async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_comm
 
 async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
     await pair.step(3)
-    lengths, go = pair.hold_rebuilds()
+    lengths, go = hold_rebuilds(pair)
     reading = asyncio.create_task(pair.read())
     await until(lambda: lengths)
     reading.cancel()
@@ -73,7 +71,7 @@ async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
 
 async def test_a_pull_can_be_cancelled_during_a_rebuild(pair, root):
     await pair.step(3)
-    lengths, go = pair.hold_rebuilds()
+    lengths, go = hold_rebuilds(pair)
     async with AsyncClient(pair.host.config.local.socket) as client:
         pulling = asyncio.create_task(client.pull(STREAM, root / "out"))
         try:
@@ -107,7 +105,7 @@ async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, mon
 async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
     monkeypatch.setattr(policy, "MAX_PENDING_STEPS", 3)
     await pair.step(4)
-    await pair.host.committed(STREAM, 4)
+    await pair.host.committed(STREAM, 4, ask=False)
     assert pair.service.status(STREAM).files.rebuild_reason == "the files were 3 versions behind"
 
 
@@ -117,7 +115,7 @@ async def test_a_gap_in_the_version_numbers_causes_a_rebuild_before_older_releas
     await pair.head.publish(
         STREAM, write(root / "far", stepped(pair.tensors, pair.random, 0.001), shards=2), version=600
     )
-    await pair.host.committed(STREAM, 600)
+    await pair.host.committed(STREAM, 600, ask=False)
     assert pair.service.status(STREAM).files.rebuild_reason == "the files were 599 versions behind"
 
 
@@ -127,7 +125,7 @@ async def test_a_new_epoch_causes_a_rebuild(pair):
     later = StreamRecord(STREAM, record.epoch + 1, record.publisher)
     await pair.head.node.service.accept("stream", sign(later, pair.head.identity.ca_key))
     await pair.step()
-    await pair.host.committed(STREAM, 3)
+    await pair.host.committed(STREAM, 3, ask=False)
     assert pair.service.status(STREAM).files.rebuild_reason == "a new epoch began"
 
 
@@ -136,7 +134,7 @@ async def test_a_rebuild_begins_while_its_journal_still_fits(pair, monkeypatch):
     free_bytes = 5 * pair.replica.pending.size_bytes
     monkeypatch.setattr(rebuilds, "Files", lambda: SimpleNamespace(free_bytes=lambda _: free_bytes))
     await pair.step()
-    await pair.host.committed(STREAM, 4)
+    await pair.host.committed(STREAM, 4, ask=False)
     assert "no room" in pair.service.status(STREAM).files.rebuild_reason
 
 
@@ -150,8 +148,8 @@ async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize("is_behind", [False, True])
 async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(root, is_behind):
-    async with head_of(root, slots=1) as head:
-        async with member_of(head, root) as host:
+    async with head_of(root) as head:
+        async with member_of(head, root, **EACH_STEP | {"slots": 1}) as host:
             pair = Pair(head, host, root)
             await pair.step(2)
         shutil.rmtree(host.store.root)
@@ -159,8 +157,7 @@ async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_a
         directory = write(root / "trainer" / "3", pair.tensors, shards=2)
         if is_behind:
             await head.publish(STREAM, directory)
-        config = replace(host.config, storage=replace(host.config.storage, rebuild="on_demand"))
-        async with Single(host.home, config).running() as host:
+        async with host.again(storage={"rebuild": "on_demand"}) as host:
             await until(lambda: STREAM in host.node.replicas)
             if not is_behind:
                 await until(lambda: host.driver.view.with_metadata(STREAM))
@@ -201,11 +198,8 @@ async def test_pending_steps_are_applied_to_make_room_for_the_next(pair):
 
 @pytest.mark.extended
 async def test_a_host_that_was_offline_follows_a_chain_that_starts_below_its_slot(root):
-    made = make_head(root / "head")
-    storage = replace(made.config.storage, slots=3, retain_versions=1)
-    config = replace(made.config, storage=storage, stream={STREAM: Stream(anchor_every=4)})
-    async with Single(made.home, config).running() as head:
-        async with member_of(head, root, rebuild="on_demand", slots=1) as host:
+    async with head_of(root, sections={"stream": {STREAM: Stream(anchor_every=4)}}, slots=3, retain_versions=1) as head:
+        async with member_of(head, root, slots=1) as host:
             pair = Pair(head, host, root)
             await pair.step(2)
             assert await pair.read() == 2
@@ -217,9 +211,9 @@ async def test_a_host_that_was_offline_follows_a_chain_that_starts_below_its_slo
             if (version := await pair.publish()) in (5, 9):
                 await until(lambda version=version: ("SKIP", version) in stored())
         await until(lambda: ("STEP", 3) not in stored())
-        async with Single(host.home, host.config).running() as host:
+        async with host.again() as host:
             await until(lambda: STREAM in host.node.replicas)
-            pair.host, pair.service = host, host.node.service
+            pair.host = host
             assert await pair.service.wait(STREAM, 10, PATIENCE_S)
             assert await pair.read() == 10
 
@@ -238,7 +232,7 @@ async def test_only_a_broken_pending_chain_is_a_reason_to_copy_a_peers_files(pai
 
 async def test_a_reader_of_relative_deltas_ends_the_pause_that_spares_the_disk(root, monkeypatch):
     monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
-    async with head_of(root, slots=1) as head, member_of(head, root, rebuild="on_demand") as host:
+    async with head_of(root) as head, member_of(head, root) as host:
         pair = Pair(head, host, root)
         await pair.step()
         assert pair.replica.schedule.pause_left_s() > 600

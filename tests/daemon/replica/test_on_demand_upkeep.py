@@ -4,8 +4,8 @@ import asyncio
 import threading
 
 import pytest
-from daemon.replica.hosts import STREAM, Pair, left_behind
-from daemon.single import Single, head_of, member_of
+from daemon.replica.hosts import left_behind
+from daemon.single import STREAM, Pair, Single, head_of, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of
 from support.timing import MS, PATIENCE_S, until
@@ -19,16 +19,15 @@ from patchswarm.storage.slots.writer import SlotWriter
 
 
 async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_sweep(root, monkeypatch):
-    async with head_of(root, rebuild="on_demand", slots=1) as head, member_of(head, root) as host:
+    async with head_of(root) as head, member_of(head, root) as host:
         pair = Pair(head, host, root)
         await pair.step(4)
     monkeypatch.setattr(maintenance, "RETENTION_S", 50 * MS)
     monkeypatch.setattr(retention, "SWEEP_S", 0.0)
     orphans = left_behind(host.home)
-    unfollowing = replace(host.config, streams=replace(host.config.streams, follow=("other",)))
-    async with Single(host.home, unfollowing).running() as again:
+    async with host.again(streams={"follow": ("other",)}) as again:
         await until(lambda: not orphans & set(again.store.names()))
-    async with Single(host.home, host.config).running() as again:
+    async with host.again() as again:
         (checked,) = await again.node.service.verify(STREAM, repair=False)
         assert (checked.version, checked.bad, checked.problem) == (1, 0, "")
         async with again.node.service.open_version(STREAM, 4) as opened:
@@ -36,20 +35,19 @@ async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_swee
 
 
 @pytest.fixture
-async def lacking(root, monkeypatch, request):
+async def lacking(head, root, monkeypatch, request):
     """A host returns to each_step with a chunk of its three pending steps lost, and plans no chain."""
-    async with head_of(root, rebuild="on_demand", slots=1) as head:
-        async with member_of(head, root, retain_versions=1) as host:
-            pair = Pair(head, host, root)
-            await pair.step(4)
-            step = pair.replica.pending.steps[1]
-            data = host.driver.swarm.downloader.inventory.patches[step.attempt].chunks[0]
-            lost = data if request.param == "data" else getattr(step.parts[0], request.param).chunks[0]
-        host.store.remove(lost[0])
-        monkeypatch.setattr(schedule, "BUSY_RETRY_S", 20 * MS)
-        monkeypatch.setattr(Replica, "route_ready", lambda self, _: self.schedule.wake())
-        monkeypatch.setattr(ChainPlanner, "plan", lambda *_: None)
-        yield pair, Single(host.home, replace(host.config, storage=replace(host.config.storage, rebuild="each_step")))
+    async with member_of(head, root, retain_versions=1) as host:
+        pair = Pair(head, host, root)
+        await pair.step(4)
+        step = pair.replica.pending.steps[1]
+        data = host.driver.swarm.downloader.inventory.patches[step.attempt].chunks[0]
+        lost = data if request.param == "data" else getattr(step.parts[0], request.param).chunks[0]
+    host.store.remove(lost[0])
+    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 20 * MS)
+    monkeypatch.setattr(Replica, "route_ready", lambda self, _: self.schedule.wake())
+    monkeypatch.setattr(ChainPlanner, "plan", lambda *_: None)
+    return pair, Single(host.home, replace(host.config, storage=replace(host.config.storage, rebuild="each_step")))
 
 
 @pytest.mark.parametrize("lacking", ["data", "index"], indirect=True)
@@ -100,8 +98,7 @@ async def test_a_sweep_runs_despite_lost_metadata_and_spares_all_steps_that_have
     pair, host = lacking
     monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])
     orphans = left_behind(host.home)
-    config = replace(host.config, streams=replace(host.config.streams, follow=(follow,)))
-    async with Single(host.home, config).running() as again:
+    async with host.again(streams={"follow": (follow,)}) as again:
         steps = [each for each in pair.head.driver.view.complete(STREAM) if each.source and each.version > 1]
         indexed = [step for step in steps if again.store.has(step.parts[0].index.chunks[0][0])]
         spared = {name for step in indexed for name in chunk_names(again.store, step) if again.store.has(name)}
@@ -113,7 +110,7 @@ async def test_a_sweep_runs_despite_lost_metadata_and_spares_all_steps_that_have
 
 async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
     async with (
-        head_of(root, rebuild="on_demand", slots=1) as head,
+        head_of(root) as head,
         member_of(head, root, retain_versions=1) as host,
     ):
         pair = Pair(head, host, root)

@@ -4,7 +4,7 @@ import bisect
 from types import SimpleNamespace
 
 import pytest
-from daemon.replica.hosts import STREAM
+from daemon.single import STREAM
 from support.timing import until
 
 from patchswarm.daemon.replica import policy

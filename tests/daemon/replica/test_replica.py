@@ -9,9 +9,9 @@ import time
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import Single, head_of
+from daemon.single import Single, each_step, head_of
 from support.protocol.versions import Publisher
-from support.streams import model, read_tree, write_tree
+from support.streams import model, read_tree
 from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.net.node_record import OwnRecord
@@ -31,15 +31,11 @@ STREAM = "qwen"
 
 async def travels(head, member, root, steps):
     """Check that a version gets from the head to the member, byte for byte."""
-    made = await published(head, root, steps)
+    made = await head.publish_step(steps)
     slot = await member.committed(STREAM, made.slot.version)
     await until(lambda: member.node.replicas[STREAM].versions.committed_at(slot))  # the build's task has ended too
     assert read_tree(slot.path) == model(1, steps)
     return slot
-
-
-async def published(head, root, steps):
-    return await head.publish(STREAM, write_tree(root / "trainer" / str(steps), model(1, steps)))
 
 
 def slots_of(single, version):
@@ -59,12 +55,14 @@ def spoil(path):
         file.write(data)
 
 
+@each_step
 async def test_a_version_is_verified_when_it_is_committed(head, member, root):
     for steps in (0, 1):
         await travels(head, member, root, steps)
         assert member.node.replicas[STREAM].current().proven
 
 
+@each_step
 async def test_after_a_commit_the_previous_slot_becomes_the_standby(head, member, root):
     await travels(head, member, root, 0)
     await travels(head, member, root, 1)
@@ -74,6 +72,7 @@ async def test_after_a_commit_the_previous_slot_becomes_the_standby(head, member
     assert read_tree(twin.path) == model(1, 1)
 
 
+@each_step
 async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -87,6 +86,7 @@ async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member, root):
     assert not of.rebuilds._can_follow((step,)), "the standby update overwrote its start"
 
 
+@each_step
 async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -95,7 +95,7 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root)
     of.builder._replay = replay = Mock(wraps=of.builder._replay)
     async with of.exclusive():  # or it would build as much of the chain as has arrived
         for step in range(steps):
-            await published(head, root, step + 1)
+            await head.publish_step(step + 1)
         await until(lambda: len(of.schedule.route) == steps)
     await twin_made(member, steps + 1)
     assert [read_tree(slot.path) for slot in slots_of(member, steps + 1)] == [model(1, steps)] * 2
@@ -105,6 +105,7 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root)
 
 
 @pytest.mark.virtual_clock
+@each_step
 async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -116,6 +117,7 @@ async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head
 
 
 @pytest.mark.virtual_clock
+@each_step
 async def test_truncated_slots_do_not_block_the_next_version(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -126,6 +128,7 @@ async def test_truncated_slots_do_not_block_the_next_version(head, member, root)
 
 
 @pytest.mark.virtual_clock
+@each_step
 async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, member, root):
     first = await travels(head, member, root, 0)
     await twin_made(member, 1)
@@ -137,6 +140,7 @@ async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, membe
 
 
 @pytest.mark.virtual_clock
+@each_step
 async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(head, member, root, monkeypatch):
     await travels(head, member, root, 0)
     await twin_made(head, 1)
@@ -149,7 +153,7 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
     monkeypatch.setattr(
         builder.VersionBuilder, "rebuild", lambda self, *legs: (rebuilds.append(legs), rebuild(self, *legs))[1]
     )
-    made = await published(head, root, 1)
+    made = await head.publish_step(1)
     following = member.driver.swarm.downloader.planner.following[STREAM]
     await until(lambda: following.bad)
     (attempt,) = following.bad
@@ -163,12 +167,13 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
 
 
 @pytest.mark.virtual_clock
+@each_step
 async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, member, root):
     await travels(head, member, root, 0)
     lease = await member.node.service.lease(STREAM, 1, 600.0)
     await travels(head, member, root, 1)
     held = await member.node.service.lease(STREAM, 2, 600.0)
-    made = await published(head, root, 2)
+    made = await head.publish_step(2)
     of = member.node.replicas[STREAM]
     await until(lambda: of.failures.last is not None)
     assert re.search(r"slots.*qwen.*in use", of.failures.last.detail)
@@ -241,7 +246,7 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
 
 @pytest.mark.virtual_clock
 async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, root, monkeypatch):
-    await published(head, root, 0)
+    await head.publish_step(0)
     failures = []
 
     def failing(*_arguments, **_options):
@@ -253,7 +258,7 @@ async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, r
         patch.setattr("patchswarm.daemon.replica.upkeep.retention.delete_chunks", failing)
         await asyncio.sleep(maintenance.RETENTION_S + 1)
     assert len(failures) > 3
-    made = await published(head, root, 1)
+    made = await head.publish_step(1)
     assert made.slot.version == 2
 
 
@@ -268,7 +273,7 @@ async def test_chunks_that_cannot_be_deleted_do_not_end_the_daemon(head, root, m
         patch.setattr(head.store, "remove", failing)
         head.node._take(Dropped(bytes(16), (bytes(32),)))
         await until(lambda: tried)
-    assert (await published(head, root, 0)).slot.version == 1
+    assert (await head.publish_step(0)).slot.version == 1
 
 
 @pytest.mark.parametrize("error", [PermissionError("not yours"), CatalogError("damaged"), SlotsBusyError("busy")])
@@ -277,7 +282,7 @@ async def test_a_stream_that_cannot_be_followed_does_not_affect_the_others(head,
         patch.setattr(StreamSlots, "open", lambda self: (_ for _ in ()).throw(error))
         head.node._take(StreamKnown("elsewhere"))
     assert "elsewhere" not in head.node.replicas
-    assert (await published(head, root, 0)).slot.version == 1
+    assert (await head.publish_step(0)).slot.version == 1
 
 
 async def test_a_large_catalog_is_reloaded_and_its_old_objects_are_deleted(root, monkeypatch):
@@ -331,12 +336,13 @@ async def test_the_commit_time_is_reported_or_unknown_but_never_invented(head, m
     assert replica.versions.committed_at(replica.current()) >= first_s
 
 
+@each_step
 async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream(head, member, root, monkeypatch):
     monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
     of = member.node.replica(STREAM)
     of.schedule._min_interval_s = None  # as on a disk, wherever the test runs
     await travels(head, member, root, 0)
-    await published(head, root, 1)
+    await head.publish_step(1)
     await until(lambda: of.schedule.route)
     assert of.current().version == 1
     for version in (1, 2):
@@ -346,6 +352,7 @@ async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream
     await travels(head, member, root, 2)
 
 
+@each_step
 async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that_version(
     head, member, root, monkeypatch
 ):
@@ -361,7 +368,7 @@ async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that
 
     monkeypatch.setattr(of.builder, "rebuild", held_after_the_rename)
     try:
-        await published(head, root, 0)
+        await head.publish_step(0)
         await until(of.current)
         lease = await member.node.service.lease(STREAM, 1, 60)
         await member.node.service.release(STREAM, lease.lease)
@@ -372,7 +379,7 @@ async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that
 
 
 async def test_a_reader_that_disconnects_while_its_lease_is_released_holds_nothing(head, root):
-    await published(head, root, 0)
+    await head.publish_step(0)
     service, go_on, done = head.node.service, threading.Event(), asyncio.Event()
 
     async def read():

@@ -6,7 +6,7 @@ import threading
 from functools import partial
 
 import pytest
-from daemon.single import Single, head_of, member_of
+from daemon.single import head_of, member_of
 from support.checkpoints import files_of, model, write
 from support.timing import PATIENCE_S, until
 
@@ -104,5 +104,5 @@ async def test_a_slot_that_has_lost_a_file_is_repaired(root, tmp_path, harm, mon
         async with member_of(head, root) as member:
             slot = await member.settled(STREAM, 1)
         harmed(slot, harm)
-        async with Single(member.home, member.config).running() as again:
+        async with member.again() as again:
             assert files_of((await again.committed(STREAM, 1)).path) == files_of(directory)

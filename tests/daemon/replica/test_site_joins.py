@@ -1,11 +1,8 @@
 """What a join and an outage cost: bytes across sites, and bytes written."""
 
-import contextlib
-
 import numpy as np
 import pytest
 from daemon.nodes import free_port
-from daemon.single import Single, member_of
 from msgspec.structs import replace
 from support.checkpoints import files_of, stepped, weights, write
 from support.running import patient_peers
@@ -29,8 +26,8 @@ from patchswarm.storage.slots.partial_copy import PartialCopy
 class Run:
     """A head at one site, and hosts at another."""
 
-    def __init__(self, head, root, nodes):
-        self.head, self.root, self.nodes, self.random = head, root, nodes, np.random.default_rng(2)
+    def __init__(self, head, root):
+        self.head, self.root, self.random = head, root, np.random.default_rng(2)
         self.version, self.written = 0, []
 
     async def begin(self, rows, bands="auto", **options):
@@ -51,7 +48,7 @@ class Run:
 
     async def add(self, name, rebuild="on_demand"):
         options = {"listen": f"127.0.0.1:{free_port()}", "rebuild": rebuild, "slots": 1, "min_interval_s": 0}
-        return await self.nodes.enter_async_context(member_of(self.head, self.root, name, **options))
+        return await self.head.add(name, **options)
 
     async def check(self, host):
         await self.reaches(host)
@@ -95,10 +92,9 @@ async def run(head, root, monkeypatch):
     patient_peers.apply(monkeypatch.setattr)
     monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 2)
     monkeypatch.setattr(PartialCopy, "write", counted)
-    async with contextlib.AsyncExitStack() as nodes:
-        made = Run(head, root, nodes)
-        sizes = made.written
-        yield made
+    made = Run(head, root)
+    sizes = made.written
+    return made
 
 
 @pytest.mark.extended_after(1)
@@ -188,7 +184,7 @@ async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.nodes.aclose()
     for _ in range(40):
         await run.step()
-    hosts = [await run.nodes.enter_async_context(Single(each.home, each.config).running()) for each in hosts]
+    hosts = [await run.head.enter(each.again()) for each in hosts]
     await run.reaches(*hosts)
     patches = [each for each in run.head.driver.view.complete("s") if each.kind is Route.STEP and each.source]
     metadata = {chunk for each in patches for ref in each.parts[0].blobs for chunk in ref.chunks}

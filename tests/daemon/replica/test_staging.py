@@ -2,15 +2,13 @@
 
 import asyncio
 import contextlib
-import tempfile
 import threading
-from pathlib import Path
 
 import numpy as np
 import pytest
-from daemon.service.deltas import STREAM, Publishing, leads, read
-from daemon.single import head_of, member_of
-from support.checkpoints import files_of, model, stepped, write
+from daemon.service.deltas import STREAM, leads, read
+from daemon.single import EACH_STEP, Pair, head_of, member_of, short_path
+from support.checkpoints import files_of, model, stepped
 from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -23,25 +21,14 @@ from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.storage.slots.writer import SlotWriter
 
 
-class Steps(Publishing):
-    """Publishes versions of one layout."""
-
-    async def step(self, tensors=None, config=b"{}"):
-        self.versions.append(tensors or (stepped(self.versions[-1], self.random) if self.versions else model(1)))
-        self.folder = write(self.root / f"c{len(self.versions)}", self.versions[-1], side={"config.json": config})
-        await self.head.publish(STREAM, self.folder)
-        return len(self.versions)
-
-
 @contextlib.asynccontextmanager
 async def fleet_of(*, bands=1, **storage):
     """A head, and a member that holds version 1. On tmpfs, a write through a mapping changes no timestamp."""
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        root = Path(folder)
-        async with head_of(root, min_interval_s=0.0, **storage) as head, member_of(head, root) as member:
+    with short_path("/dev/shm") as root:
+        async with head_of(root, min_interval_s=0.0, **EACH_STEP | storage) as head, member_of(head, root) as member:
             head.config.stream[STREAM] = Stream(bands=bands)
-            steps = Steps(head, root)
-            await member.settled(STREAM, await steps.step())
+            steps = Pair(head, member, root, model(1), fraction=0.01, shards=1, side=lambda _: {"config.json": b"{}"})
+            await member.settled(STREAM, await steps.publish())
             await head.settled(STREAM)
             async with AsyncClient(member.config.local.socket) as client:
                 yield steps, member, client
@@ -60,11 +47,11 @@ def damage(member, steps, *, changed):
 
     Returns the next version, in which that element is `changed` or not.
     """
-    after = stepped(steps.versions[-1], steps.random)
+    after = stepped(steps.tensors, steps.random)
     slots = member.node.replicas[STREAM].slots
     slot = slots.current()
     region = next(each for each in slot.layout.placed() if each.region.name == "embed.weight")
-    differs = after["embed.weight"].data.view(np.uint16) != steps.versions[-1]["embed.weight"].data.view(np.uint16)
+    differs = after["embed.weight"].data.view(np.uint16) != steps.tensors["embed.weight"].data.view(np.uint16)
     with slots.hold(slot) as files:
         files.resolve(region.number, 2 * int(np.flatnonzero(differs == changed)[7]), 2)[1] ^= 0x20
     return after
@@ -79,10 +66,10 @@ async def test_the_delta_comes_before_the_commit_and_the_commit_is_still_proven(
         monkeypatch.setattr(SlotWriter, "apply", None)  # the staged log is replayed
         waiting = await awaited(member, client, 1)
         try:
-            await steps.step(config=b"[]")
+            await steps.publish(side={"config.json": b"[]"})
             ready = await waiting
             assert (ready.start, ready.version, ready.changed_files) == (1, 2, ["config.json"])
-            assert leads(await read(member, 1, 2), *steps.versions)
+            assert leads(await read(member, 1, 2), *steps.versions.values())
             assert (await client.status(STREAM)).current.version == 1
         finally:
             go.set()
@@ -103,18 +90,20 @@ async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_t
 
         monkeypatch.setattr(VersionEncoder, "_finish", held)
         waiting, staging = await awaited(member, client, 1), member.node.replicas[STREAM].deltas._staging
-        publishing = asyncio.create_task(steps.step())
+        publishing = asyncio.create_task(steps.publish())
         await until(lambda: staging.ahead.begun is not None and staging.ahead.begun.decoded)
         assert await client.next_delta(STREAM, 1, 0.01) is None
         async with client.lease(STREAM) as lease:  # the only slot is not being written, and stays so under a lease
             go.set()
             await publishing
             assert (await waiting).changed_files == []
-            assert leads(await read(member, 1, 2), *steps.versions)
-            assert files_of(lease.path) == files_of(steps.root / "c1")
-            await steps.step()
+            assert leads(await read(member, 1, 2), *steps.versions.values())
+            assert files_of(lease.path) == steps.truth[1]
+            await steps.publish()
         await member.committed(STREAM, 3)
-        assert leads(await read(member, 2, 3), *steps.versions[1:])  # from a version that was never committed here
+        assert leads(
+            await read(member, 2, 3), steps.versions[2], steps.versions[3]
+        )  # from a version that was never committed here
 
 
 @pytest.mark.extended_after(2)
@@ -128,13 +117,13 @@ async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, ba
         if is_staged := bands == 1 and not changed:  # the rebuild finds the damage and withdraws the delta
             monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(PATIENCE_S) and rebuild(*given))
         try:
-            await steps.step(damage(member, steps, changed=changed))
+            await steps.publish(damage(member, steps, changed=changed))
             if is_staged:
                 await waiting
-                assert leads(await read(member, 1, 2), *steps.versions)
+                assert leads(await read(member, 1, 2), *steps.versions.values())
             elif isinstance((await asyncio.gather(waiting, return_exceptions=True))[0], NextDelta):
                 with contextlib.suppress(UnknownVersionError):  # the damaged version may be gone
-                    assert leads(await read(member, 1, 2), *steps.versions)
+                    assert leads(await read(member, 1, 2), *steps.versions.values())
         finally:
             go.set()
         slot = await member.committed(STREAM, 2)
@@ -155,10 +144,10 @@ async def test_on_read_hashes_nothing_until_the_files_are_read(slots, monkeypatc
         )
         for version in (2, 3, 4):
             waiting = await awaited(member, client, version - 1)
-            await steps.step()
+            await steps.publish()
             await waiting
             assert not (await member.committed(STREAM, version)).proven
-        assert leads(await read(member, 1, 4), steps.versions[0], steps.versions[3])
+        assert leads(await read(member, 1, 4), steps.versions[1], steps.versions[4])
         assert not hashed
         assert not (await client.status(STREAM)).proven
         for out in (tmp_path / "first", tmp_path / "pulled"):
@@ -170,13 +159,13 @@ async def test_on_read_hashes_nothing_until_the_files_are_read(slots, monkeypatc
 
 async def test_on_read_hashes_a_slot_before_a_delta_is_made_from_its_bytes():
     async with fleet_of(slots=2, verify="on_read") as (steps, member, client), client.lease(STREAM, 1):
-        await member.committed(STREAM, await steps.step())
+        await member.committed(STREAM, await steps.publish())
         damage(member, steps, changed=False)
         member.node.replicas[STREAM].slots.history.clear()  # as a restart does
         with pytest.raises(UnavailableError, match="damaged"):
             await read(member, 1, 2)
         await member.committed(STREAM, 2)
-        assert leads(await read(member, 1, 2), *steps.versions)
+        assert leads(await read(member, 1, 2), *steps.versions.values())
 
 
 async def test_on_read_still_hashes_every_slot_of_a_busy_stream_from_time_to_time():
@@ -186,5 +175,5 @@ async def test_on_read_still_hashes_every_slot_of_a_busy_stream_from_time_to_tim
         for step in range(4):
             if step == 1:
                 builder._hashed_s -= member.config.storage.verify_every_s
-            proven.append((await member.committed(STREAM, await steps.step())).proven)
+            proven.append((await member.committed(STREAM, await steps.publish())).proven)
         assert proven == [False, True, True, False]

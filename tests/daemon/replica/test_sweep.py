@@ -6,8 +6,6 @@ from unittest.mock import AsyncMock
 import pytest
 from daemon.replica.hosts import left_behind
 from daemon.single import Single, head_of, member_of
-from msgspec.structs import replace
-from support.streams import model, write_tree
 from support.timing import MS, until
 
 from patchswarm.daemon.net.driver import SwarmDriver
@@ -24,33 +22,27 @@ def looks_often(monkeypatch):
     monkeypatch.setattr(maintenance, "RETENTION_S", 50 * MS)
 
 
-async def published(head, root, steps):
-    return await head.publish(STREAM, write_tree(root / "trainer" / str(steps), model(1, steps)))
-
-
 async def test_a_restarted_head_deletes_what_a_killed_publish_left_and_nothing_else(root):
     async with head_of(root) as head:
         for steps in range(3):
-            await published(head, root, steps)
+            await head.publish_step(steps)
         whole = set(head.store.names())
-        home, config = head.home, head.config
-    orphans = left_behind(home)
-    async with Single(home, config).running() as again:
+    orphans = left_behind(head.home)
+    async with head.again() as again:
         await until(lambda: not orphans & set(again.store.names()))
         assert set(again.store.names()) == whole
-        await published(again, root, 3)
+        await again.publish_step(3)
         assert whole <= set(again.store.names())
 
 
 async def test_an_up_to_date_member_deletes_orphans_and_keeps_complete_patches(root):
     async with head_of(root) as head:
-        await published(head, root, 0)
+        await head.publish_step(0)
         async with member_of(head, root) as member:
             await member.committed(STREAM, 1)
-            home, config = member.home, member.config
-        orphans = left_behind(home)
-        await published(head, root, 1)
-        async with Single(home, config).running() as again:
+        orphans = left_behind(member.home)
+        await head.publish_step(1)
+        async with member.again() as again:
             await again.committed(STREAM, 2)
             await until(lambda: not orphans & set(again.store.names()))
             patch = [each for each in again.driver.swarm.downloader.inventory.patches.values() if each.complete()]
@@ -82,12 +74,11 @@ async def test_a_full_disk_sweeps_at_once(root):
 async def test_a_sweep_spares_the_heads_patches_whose_indexes_are_not_loaded(root, monkeypatch, follow):
     async with head_of(root) as head:
         for steps in range(2):
-            await published(head, root, steps)
+            await head.publish_step(steps)
     whole = set(head.store.names())
     left_behind(head.home)
     monkeypatch.setattr(SwarmDriver, "_open_index", AsyncMock())
-    config = replace(head.config, streams=replace(head.config.streams, follow=(follow,)))
-    async with Single(head.home, config).running() as again:
+    async with head.again(streams={"follow": (follow,)}) as again:
         await again.node._chores._retention.sweep(at_once=True)
         await until(lambda: set(again.store.names()) <= whole)
         assert set(again.store.names()) == whole
@@ -97,12 +88,12 @@ async def test_a_sweep_spares_the_heads_patches_whose_indexes_are_not_loaded(roo
 async def test_a_sweep_waits_for_the_records_that_a_catalog_has_lost(root, kind):
     async with head_of(root) as head:
         for steps in range(2):
-            await published(head, root, steps)
+            await head.publish_step(steps)
     whole, orphans = set(head.store.names()), left_behind(head.home)
     with contextlib.closing(Catalog(head.home.catalog)) as catalog:
         records = sorted(each for each in catalog.objects() if each[0] is not ObjectKind.NODE)
         catalog.forget([name for each, name, _ in records if each is kind])
-    async with Single(head.home, head.config).running() as again:
+    async with head.again() as again:
         await again.node._chores._retention.sweep(at_once=True)
         assert set(again.store.names()) == whole | orphans
         if kind is ObjectKind.STREAM:
@@ -116,7 +107,7 @@ async def test_a_sweep_spares_a_trainers_part_of_a_publish_whose_outcome_it_has_
     async with head_of(root) as head:
         pass
     own, *_ = left_behind(head.home)
-    async with Single(head.home, head.config).running() as again:
+    async with head.again() as again:
         again.node._trainer._baseline(STREAM).pending = State(bytes(16), chunks=[own])
         await again.node._chores._retention.sweep(at_once=True)
         assert again.store.names() == [own]
@@ -125,7 +116,7 @@ async def test_a_sweep_spares_a_trainers_part_of_a_publish_whose_outcome_it_has_
 async def test_metadata_without_data_is_deleted_with_the_steps_of_its_age(root):
     async with head_of(root) as head, member_of(head, root, retain_versions=2) as host:
         for steps in range(5):
-            await host.settled(STREAM, (await published(head, root, steps)).slot.version)
+            await host.settled(STREAM, (await head.publish_step(steps)).slot.version)
             if steps == 1:
                 step = host.driver.swarm.gossip.routes(STREAM)[-1]
                 for name, _ in host.driver.swarm.downloader.inventory.patches[step.attempt].chunks.values():

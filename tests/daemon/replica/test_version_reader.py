@@ -1,13 +1,12 @@
 """A node makes any retained version from the nearest copy, and a head without a copy rolls back by a step."""
 
 import asyncio
-import contextlib
 from itertools import islice
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from daemon.single import member_of
+from daemon.single import EACH_STEP
 from support.ranks.socket_ranks import LAYOUT, SIZE, Ranks, steps
 from support.timing import until
 
@@ -42,27 +41,26 @@ async def fleet(head, root, monkeypatch):
     """Two trainer nodes, of which one is the head, and a far host whose files stay at version 1."""
     monkeypatch.setattr(head_relay, "ISOLATED_S", 0)
     monkeypatch.setattr(plans, "CONNECT_GRACE_S", 0)
-    async with contextlib.AsyncExitStack() as nodes:
-        trainer = await nodes.enter_async_context(member_of(head, root, "trainer", site=head.config.node.site))
-        host = await nodes.enter_async_context(member_of(head, root, "host", site="far", rebuild="on_demand"))
-        await until(lambda: len(list(head.driver.swarm.connected())) == 2)
+    trainer = await head.add("trainer", site=head.config.node.site, **EACH_STEP)
+    host = await head.add("host", site="far")
+    await until(lambda: len(list(head.driver.swarm.connected())) == 2)
 
-        def publish(data):
-            with Ranks([head.config.local.socket, trainer.config.local.socket], data) as ranks:
-                return bytes.fromhex(ranks.commit().manifest)
+    def publish(data):
+        with Ranks([head.config.local.socket, trainer.config.local.socket], data) as ranks:
+            return bytes.fromhex(ranks.commit().manifest)
 
-        names = {}
-        for version, data in DATA.items():
-            names[version] = await asyncio.to_thread(publish, data)
-            await until(lambda version=version: newest(host) == version)
-        await until(lambda: trainer.node._trainer.share_pieces(names[4], 0))
-        # The head relayed the snapshot. Without it, the shares and the host's slot are the only copies.
-        snapshot = head.driver.view.transition_to("s", names[1])
-        for node in head, trainer, host:
-            for name, _ in node.driver.swarm.downloader.inventory.patches[snapshot.attempt].chunks.values():
-                node.store.remove(name)
-            node.driver.rescan("s")
-        yield SimpleNamespace(head=head, trainer=trainer, host=host, names=names)
+    names = {}
+    for version, data in DATA.items():
+        names[version] = await asyncio.to_thread(publish, data)
+        await until(lambda version=version: newest(host) == version)
+    await until(lambda: trainer.node._trainer.share_pieces(names[4], 0))
+    # The head relayed the snapshot. Without it, the shares and the host's slot are the only copies.
+    snapshot = head.driver.view.transition_to("s", names[1])
+    for node in head, trainer, host:
+        for name, _ in node.driver.swarm.downloader.inventory.patches[snapshot.attempt].chunks.values():
+            node.store.remove(name)
+        node.driver.rescan("s")
+    return SimpleNamespace(head=head, trainer=trainer, host=host, names=names)
 
 
 async def read(node, manifest, **options):

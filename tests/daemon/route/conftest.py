@@ -46,21 +46,11 @@ async def site(root):
             node, socket = await stack.enter_async_context(host.daemon(folder))
             await node.commit(version)
             engine = await stack.enter_async_context(ContractVllm())
-            started, stop = asyncio.Future(), asyncio.Event()
-
-            async def serve():
-                async with host.gateway(socket, engine="vllm", engine_url=engine.url, access=Access(**access)) as one:
-                    await one.at(version)
-                    started.set_result(one.url)
-                    await stop.wait()
-
-            async def close():
-                stop.set()
-                await task
-
-            task = asyncio.create_task(serve())
-            stack.push_async_callback(close)
-            url = await started
+            life = await stack.enter_async_context(contextlib.AsyncExitStack())
+            settings = {"engine": "vllm", "engine_url": engine.url, "access": Access(**access)}
+            one = await life.enter_async_context(host.gateway(socket, **settings))
+            await one.at(version)
+            url, close = one.url, life.aclose
             worker = Worker(url, name, "127.0.0.1", int(url.rpartition(":")[2]), "tls" in access)
             return SimpleNamespace(worker=worker, engine=engine, close=close, address=url.removeprefix("http://"))
 

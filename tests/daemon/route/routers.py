@@ -6,6 +6,7 @@ import subprocess
 
 import aiohttp
 import pytest
+from aiohttp.test_utils import TestServer
 from local_fleet import COMMAND, free_port
 from support.timing import until
 
@@ -13,6 +14,7 @@ from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.route import haproxy
+from patchswarm.daemon.route.api import FleetApi
 from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import WorkerSelector
@@ -29,10 +31,10 @@ def require_haproxy():
 
 
 @contextlib.asynccontextmanager
-async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None):
+async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None, allows=lambda _: False, **settings):
     """Yield a client, whose `using` waits for a number of servers. Other nodes are reached through tunnels."""
     require_haproxy()
-    config = haproxy.RouterConfig(listen=("127.0.0.1", free_port()))
+    config = haproxy.RouterConfig(listen=("127.0.0.1", free_port()), **settings)
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
         if printed_in:
@@ -42,7 +44,7 @@ async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None):
         else:
             proxy = await enter(haproxy.run_haproxy(config))
         me = head.identity.node_id.hex()
-        selector = WorkerSelector(me, lambda _: False, max_lag=max_lag, require_tls=False, identify=identify)
+        selector = WorkerSelector(me, allows, max_lag=max_lag, require_tls=False, identify=identify)
         syncer = _Syncer(await enter(AsyncClient(head.config.local.socket)), stream, selector, config)
         task = asyncio.create_task(syncer.run(proxy, await enter(_serve_api(syncer.api, syncer.extend))))
         stack.push_async_callback(asyncio.wait, [task])
@@ -54,7 +56,17 @@ async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None):
             await syncer.sync()
             await until(lambda: len(proxy.up_ids) == count)
 
-        router.using, router.haproxy, router.selector = using, proxy, selector
+        router.using, router.haproxy, router.selector, router.syncer = using, proxy, selector, syncer
+        yield router
+
+
+@contextlib.asynccontextmanager
+async def api_of(targets, **options):
+    """Yield a client of the router's own routes, without HAProxy."""
+    api = FleetApi(targets, lambda: asyncio.sleep(0), stream=host.STREAM, **options)
+    async with TestServer(api.application()) as server, aiohttp.ClientSession() as session:
+        router = host.Gateway(f"http://127.0.0.1:{server.port}", session, None)
+        router.api = api
         yield router
 
 

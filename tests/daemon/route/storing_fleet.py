@@ -1,6 +1,5 @@
 """A fleet whose engines store responses and load adapters, so that only some can serve a request."""
 
-import contextlib
 import json
 import uuid
 from types import SimpleNamespace
@@ -10,7 +9,6 @@ from aiohttp import web
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.routers import complete, router_of
-from daemon.single import member_of
 from support.timing import MS
 
 from daemon.gateway import host
@@ -58,30 +56,27 @@ class StoringEngine(ContractVllm):
 
 @pytest.fixture
 async def fleet(head, root):
-    async with contextlib.AsyncExitStack() as stack:
-        enter = stack.enter_async_context
+    async def publish(stream, version):
+        write_weights(root / f"{stream}{version}", version)
+        await head.publish(stream, root / f"{stream}{version}")
 
-        async def publish(stream, version):
-            write_weights(root / f"{stream}{version}", version)
-            await head.publish(stream, root / f"{stream}{version}")
+    async def join(*, tunneled=False, **settings):
+        for stream in "ab":
+            if stream in settings.get("adapters", ()) and not (root / f"{stream}1").exists():
+                await publish(stream, 1)
+        node, engine = await head.add() if tunneled else head, await head.enter(StoringEngine())
+        settings = {"engine": "vllm", "engine_url": engine.url, "watch_s": 500 * MS} | settings
+        gateway = await head.enter(host.gateway(node.config.local.socket, **settings))
+        gateway.engine = engine
+        return gateway
 
-        async def join(*, tunneled=False, **settings):
-            for stream in "ab":
-                if stream in settings.get("adapters", ()) and not (root / f"{stream}1").exists():
-                    await publish(stream, 1)
-            node, engine = await enter(member_of(head, root)) if tunneled else head, await enter(StoringEngine())
-            settings = {"engine": "vllm", "engine_url": engine.url, "watch_s": 500 * MS} | settings
-            gateway = await enter(host.gateway(node.config.local.socket, **settings))
-            gateway.engine = engine
-            return gateway
-
-        await publish("qwen", 1)
-        yield SimpleNamespace(
-            publish=publish,
-            join=join,
-            router=lambda *args, **options: enter(router_of(head, *args, **options)),
-            client=await enter(AsyncClient(head.config.local.socket)),
-        )
+    await publish("qwen", 1)
+    return SimpleNamespace(
+        publish=publish,
+        join=join,
+        router=lambda *args, **options: head.enter(router_of(head, *args, **options)),
+        client=await head.enter(AsyncClient(head.config.local.socket)),
+    )
 
 
 async def respond(client, previous=None, size=1, headers=None, **fields):

@@ -5,12 +5,10 @@ import contextlib
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
-import aiohttp
 import pytest
-from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.route.routers import TOKEN, router_of
+from daemon.route.routers import TOKEN, api_of, router_of
 from daemon.single import member_of
 from local_fleet import free_port
 from structlog.testing import capture_logs
@@ -23,23 +21,20 @@ from patchswarm import FleetStatus
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.route import fan_out
-from patchswarm.daemon.route.api import FleetApi, Target
+from patchswarm.daemon.route.api import Target
 from patchswarm.daemon.route.haproxy import RouterError
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker
 
 
-class Fleet:
+class ReportedHosts:
     """Hosts by name. What the fleet reports of each is `serving`, which tests set."""
 
     def __init__(self, root, stack):
         self.root, self.stack, self.hosts = root, stack, {}
 
     async def start(self, ca_file=None):
-        self.api = FleetApi(self.targets, lambda: asyncio.sleep(0), stream=host.STREAM, ca_file=ca_file)
-        server = await self.stack.enter_async_context(TestServer(self.api.application()))
-        session = await self.stack.enter_async_context(aiohttp.ClientSession())
-        self.router = host.Gateway(f"http://127.0.0.1:{server.port}", session, None)
+        self.router = await self.stack.enter_async_context(api_of(self.targets, ca_file=ca_file))
 
     async def join(self, name, version=1, label="step_0", **access):
         (self.root / name).mkdir()
@@ -63,7 +58,7 @@ class Fleet:
 
     def targets(self):
         return {
-            name: Target(each.worker, each.fresh and self.api.admits(name, each.serving), each.serving)
+            name: Target(each.worker, each.fresh and self.router.api.admits(name, each.serving), each.serving)
             for name, each in self.hosts.items()
         }
 
@@ -75,7 +70,7 @@ class Fleet:
 @pytest.fixture
 async def fleet(root):
     async with contextlib.AsyncExitStack() as stack:
-        fleet = Fleet(root, stack)
+        fleet = ReportedHosts(root, stack)
         await fleet.start()
         yield fleet
 
@@ -205,14 +200,14 @@ async def test_calls_carry_only_the_callers_token_and_go_only_to_trusted_hosts(f
 async def test_no_call_without_the_token_changes_the_routers_state_or_renews_its_pause(fleet):
     only = await fleet.join("only", token=TOKEN)
     assert (await fleet.router.ask("/pause", {}, headers={"X-Api-Key": TOKEN})).status == 200
-    before, calls = dict(vars(fleet.api)), len(only.engine.calls)
+    before, calls = dict(vars(fleet.router.api)), len(only.engine.calls)
     local = ("/workers", "/list_workers", "/add_worker", "/remove_worker")  # these report or ignore the one worker
-    for route in fleet.api.application().router.routes():
+    for route in fleet.router.api.application().router.routes():
         if not (path := route.resource.canonical).startswith(local):
             method = route.method.replace("*", "POST")
             answer = await fleet.router.ask(path, {"weight_dir": "step_0"} if method == "POST" else None, method=method)
             assert answer.status == 401, path
-    assert (vars(fleet.api), len(only.engine.calls)) == (before, calls)
+    assert (vars(fleet.router.api), len(only.engine.calls)) == (before, calls)
 
 
 @pytest.mark.extended

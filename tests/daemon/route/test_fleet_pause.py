@@ -11,8 +11,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.route.routers import require_haproxy, succeeds
-from daemon.single import head_of, member_of
+from daemon.route.routers import api_of, require_haproxy, succeeds
+from daemon.single import member_of
 from local_fleet import free_port
 from support.timing import MS, until
 
@@ -22,7 +22,7 @@ from patchswarm.daemon.client.fleet import RouterRegistration
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.proxy.pause_state import PAUSE_CALL_HEADER, PAUSE_HEADER, now_ms
 from patchswarm.daemon.route import fleet_pause
-from patchswarm.daemon.route.api import _VOTE_S, FleetApi, Target
+from patchswarm.daemon.route.api import _VOTE_S, Target
 from patchswarm.daemon.route.caller import Caller
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import _serve_api, _Syncer
@@ -39,11 +39,11 @@ def collect_sockets():
     gc.collect()
 
 
-class Fleet:
+class Parties:
     """A head with gateways, and routers without HAProxy. A router cannot connect to the ports in `cut`."""
 
-    def __init__(self, head, stack, session):
-        self.head, self.enter, self.session = head, stack.enter_async_context, session
+    def __init__(self, head, session):
+        self.head, self.enter, self.session = head, head.enter, session
         self.ports, self.cut, self.nowhere = [], set(), free_port()
 
     async def gateway(self, port=None, engine=None, **settings):
@@ -73,10 +73,8 @@ class Fleet:
                 for port in self.ports
             }
 
-        api = FleetApi(targets, lambda: asyncio.sleep(0), stream=host.STREAM, caller=caller)
-        server = await life.enter_async_context(TestServer(api.application()))
-        router = host.Gateway(f"http://127.0.0.1:{server.port}", self.session, None)
-        router.caller, router.api, router.end = caller, api, life.aclose
+        router = await life.enter_async_context(api_of(targets, caller=caller))
+        router.caller, router.end = caller, life.aclose
         return router
 
     def forget(self):
@@ -86,13 +84,11 @@ class Fleet:
 
 
 @pytest.fixture
-async def fleet(root, monkeypatch):
+async def fleet(head, root, monkeypatch):
     monkeypatch.setattr(fleet_pause, "ROUND_S", 20 * MS)
-    async with contextlib.AsyncExitStack() as stack:
-        head = await stack.enter_async_context(head_of(root))
-        write_weights(root / "1", 1)
-        await head.publish(host.STREAM, root / "1")
-        yield Fleet(head, stack, await stack.enter_async_context(aiohttp.ClientSession()))
+    write_weights(root / "1", 1)
+    await head.publish(host.STREAM, root / "1")
+    return Parties(head, await head.enter(aiohttp.ClientSession()))
 
 
 async def is_paused(gateway):

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from daemon.route.routers import route_command
 from daemon.route.tunneled import gateway_of, serving
-from daemon.serve.hosts import invite, publish
+from daemon.serve.hosts import publish
 from daemon.single import Single, member_of
 from local_fleet import clean_environment, free_port
 from support.daemons.serving import Serve
@@ -221,7 +221,7 @@ async def commands(head, root):
     arguments += ["--engine", "vllm", "--engine-env", stand_in_engine.install(root / "env", forked=True)]
     async with (
         route_command(head, "--grace", "100") as (route, url),
-        Serve(root, arguments, clean_environment() | {"PATCHSWARM_JOIN_TOKEN": invite(head)}) as serve,
+        Serve(root, arguments, clean_environment() | {"PATCHSWARM_JOIN_TOKEN": head.invite()}) as serve,
         AsyncClient(head.config.local.socket) as daemon,
     ):
         await serve.until(lambda: head.node._routing._acceptor._ports)

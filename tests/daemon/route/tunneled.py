@@ -4,9 +4,7 @@ import asyncio
 import contextlib
 from types import SimpleNamespace
 
-import msgspec
 from daemon.route.routers import complete
-from daemon.single import Single
 from support.timing import MS, PATIENCE_S
 
 from daemon.gateway import host
@@ -23,8 +21,7 @@ def gateway_of(node, fleet, **settings):
 @contextlib.asynccontextmanager
 async def restarted(node, **settings):
     await node.stop()
-    config = msgspec.structs.replace(node.config, node=msgspec.structs.replace(node.config.node, **settings))
-    async with Single(node.home, config).running() as again:
+    async with node.again(node=settings) as again:
         yield again
 
 

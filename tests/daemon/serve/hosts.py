@@ -15,16 +15,11 @@ from support.engines import stand_in_engine
 from support.timing import until
 
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.pki import enrollment
 
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 UNKNOWN = "ValueError: The checkpoint has model type `qwen9` but Transformers does not recognize it"
 GOOD = {"model_type": "qwen3"}
 BAD = {"model_type": "qwen9", "fail": {"exit": 1, "error": f"{UNKNOWN} \x07"}}
-
-
-def invite(head, uses=1):
-    return enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=uses)
 
 
 async def publish(head, root, number, config=None, **options):
@@ -89,7 +84,9 @@ async def until_fleet(head, condition):
     await until(is_met)
 
 
-class Cluster:
+class StandInRun:
+    """Publishes versions that the stand-in engine can load, and starts `serve` on them."""
+
     def __init__(self, root, head, member):
         self.root, self.head, self.member, self.count = root, head, member, 0
         self.fail = root / "fail"
@@ -119,4 +116,4 @@ class Cluster:
 @contextlib.asynccontextmanager
 async def cluster_of(root, **storage):
     async with head_of(root, min_interval_s=0.0) as head, member_of(head, root, **storage) as member:
-        yield Cluster(root, head, member)
+        yield StandInRun(root, head, member)

@@ -6,7 +6,7 @@ import sys
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from daemon.serve.hosts import invite, publish
+from daemon.serve.hosts import publish
 from local_fleet import clean_environment
 from support.daemons.serving import Serve
 from support.engines import stand_in_engine
@@ -75,7 +75,7 @@ async def test_a_download_is_given_up_only_when_it_stalls_and_the_cache_then_sta
 @pytest.mark.extended
 async def test_a_silent_hub_sends_a_new_host_to_its_peers_and_is_not_asked_by_one_with_a_version(head, root, hub):
     await publish(head, root, 1)
-    token = invite(head)
+    token = head.invite()
     engines = stand_in_engine.install(root / "env", forked=True)
     arguments = ["--stream", "qwen", "--engine-env", engines, "--home", root / "host"]
     arguments += ["--engine", "vllm", "--join", token, "--site", "b", "--listen", "", "--base", "lab/model"]

@@ -12,9 +12,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
-from daemon.serve.hosts import REQUEST, events, generated, invite, publish
+from daemon.nodes import make_head
+from daemon.serve.hosts import REQUEST, events, generated, publish
 from local_fleet import Node, clean_environment
-from support.daemons.homes import make_head
 from support.daemons.serving import Serve, alive, descendants
 from support.engines import stand_in_engine
 
@@ -22,6 +22,7 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.serve import main as serve_main
 from patchswarm.daemon.telemetry import logs
 from patchswarm.storage.files import Files
@@ -50,7 +51,7 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
     base = "lab/model@tuned" if importlib.util.find_spec("huggingface_hub") else repository / "snapshots" / commit
     hold = root / "hold"
     environment = clean_environment() | {
-        "PATCHSWARM_JOIN_TOKEN": invite(head),
+        "PATCHSWARM_JOIN_TOKEN": head.invite(),
         "NOTIFY_SOCKET": str(root / "notify"),
         "WATCHDOG_USEC": "3000000",
         "HF_HUB_CACHE": str(root / "hub"),
@@ -215,7 +216,7 @@ async def test_a_new_home_on_disk_rebuilds_on_demand_if_the_engine_has_the_plugi
     monkeypatch.setattr(Files, "is_in_memory", lambda *_: in_memory)
     (root / "env/bin/python3").write_text(f'#!/bin/sh\nexec {sys.executable} {"" if plugin else "-I -S"} "$@"\n')
     (root / "env/bin/python3").chmod(0o755)
-    token = invite(head)
+    token = head.invite()
     line = ["serve", *map(str, common), "--join", token, "--site", "b", "--listen", "", "--engine", "vllm"]
     line += ["--gateway-listen", "127.0.0.1:0"]
     other = "each_step" if chosen[0] == "on_demand" else "on_demand"
@@ -249,7 +250,7 @@ async def test_a_start_that_takes_too_long_names_the_limit_and_a_misspelled_stre
 
 async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, root, common):
     other = make_head(root / "other")
-    foreign = invite(other)
+    foreign = enrollment.invite(other.home, other.identity, other.config, ttl_s=600)
     for more, code, said in [
         ([], Exit.HOME, "has not joined"),
         (["--join", foreign], Exit.USAGE, "--site"),
@@ -279,7 +280,7 @@ async def test_a_base_that_the_hub_does_not_have_is_an_error(root, common):
 
 @pytest.mark.extended
 async def test_leave_ends_the_command(head, root, common):
-    token = invite(head)
+    token = head.invite()
     arguments = [*common, "--engine", "vllm", "--join", token, "--site", "b", "--listen", ""]
     async with Serve(root, arguments, clean_environment()) as serve:
         await serve.until(lambda: "waiting for the first version" in serve.log)

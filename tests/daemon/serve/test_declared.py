@@ -109,7 +109,7 @@ def test_settings_are_blamed_only_if_the_engine_starts_without_them_and_are_retr
 
 @pytest.mark.extended
 async def test_a_host_follows_the_declarations_and_outlives_one_that_cannot_start(root):
-    async with cluster_of(root, slots=1) as cluster, cluster.serve("--max-starts", "1") as serve:
+    async with cluster_of(root) as cluster, cluster.serve("--max-starts", "1") as serve:
         await cluster.publish(engine_settings=bound(**PROCESSED).encode())
         await serve.serving(1)
         await cluster.publish(engine_settings=bound(**PROCESSED, max_model_len=64).encode())

@@ -1,7 +1,7 @@
 """Which streams a host under `serve` fetches, and in which barriers it counts. The daemons are real."""
 
 import pytest
-from daemon.serve.hosts import generated, invite
+from daemon.serve.hosts import generated
 from local_fleet import clean_environment, free_port
 from support.daemons.serving import Serve
 from support.engines import stand_in_engine
@@ -23,7 +23,7 @@ def stored(home):
 
 @pytest.fixture
 def serve(head, root):
-    token = invite(head, 8)
+    token = head.invite(uses=8)
     engines = stand_in_engine.install(root / "env", forked=True)
 
     def start(home, stream, *more):

@@ -14,9 +14,9 @@ import aiohttp
 import msgspec
 import pytest
 from click.testing import CliRunner
-from daemon.serve.hosts import REQUEST, events, generated, invite, patched, printed, publish, until_fleet
+from daemon.nodes import make_head
+from daemon.serve.hosts import REQUEST, events, generated, patched, printed, publish, until_fleet
 from local_fleet import clean_environment, free_port
-from support.daemons.homes import make_head
 from support.daemons.serving import Serve, alive, descendants
 from support.engines import stand_in_engine
 from support.released import FOURTH, released_command
@@ -42,7 +42,7 @@ OPEN = "can take a vacant rank"
 @pytest.fixture
 def node(head, root):
     """Start `serve` with a rank. Each name has a home of its own."""
-    token = invite(head, 8)
+    token = head.invite(uses=8)
     port, engines = free_port(), stand_in_engine.install(root / "env", forked=True)
 
     def start(rank, *more, name=None, engine=(), token=token, secret=SECRET, **how):
@@ -259,7 +259,7 @@ async def test_a_vacant_rank_needs_the_group_token_which_shows_nowhere(head, roo
     await publish(head, root, 1)
     async with node(0) as first, node(1, name="other", secret=None) as other:  # with the same site and join token
         await other.until(lambda: "does not have its group token" in other.log)
-        async with node(1, token=invite(head)) as second:
+        async with node(1, token=head.invite()) as second:
             await first.serving(1)
             await second.until(lambda: weights(second) == [1])
             shown = [
@@ -309,10 +309,10 @@ async def test_nodes_that_are_replaced_one_at_a_time_form_no_mixed_engine_and_us
 @pytest.mark.extended
 async def test_without_a_group_token_a_node_that_joined_earlier_gets_a_rank_and_node_0_warns(head, root, node):
     await publish(head, root, 1)
-    async with node(1, secret=None, token=invite(head)) as second:
+    async with node(1, secret=None, token=head.invite()) as second:
         await second.until(lambda: "waiting for node 0" in second.log)
         for name in "first", "replacement":
-            async with node(0, name=name, secret=None, token=invite(head, 2)) as first:
+            async with node(0, name=name, secret=None, token=head.invite(uses=2)) as first:
                 await first.serving(1)
                 assert (await generated(first), first.log.count(OPEN)) == ((1, 1), 1)
 

@@ -48,7 +48,7 @@ async def test_an_engine_without_the_plugin_starts_while_another_load_holds_a_st
 @pytest.mark.usefixtures("claims_plugin")
 @pytest.mark.parametrize(("config", "expected"), [((), [1, 1, 2]), ((BAD,), [2])])
 async def test_files_on_which_no_engine_starts_do_not_count_against_the_host_or_the_version(root, config, expected):
-    async with cluster_of(root, slots=1, rebuild="on_demand") as cluster:
+    async with cluster_of(root) as cluster:
         cluster.fail.write_text(json.dumps({"exit": 1, "weights": [1]}))
         await step(cluster, *config)
         await step(cluster)

@@ -9,6 +9,7 @@ import signal
 import numpy as np
 import pytest
 from daemon.serve.hosts import BAD, GOOD, UNKNOWN, cluster_of, generated, printed, starts
+from daemon.single import EACH_STEP
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import StorageFailedError
@@ -19,7 +20,7 @@ from patchswarm.daemon.serve.older_copy import OlderCopy
 
 @pytest.fixture
 async def cluster(root):
-    async with cluster_of(root, slots=1) as made:
+    async with cluster_of(root, **EACH_STEP | {"slots": 1}) as made:
         yield made
 
 
@@ -127,7 +128,7 @@ async def test_after_a_crash_the_engine_does_not_start_on_a_version_that_it_had_
     ],
 )
 async def test_other_failures_on_a_new_version_do_not_end_the_command_either(root, fail, said):
-    async with cluster_of(root, slots=2) as cluster:
+    async with cluster_of(root, **EACH_STEP) as cluster:
         await cluster.publish()
         limit = () if "exit" in fail else ("--start-timeout", "8s")
         async with cluster.serve("--max-starts", "3", *limit) as serve:
@@ -195,7 +196,7 @@ async def test_a_version_is_not_restored_without_room_for_it(cluster, monkeypatc
 
 @pytest.mark.extended
 async def test_a_held_engine_starts_on_its_version_also_after_a_crash_and_for_an_older_config(root):
-    async with cluster_of(root, slots=1, rebuild="on_demand") as cluster:
+    async with cluster_of(root) as cluster:
         for size in 1, 2, 2:
             await cluster.publish(GOOD | {"vocab_size": size})
         async with cluster.serve("--hold", "2") as serve:

@@ -5,38 +5,16 @@ import contextlib
 import os
 
 import numpy as np
-from msgspec.structs import replace
+from daemon.single import Pair, head_of, short_path
 from safetensors import deserialize
-from support.checkpoints import BITS, Tensor, model, stepped, write
+from support.checkpoints import BITS, Tensor, model
 from support.storage.deltas import as_numpy
-from support.timing import PATIENCE_S
 
 from patchswarm import apply_delta
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config.schema import Stream
 
-from ..single import head_of, member_of, short_path
-
 STREAM = "qwen"
-
-
-class Publishing:
-    """A head that publishes one training step after the other, and what it published."""
-
-    def __init__(self, head, root):
-        self.head = head
-        self.root = root
-        self.random = np.random.default_rng(5)
-        self.versions = []
-
-    async def step(self, tensors=None):
-        if tensors is None:
-            tensors = stepped(self.versions[-1], self.random) if self.versions else model(1)
-        self.versions.append(tensors)
-        number = len(self.versions)
-        side = {"trainer_state.json": b"x" * 100 * number}
-        await self.head.publish(STREAM, write(self.root / f"c{number}", tensors, shards=2, side=side))
-        return number
 
 
 async def read(single, start, end):
@@ -77,35 +55,17 @@ def mixed():
     }
 
 
-class Fleet:
-    """A head, a member, and the versions that were published."""
+def tensors_at(pair, number):
+    return {name: (each.dtype, each.shape, each.data.tobytes()) for name, each in pair.versions[number].items()}
 
-    def __init__(self, head, member, client, root):
-        self.head, self.member, self.client, self.root = head, member, client, root
-        self.random = np.random.default_rng(5)
-        self.versions = {}
 
-    @property
-    def replica(self):
-        return self.member.node.replicas[STREAM]
-
-    async def step(self, tensors=None, fraction=0.01):
-        number = len(self.versions) + 1
-        self.versions[number] = tensors or stepped(self.versions[number - 1], self.random, fraction)
-        side = {"config.json": b"%4d" % number}
-        await self.head.publish(STREAM, write(self.root / f"c{number}", self.versions[number], shards=2, side=side))
-        assert await self.client.wait(STREAM, at_least=number, timeout_s=PATIENCE_S)
-
-    def tensors(self, number):
-        return {name: (each.dtype, each.shape, each.data.tobytes()) for name, each in self.versions[number].items()}
-
-    def check(self, delta, start, end):
-        """Check that a delta leads from one version to the other."""
-        state = as_numpy(self.tensors(start))
-        apply_delta(state, delta)
-        assert (delta.start, delta.version) == (start, end)
-        assert {n: each.tobytes() for n, each in state.items()} == {n: t[2] for n, t in self.tensors(end).items()}
-        return state
+def check(pair, delta, start, end):
+    """Check that a delta leads from one version to the other."""
+    state = as_numpy(tensors_at(pair, start))
+    apply_delta(state, delta)
+    assert (delta.start, delta.version) == (start, end)
+    assert {n: each.tobytes() for n, each in state.items()} == {n: t[2] for n, t in tensors_at(pair, end).items()}
+    return state
 
 
 @contextlib.asynccontextmanager
@@ -113,9 +73,9 @@ async def fleet_of(rebuild="on_demand", bands=1):
     with short_path() as root:
         async with head_of(root, min_interval_s=0.0) as head:
             head.config.stream[STREAM] = Stream(bands=bands)
-            head.config = replace(head.config, storage=replace(head.config.storage, rebuild=rebuild))  # the member's
-            async with member_of(head, root) as member, AsyncClient(member.config.local.socket) as ask:
-                fleet = Fleet(head, member, ask, root)
-                await fleet.step(mixed())
-                fleet.replica.rebuilds.pending_share = 100.0
-                yield fleet
+            host = await head.add(rebuild=rebuild)
+            fleet = Pair(head, host, root, fraction=0.01, side=lambda number: {"config.json": b"%4d" % number})
+            fleet.client = await host.enter(AsyncClient(host.socket))
+            await fleet.step(tensors=mixed())
+            fleet.replica.rebuilds.pending_share = 100.0
+            yield fleet

@@ -5,7 +5,7 @@ import threading
 
 import numpy as np
 import pytest
-from daemon.service.deltas import STREAM, fleet_of
+from daemon.service.deltas import STREAM, check, fleet_of
 from support.checkpoints import files_of, stepped, weights, write_safetensors
 from support.timing import PATIENCE_S, until
 
@@ -54,7 +54,7 @@ async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_o
         await step(fleet, change, fleet.versions[4])
         assert (await fleet.client.status(STREAM)).files.pending_steps == 7
         for start, end in (2, 3), (3, 7), (8, 9), (2, 9):
-            state = fleet.check(await fleet.client.delta(STREAM, start, end, relative=True), start, end)
+            state = check(fleet, await fleet.client.delta(STREAM, start, end, relative=True), start, end)
             check_sums(state, await fleet.client.sums(STREAM, end))
         ready = await fleet.client.next_delta(STREAM, 2, end=3, relative=True)
         assert ready.changed_files == ["a.log", "metrics.json", "notes", "z.log"]
@@ -70,7 +70,7 @@ async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_o
             assert ((lease.path / "part0.safetensors").stat().st_ino == inode) == (change == "side")
         moved_bytes = sum(piece[-1] for piece in copied) + sum(each.space_bytes() for each in relaid)
         assert moved_bytes / lease.info.size_bytes == pytest.approx(float(change != "side"), abs=0.01)
-        fleet.check(await fleet.client.delta(STREAM, 3, 9), 3, 9)
+        check(fleet, await fleet.client.delta(STREAM, 3, 9), 3, 9)
 
 
 @pytest.mark.parametrize("change", ["side", "split"])
@@ -88,7 +88,7 @@ async def test_a_failed_pass_leaves_the_old_files(change):
 async def test_a_host_that_rebuilds_at_each_step_gives_their_deltas_before_the_commit(monkeypatch):
     async with fleet_of("each_step") as fleet:
         await step(fleet, tensors={name: each for name, each in fleet.versions[1].items() if each.dtype == "BF16"})
-        for node in fleet.head, fleet.member:
+        for node in fleet.head, fleet.host:
             await node.settled(STREAM, 2)
         go, rebuild, deltas = threading.Semaphore(0), VersionBuilder.rebuild, fleet.replica.deltas
         monkeypatch.setattr(
@@ -98,10 +98,10 @@ async def test_a_host_that_rebuilds_at_each_step_gives_their_deltas_before_the_c
             waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=PATIENCE_S))
             await until(lambda: deltas._stage_until_s)
             await publish(fleet, change)
-            fleet.check(await waiting, start, start + 1)
+            check(fleet, await waiting, start, start + 1)
             assert fleet.replica.current().version == start
             go.release()
-            slot = await fleet.member.committed(STREAM, start + 1)
+            slot = await fleet.host.committed(STREAM, start + 1)
             assert files_of(slot.path) == files_of(fleet.root / f"c{start + 1}")
 
 
@@ -115,7 +115,7 @@ async def test_a_step_into_a_new_epoch_gives_a_relative_delta_even_if_its_number
         await fleet.head.node.service.accept("stream", sign(record, fleet.head.identity.ca_key))
         await publish(fleet, "side", number=number)
         fleet.versions[number] = fleet.versions[4]
-        fleet.check(await fleet.client.delta(STREAM, 3, wait_s=PATIENCE_S, relative=True), 3, number)
+        check(fleet, await fleet.client.delta(STREAM, 3, wait_s=PATIENCE_S, relative=True), 3, number)
         assert fleet.replica.newest().order == (2, number)
 
 
@@ -132,7 +132,7 @@ async def test_a_configured_limit_holds_for_every_delta_of_a_reader_that_loses_g
             ready = await fleet.client.next_delta(STREAM, stops[-1], relative=relative)
             assert ready.size_bytes <= 60_000
             stops.append(ready.version)
-            fleet.check(await fleet.client.delta(STREAM, *stops[-2:], relative=relative), *stops[-2:])
+            check(fleet, await fleet.client.delta(STREAM, *stops[-2:], relative=relative), *stops[-2:])
         assert stops == list(range(2, 19, 2))
         await step(fleet, tensors=stepped(fleet.versions[18], fleet.random, 0.06))
         with pytest.raises(LoadInFullError, match=r"storage\.max_delta_bytes is 60000"):

@@ -4,7 +4,8 @@ import asyncio
 import os
 
 import pytest
-from daemon.service.deltas import STREAM, Publishing, leads, read
+from daemon.service.deltas import STREAM, leads, read
+from daemon.single import EACH_STEP, Pair, each_step, head_of, member_of, short_path
 from support.checkpoints import model
 from support.timing import until
 
@@ -17,21 +18,25 @@ from patchswarm.storage.errors import LoadInFullError, SlotDamagedError
 from patchswarm.storage.patch.tensor_delta import write_delta
 from patchswarm.storage.slots.writer import SlotWriter
 
-from ..single import head_of, member_of, short_path
+pytestmark = each_step
+
+
+def run_on(head, member, root):
+    return Pair(head, member, root, model(1), fraction=0.01, side=lambda n: {"trainer_state.json": b"x" * 100 * n})
 
 
 @pytest.fixture
 def fleet(head, member, root):
-    return Publishing(head, root), member
+    return run_on(head, member, root), member
 
 
 async def two_held(fleet, *second):
     """Both versions stand in the member's slots, the first by a lease."""
     publishing, member = fleet
-    await publishing.step()
+    await publishing.publish()
     await member.committed(STREAM, 1)
     await member.node.service.lease(STREAM, 1, 600)
-    await publishing.step(*second)
+    await publishing.publish(*second)
     await member.committed(STREAM, 2)
     return publishing, member
 
@@ -39,8 +44,8 @@ async def two_held(fleet, *second):
 async def test_two_versions_that_are_held_are_compared(fleet):
     publishing, member = await two_held(fleet)
     delta = await read(member, 1, None)
-    assert leads(delta, *publishing.versions)
-    assert leads(await read(member, 2, 1), *reversed(publishing.versions))
+    assert leads(delta, *publishing.versions.values())
+    assert leads(await read(member, 2, 1), *reversed(publishing.versions.values()))
     assert await read(member, 2, 2) == {}
 
 
@@ -62,14 +67,14 @@ async def test_a_version_that_has_no_slot_is_reached_along_its_transitions(fleet
     """Both slots are leased, so versions 3 and 4 are in the chunk store only."""
     publishing, member = fleet
     for number in (1, 2):
-        await publishing.step()
+        await publishing.publish()
         await member.committed(STREAM, number)
         await member.node.service.lease(STREAM, number, 600)
-    await publishing.step()
-    await publishing.step()
+    await publishing.publish()
+    await publishing.publish()
     await until(lambda: len(member.driver.view.complete(STREAM)) == len(publishing.head.driver.view.complete(STREAM)))
     assert member.node.replicas[STREAM].current().version == 2
-    one, two, three, four = publishing.versions
+    one, two, three, four = publishing.versions.values()
     assert leads(await read(member, 2, 3), two, three)
     assert leads(await read(member, 2, 4), two, four)
     assert leads(await read(member, 1, 4), one, four)
@@ -77,7 +82,7 @@ async def test_a_version_that_has_no_slot_is_reached_along_its_transitions(fleet
 
 async def test_a_version_that_is_not_held_or_not_known_is_one_clear_error(fleet, tmp_path):
     publishing, member = fleet
-    await publishing.step()
+    await publishing.publish()
     await member.committed(STREAM, 1)
     with pytest.raises(UnknownVersionError, match=r"version 0 .*not held.*lease"):
         await read(member, 0, 1)
@@ -105,14 +110,14 @@ async def test_it_is_made_once_for_all_who_ask_and_again_after_a_withdrawal(flee
     monkeypatch.setattr(delta_cache, "_write", lambda *given: made.append(given) or write(*given))
     found = await asyncio.gather(*(read(member, 1, 2) for _ in range(4)))
     assert len(made) == 1
-    assert all(leads(delta, *publishing.versions) for delta in found)
+    assert all(leads(delta, *publishing.versions.values()) for delta in found)
     async with member.node.service.open_delta(STREAM, 1, 2) as opened:
         replica = member.node.replicas[STREAM]
         slot = replica.current()
         await asyncio.to_thread(replica.versions.withdraw, slot)
         await until(opened.voided.is_set)
     await member.committed(STREAM, 2)  # rebuilt from version 1, which is held
-    assert leads(await read(member, 1, 2), *publishing.versions)
+    assert leads(await read(member, 1, 2), *publishing.versions.values())
     assert len(made) == 2
 
 
@@ -134,16 +139,16 @@ async def test_who_goes_away_ends_the_work(fleet, monkeypatch):
     with pytest.raises(asyncio.CancelledError):
         await reading
     monkeypatch.undo()
-    assert leads(await read(member, 1, 2), *publishing.versions)
+    assert leads(await read(member, 1, 2), *publishing.versions.values())
 
 
 async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_error(fleet, monkeypatch):
     publishing, member = fleet
     for number in (1, 2):
-        await publishing.step()
+        await publishing.publish()
         await member.committed(STREAM, number)
         await member.node.service.lease(STREAM, number, 600)
-    await publishing.step()
+    await publishing.publish()
     await until(lambda: len(member.driver.view.complete(STREAM)) == len(publishing.head.driver.view.complete(STREAM)))
 
     def not_fitting(*_):
@@ -168,26 +173,24 @@ async def test_deltas_need_no_lease_and_each_patch_is_decoded_once(slots, monkey
     monkeypatch.delattr(delta_cache, "compare")
     monkeypatch.delattr(delta_cache, "compose_legs")
     with short_path() as root:
-        async with head_of(root, slots=slots) as head, member_of(head, root) as member:
-            publishing = Publishing(head, root)
+        async with head_of(root, **EACH_STEP | {"slots": slots}) as head, member_of(head, root) as member:
+            publishing = run_on(head, member, root)
             for _ in range(4):
-                await member.committed(STREAM, await publishing.step())
+                await member.committed(STREAM, await publishing.publish())
             for node in (head, member):
                 for start in (1, 3):
-                    assert leads(await read(node, start, 4), publishing.versions[start - 1], publishing.versions[3])
+                    assert leads(await read(node, start, 4), publishing.versions[start], publishing.versions[4])
     assert len(decoded) == len(set(decoded)) > 0
 
 
-async def test_an_early_build_is_kept_between_the_end_of_its_patch_and_the_next_plan(monkeypatch):
-    with short_path() as root:
-        async with head_of(root) as head, member_of(head, root) as member:
-            publishing, swarm = Publishing(head, root), member.driver.swarm
-            await member.committed(STREAM, await publishing.step())
-            first, patches = swarm.gossip.head_digest(STREAM), swarm.downloader.inventory.patches
-            monkeypatch.setattr(swarm.downloader.planner, "plan", lambda stream: None)
-            await publishing.step()
-            await until(lambda: any(each.source == first and each.transition for each in patches.values()))
-            (step,) = (each for each in patches.values() if each.source == first)
-            with monkeypatch.context() as patched:
-                patched.setattr(type(step), "lacks_layout", lambda self: False)
-                assert member.driver.view.coming(STREAM, first) is step
+async def test_an_early_build_is_kept_between_the_end_of_its_patch_and_the_next_plan(head, member, root, monkeypatch):
+    publishing, swarm = run_on(head, member, root), member.driver.swarm
+    await member.committed(STREAM, await publishing.publish())
+    first, patches = swarm.gossip.head_digest(STREAM), swarm.downloader.inventory.patches
+    monkeypatch.setattr(swarm.downloader.planner, "plan", lambda stream: None)
+    await publishing.publish()
+    await until(lambda: any(each.source == first and each.transition for each in patches.values()))
+    (step,) = (each for each in patches.values() if each.source == first)
+    with monkeypatch.context() as patched:
+        patched.setattr(type(step), "lacks_layout", lambda self: False)
+        assert member.driver.view.coming(STREAM, first) is step

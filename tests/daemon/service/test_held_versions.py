@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
-from daemon.single import Single, head_of, member_of
+from daemon.single import EACH_STEP, Single, head_of, member_of
 from msgspec.structs import replace
 from safetensors.numpy import save_file
 from support.timing import PATIENCE_S, until
@@ -75,7 +75,7 @@ async def until_expired(host, version):
 
 @pytest.mark.parametrize("source", ["slot", pytest.param("copy", marks=pytest.mark.extended)])
 async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_version(root, source, monkeypatch):
-    async with head_of(root) as head, member_of(head, root, rebuild="on_demand", slots=1, min_interval_s=0.0) as host:
+    async with head_of(root) as head, member_of(head, root, min_interval_s=0.0) as host:
         await publish(root, head, [1, 2, 3, 4], host)
         await assert_gives(root, host, 4)
         if source == "copy":
@@ -97,7 +97,7 @@ async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_vers
 
 async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, monkeypatch):
     monkeypatch.setattr(state, "MAX_HEADERS", 36)
-    async with member_of(head, root, rebuild="on_demand", slots=1, min_interval_s=0.0) as host:
+    async with member_of(head, root, min_interval_s=0.0) as host:
         await publish(root, head, [1, 2, 3, 4], host)
         await assert_gives(root, host, 4)
         await hold(host, 3)
@@ -113,7 +113,7 @@ async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, m
 
 
 async def test_two_new_epochs_on_a_full_disk_lose_no_held_version(root, head, monkeypatch):
-    async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
+    async with member_of(head, root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as host:
         await publish(root, head, [1, 2, 3], host)
         await hold(host, 2)
         with monkeypatch.context() as patch:
@@ -128,7 +128,7 @@ async def test_two_new_epochs_on_a_full_disk_lose_no_held_version(root, head, mo
 
 
 async def test_a_lost_version_does_not_keep_all_later_steps(root, head, monkeypatch):
-    async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
+    async with member_of(head, root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as host:
         await publish(root, head, [1], host)
         await hold(host, 1)
         monkeypatch.setattr(holds.History, "copy", AsyncMock(side_effect=UnknownVersionError("it is lost")))
@@ -145,7 +145,7 @@ async def test_a_host_syncs_its_slot_and_the_steps_back_only_while_it_has_a_hold
     def slot_syncs():
         return sum(call.args[1].is_relative_to(host.config.storage.slot_dir) for call in written.call_args_list)
 
-    async with member_of(head, root, slots=1, min_interval_s=0.0) as host:
+    async with member_of(head, root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as host:
         await publish(root, head, [1, 2], host)
         await host.settled(STREAM, 2)
         monkeypatch.setattr(host.store, "sync", sync := Mock(wraps=host.store.sync))
@@ -171,7 +171,7 @@ async def test_a_head_copies_a_held_version_at_once_and_goes_on_publishing(root,
         assert published.wait(PATIENCE_S)
         return materialize(*arguments)
 
-    async with head_of(root, baseline="auto") as head:
+    async with head_of(root) as head:
         await publish(root, head, [1])
         monkeypatch.setattr(CheckoutBuilder, "_materialize", slowly)
         holding = asyncio.create_task(hold(head, 1))

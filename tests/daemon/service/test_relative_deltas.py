@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from daemon.service.deltas import STREAM, fleet_of
+from daemon.service.deltas import STREAM, check, fleet_of, tensors_at
 from support.checkpoints import Tensor, stepped, weights
 from support.storage.relative import relative_delta
 from support.timing import MS, PATIENCE_S, until
@@ -45,15 +45,15 @@ async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
     async with fleet_of(rebuild) as fleet:
         for fraction in (0.005, 0.02, 0.005):
             await fleet.step(fraction=fraction)
-        await fleet.step(fleet.versions[3])  # its steps cancel those before
+        await fleet.step(tensors=fleet.versions[3])  # its steps cancel those before
         dense = {name: fleet.versions[5][name] for name in ("F4", "C64", "a.qweight", "BF16")}
-        await fleet.step(fleet.versions[5] | stepped(dense, fleet.random, 2.0))
+        await fleet.step(tensors=fleet.versions[5] | stepped(dense, fleet.random, 2.0))
         for start, end in [(1, 2), (2, 3), (1, 4), (3, 5), (5, 6), (1, 6), (6, 6)]:
             delta = await fleet.client.delta(STREAM, start, end, relative=True)
-            assert listed(delta) == listed(relative_delta(fleet.tensors(start), fleet.tensors(end)))
-            check_sums(fleet.check(delta, start, end), await fleet.client.sums(STREAM, end))
-        client = Client(fleet.member.config.local.socket)
-        state = fleet.check(await asyncio.to_thread(client.delta, STREAM, 4, wait_s=5, relative=True), 4, 6)
+            assert listed(delta) == listed(relative_delta(tensors_at(fleet, start), tensors_at(fleet, end)))
+            check_sums(check(fleet, delta, start, end), await fleet.client.sums(STREAM, end))
+        client = Client(fleet.host.config.local.socket)
+        state = check(fleet, await asyncio.to_thread(client.delta, STREAM, 4, wait_s=5, relative=True), 4, 6)
         check_sums(state, await asyncio.to_thread(client.sums, STREAM))
         if rebuild == "on_demand":
             assert [slot.version for slot in fleet.replica.slots.slots()] == [1]
@@ -65,8 +65,8 @@ async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
         await fleet.client._hold(STREAM, "engine", HoldRequest(version=1))
         for start, end in [(2, 1), (6, 5), (6, 1)]:
             delta = await fleet.client.delta(STREAM, start, end, relative=True)
-            assert listed(delta) == listed(relative_delta(fleet.tensors(start), fleet.tensors(end)))
-            check_sums(fleet.check(delta, start, end), await fleet.client.sums(STREAM, end))
+            assert listed(delta) == listed(relative_delta(tensors_at(fleet, start), tensors_at(fleet, end)))
+            check_sums(check(fleet, delta, start, end), await fleet.client.sums(STREAM, end))
 
 
 async def test_a_waiting_readers_delta_is_made_before_the_commit_and_offered_after_it(monkeypatch):
@@ -104,17 +104,17 @@ async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock
             await publishing
             ready = await waiting
             assert (ready.version, ready.relative, ready.changed_files) == (2, True, ["config.json"])
-            fleet.check(await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
+            check(fleet, await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
         assert len(decoded) == len(set(map(bytes, decoded)))
         assert await fleet.client.next_delta(STREAM, 2, 0.01, relative=True) is None
 
 
 async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
     async with fleet_of(bands=4) as fleet:
-        await fleet.step(fleet.versions[1] | {"more": weights((2000, 256), fleet.random)})
+        await fleet.step(tensors=fleet.versions[1] | {"more": weights((2000, 256), fleet.random)})
         small = fleet.versions[2]["more"].data.view(np.uint16)
         moved = small + (fleet.random.random(small.size) < 0.3 * ((small >> 7 & 255) < 118))
-        await fleet.step(fleet.versions[2] | {"more": Tensor("BF16", (2000, 256), moved.view(np.uint8))})
+        await fleet.step(tensors=fleet.versions[2] | {"more": Tensor("BF16", (2000, 256), moved.view(np.uint8))})
         for start, cause in (1, "version 2 has a new layout"), (2, "version 3 has several bands"):
             with pytest.raises(LoadInFullError, match=cause):
                 await fleet.client.next_delta(STREAM, start, PATIENCE_S, end=start + 1, relative=True)
@@ -131,7 +131,7 @@ async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypat
             patched.setattr(relative_steps, "decode_steps", lambda *_, **__: ())
             with pytest.raises(LoadInFullError, match="no patch changes the tensor"):
                 await fleet.client.delta(STREAM, 1, relative=True)
-        monkeypatch.setattr(fleet.member.node.driver.view, "complete_among", lambda _: [])
+        monkeypatch.setattr(fleet.host.node.driver.view, "complete_among", lambda _: [])
         with pytest.raises(LoadInFullError, match="are not stored here"):
             await fleet.client.delta(STREAM, 1, relative=True)
 
@@ -144,7 +144,7 @@ async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_t
         full = {fleet.replica.store.root.parent}
         disks = SimpleNamespace(disk_usage=lambda folder: SimpleNamespace(free=0 if folder in full else 1 << 40))
         monkeypatch.setattr("patchswarm.storage.patch.delta_buffer.shutil", disks)
-        fleet.check(await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
+        check(fleet, await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
         full.add(fleet.replica.slots.directory)
         with pytest.raises(LoadInFullError, match="free space"):
             await fleet.client.delta(STREAM, 2, 3, relative=True)
@@ -160,7 +160,7 @@ async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch):
         await fleet.step()
         await fleet.client.delta(STREAM, 1, 2, relative=True)
         monkeypatch.setattr(VersionBuilder, "_matches", lambda *_: False)
-        rebuilding = asyncio.create_task(fleet.member.node.service.lease(STREAM, 3, 60))
+        rebuilding = asyncio.create_task(fleet.host.node.service.lease(STREAM, 3, 60))
         await until(lambda: fleet.replica.slots.doubts.all)
         rebuilding.cancel()
         with pytest.raises(LoadInFullError, match="weights of version 2 from this host may be wrong"):
@@ -184,11 +184,11 @@ async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps():
         for start in (1, 2):
             waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=PATIENCE_S))
             await fleet.step()
-            fleet.check(await waiting, start, start + 1)
+            check(fleet, await waiting, start, start + 1)
         for _ in range(4):
             await fleet.step()
-        fleet.check(await fleet.client.delta(STREAM, 4, 5), 4, 5)
-        fleet.check(await fleet.client.delta(STREAM, 5), 5, 7)
+        check(fleet, await fleet.client.delta(STREAM, 4, 5), 4, 5)
+        check(fleet, await fleet.client.delta(STREAM, 5), 5, 7)
         assert not fleet.replica.slots.doubts.all
 
 
@@ -218,9 +218,9 @@ async def test_both_deltas_between_two_versions_have_their_own_etag():
 async def mapped(fleet, start):
     """Return a step's delta as a rank gets it, and the inode and the name of its memory."""
     delta = await asyncio.to_thread(
-        Client(fleet.member.config.local.socket).delta, STREAM, start, start + 1, relative=True
+        Client(fleet.host.config.local.socket).delta, STREAM, start, start + 1, relative=True
     )
-    async with fleet.member.node.service.open_delta(STREAM, start, start + 1, relative=True, mapped=True) as opened:
+    async with fleet.host.node.service.open_delta(STREAM, start, start + 1, relative=True, mapped=True) as opened:
         return delta, os.fstat(opened.descriptor).st_ino, Path(f"/proc/self/fd/{opened.descriptor}").readlink()  # noqa: ASYNC240
 
 
@@ -232,7 +232,7 @@ async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it
         later = {(await mapped(fleet, start))[1] for start in (2, 3, 4)}
         assert len(later) == 1
         assert first not in later
-        fleet.check(held, 1, 2)
+        check(fleet, held, 1, 2)
         ready = await fleet.client.next_delta(STREAM, 4, PATIENCE_S, relative=True)
         assert ready.size_bytes == (await fleet.client.delta(STREAM, 4, relative=True)).size_bytes
 
@@ -249,7 +249,7 @@ async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, 
             monkeypatch.setattr(relative_steps, "DECODED_PER_PATCH_BYTE", 5 * (lack == "limit"))
         delta, _, name = await mapped(fleet, 1)
         assert name.parent == (Path("/") if lack == "nothing" else fleet.replica.store.root.parent)
-        fleet.check(delta, 1, 2)
+        check(fleet, delta, 1, 2)
 
 
 async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypatch):
@@ -261,9 +261,9 @@ async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypa
         patch = fleet.member.driver.view.patches[fleet.replica.pending.steps[-1].attempt]
         await until(lambda: not fleet.replica.steps.ahead.lacks(patch))
         monkeypatch.setattr(relative_steps, "decode_steps", None)
-        fleet.check((await mapped(fleet, 1))[0], 1, 2)  # a slower rank still finds it
-        fleet.check((await mapped(fleet, 2))[0], 2, 3)
-        fleet.check(last, 1, 2)
+        check(fleet, (await mapped(fleet, 1))[0], 1, 2)  # a slower rank still finds it
+        check(fleet, (await mapped(fleet, 2))[0], 2, 3)
+        check(fleet, last, 1, 2)
 
 
 def delta_memories():
@@ -274,7 +274,7 @@ def delta_memories():
 async def test_only_the_daemons_user_can_reopen_a_deltas_memory():
     async with fleet_of() as fleet:
         await fleet.step()
-        async with fleet.member.node.service.open_delta(STREAM, 1, 2, relative=True, mapped=True) as opened:
+        async with fleet.host.node.service.open_delta(STREAM, 1, 2, relative=True, mapped=True) as opened:
             assert os.fstat(opened.descriptor).st_ino in delta_memories()
             assert os.fstat(opened.descriptor).st_mode & 0o777 == 0o600
 
@@ -294,7 +294,7 @@ async def test_the_memory_is_freed_when_its_stream_stops():
         await fleet.step()
         inode, replica = (await mapped(fleet, 1))[1], fleet.replica
         assert inode in delta_memories()
-        await fleet.member.node.stop_replica(replica.stream)
+        await fleet.host.node.stop_replica(replica.stream)
         await until(lambda: inode not in delta_memories())
 
 
@@ -319,15 +319,15 @@ async def test_only_streams_with_readers_share_the_memory():
     async with fleet_of() as fleet:
         await fleet.step()
         for number in 1, 2:
-            await fleet.head.publish("other", fleet.root / f"c{number}")
+            await fleet.head.publish("other", fleet.root / f"trainer/{number}")
         await fleet.client.wait("other", 2, PATIENCE_S)
         await mapped(fleet, 1)
         assert fleet.replica.steps.budget.streams == {STREAM}
         await fleet.client.delta("other", 1, 2, relative=True)
-        assert [len(each.steps.budget.streams) for each in fleet.member.node.replicas.values()] == [2, 2]
-        waiting = asyncio.create_task(fleet.member.node.service.next_delta("other", 2, None, 60, relative=True))
+        assert [len(each.steps.budget.streams) for each in fleet.host.node.replicas.values()] == [2, 2]
+        waiting = asyncio.create_task(fleet.host.node.service.next_delta("other", 2, None, 60, relative=True))
         await asyncio.sleep(0)
-        await fleet.member.node.stop_replica("other")
+        await fleet.host.node.stop_replica("other")
         with pytest.raises(UnknownStreamError, match="no longer follows"):
             await waiting
         assert fleet.replica.steps.budget.streams == {STREAM}

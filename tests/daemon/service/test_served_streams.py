@@ -1,8 +1,7 @@
 """What a daemon follows and where it counts, as gateways come and go."""
 
 import pytest
-from daemon.single import Single, member_of
-from msgspec.structs import replace
+from daemon.single import EACH_STEP, member_of
 from support.checkpoints import files_of
 from support.streams import model, write_tree
 from support.timing import PATIENCE_S, until
@@ -10,7 +9,7 @@ from support.timing import PATIENCE_S, until
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError
 from patchswarm.daemon.client.fleet import Registration, RouterRegistration, ServedVersion
-from patchswarm.daemon.config.schema import NOT_SERVED, Streams
+from patchswarm.daemon.config.schema import NOT_SERVED
 from patchswarm.daemon.service import served_streams, stream_lifecycle
 from patchswarm.daemon.service.served_streams import LINGER_S, ServedStreams
 from patchswarm.protocol.gossip.presence import downloads
@@ -35,14 +34,13 @@ async def following(member):
     await member.stop()
 
     def start(*follow, **storage):
-        config = replace(member.config, streams=Streams(follow=follow or ("*", NOT_SERVED)))
-        return Single(member.home, replace(config, storage=replace(config.storage, **storage))).running()
+        return member.again(streams={"follow": follow or ("*", NOT_SERVED)}, storage=storage)
 
     return start
 
 
 @pytest.mark.extended_after(1)
-@pytest.mark.parametrize("storage", [{}, {"rebuild": "on_demand", "slots": 1}])
+@pytest.mark.parametrize("storage", [EACH_STEP, {}])
 async def test_a_host_moves_to_another_stream_and_back(head, root, following, storage):
     await publish(head, root, 1, "qwen", "llama", "adapter")
     async with following(**storage) as host, AsyncClient(host.config.local.socket) as client:

@@ -78,7 +78,7 @@ async def test_reusing_the_name_does_not_undo_a_deletion_on_a_host_that_was_offl
     await until(lambda: not (head.config.storage.slot_dir / "qwen").exists() and not head.node._lifecycle.freeing)
     await head.publish("qwen", other := write(tmp_path / "other", model(seed=1, layers=1)))
 
-    async with Single(host.home, host.config).running() as host:
+    async with host.again() as host:
         assert files_of((await host.committed("qwen", 2)).path) == files_of(other)
         await until(lambda: re.search(r"1 slot.* read", "".join(host.node.service.node().problems)))
         assert not list(host.home.root.glob("pins/qwen/*"))
@@ -123,7 +123,7 @@ async def test_an_unfollowed_stream_can_be_freed_and_followed_again(head, root, 
         listed = (await asyncio.to_thread(client.cluster_streams)).streams
         assert [(each.followed, each.stored) for each in listed] == [(False, False), (True, True)]
         assert set(narrowed.store.names()) == kept
-    async with Single(host.home, host.config).running() as host:
+    async with host.again() as host:
         assert files_of((await host.committed("run-a", 1)).path) == files_of(checkpoint)
 
 

@@ -8,18 +8,16 @@ import contextlib
 import json
 import random
 import shutil
-import time
 from functools import partial
 from unittest.mock import Mock, create_autospec
 
 import numpy as np
 import pytest
 from daemon.conftest import Fleet
-from daemon.nodes import Head, free_port, make_member
+from daemon.nodes import free_port
 from daemon.sharded.members import add_host, joined
-from daemon.single import Single, head_of, short_path
+from daemon.single import EACH_STEP, Single, head_of, member_of, short_path
 from daemon_simulator.disk import Disks
-from msgspec.structs import replace
 from support.daemons.trainer_head import tensors_of
 from support.running.ram import use_as_ram
 from support.timing import PATIENCE_S, until, wait_until
@@ -30,9 +28,6 @@ from patchswarm import apply_delta
 from patchswarm.daemon.admin import backup
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
-from patchswarm.daemon.pki import invites
-from patchswarm.daemon.pki.identity import Identity
-from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.pki.rotation import rotate
 from patchswarm.daemon.replica.patch_supply import PatchSupply
 from patchswarm.daemon.serve.train import free_memory
@@ -75,21 +70,15 @@ class Run(contextlib.AsyncExitStack):
         (root / "side/config.json").write_text("{}")
 
     async def start(self):
-        self.nodes["H"] = await self.enter_async_context(head_of(self.root, min_interval_s=0.0, baseline="auto"))
-        self.host = await self.add("host", "far", rebuild="on_demand")
+        self.nodes["H"] = await self.enter_async_context(head_of(self.root, min_interval_s=0.0))
+        self.host = await self.add("host", "far")
         await self.publish("Hab")
         await self.step("Hab")
 
-    async def add(self, name, site, **storage):
-        head = self.nodes["H"]
-        home = make_member(Head(head.home, head.config, head.identity), self.root / name)
-        node = {"site": site, "listen": f"127.0.0.1:{free_port()}", "seeds": [head.config.node.listen]}
-        schema.write(home, {"node": node, "storage": {"slot_dir": "slots", "min_interval_s": 0.0, **storage}})
-        if site != "far":
-            PublishRight("s", head.driver.node).save(home.keys)
-            invite = invites.create(head.home.invites, ttl_s=600, uses=1, now_s=time.time(), publish="s")
-            invites.redeem(head.home.invites, *invite, Identity.load(home).node_id, now_s=time.time())
-        return await self.enter_async_context(Single(home, schema.Config.load(home)).running())
+    async def add(self, name, site):
+        own = {"site": site, "listen": f"127.0.0.1:{free_port()}", "min_interval_s": 0.0}
+        own |= {} if site == "far" else EACH_STEP | {"publishes": "s"}  # as `train` joins
+        return await self.enter_async_context(member_of(self.nodes["H"], self.root, name, **own))
 
     async def stop(self, names):
         for name in names:
@@ -99,10 +88,8 @@ class Run(contextlib.AsyncExitStack):
         await (old := self.nodes[name]).stop()
         meanwhile(old)
         seeds = (self.host.config.node.listen,)
-        node = replace(old.config.node, listen=f"127.0.0.1:{free_port()}", advertise=(), seeds=seeds)
-        new = self.nodes[name] = await self.enter_async_context(
-            Single(old.home, replace(old.config, node=node)).running()
-        )
+        node = {"listen": f"127.0.0.1:{free_port()}", "advertise": (), "seeds": seeds}
+        new = self.nodes[name] = await self.enter_async_context(old.again(node=node))
         await until(lambda: len(list(new.driver.swarm.connected())) == len(self.nodes))
 
     async def publish(self, names, resume=None):
@@ -159,14 +146,13 @@ class Run(contextlib.AsyncExitStack):
 
 
 @pytest.fixture
-async def run(jobs, monkeypatch):
+async def run(root, jobs, monkeypatch):
     """The shares are in RAM, as those of a large model are."""
-    with short_path() as root:
-        use_as_ram(root / "ram", monkeypatch)
-        async with Run(root, jobs) as run:
-            await run.start()
-            assert all(share_of(node).is_symlink() for node in run.nodes.values())
-            yield run
+    use_as_ram(root / "ram", monkeypatch)
+    async with Run(root, jobs) as run:
+        await run.start()
+        assert all(share_of(node).is_symlink() for node in run.nodes.values())
+        yield run
 
 
 def share_of(node):
@@ -313,52 +299,46 @@ async def test_the_search_for_the_ranks_version_ends_where_the_retained_steps_do
     assert awaited == [3]
 
 
-async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_it(jobs, monkeypatch):
-    with short_path() as root:
-        async with Run(root, jobs) as run:
-            head = run.nodes["H"] = await run.enter_async_context(head_of(root, min_interval_s=0.0))
-            run.host = await run.add("host", "far")
-            await run.publish("ab")
-            (root / "backup").write_bytes(backup.create(head.home))
-            arrays = {name: each + (run.random.random(SHAPE) < 0.002) for name, each in run.versions[1].items()}
-            send, sockets = head.driver.peers.run_effect, [run.nodes[name].config.local.socket for name in "ab"]
-            head.driver.peers.run_effect = lambda effect: type(effect).__name__ == "Serve" or send(effect)
-            monkeypatch.setattr(
-                RemoteHead, "keep", keep := create_autospec(RemoteHead.keep, side_effect=RemoteHead.keep)
-            )
-            arguments = row_shards.publish, sockets, arrays, root / "side", 240
-            results = asyncio.ensure_future(asyncio.to_thread(jobs[2].run, *arguments, retry_s=240))
-            await until(lambda: keep.called)
-            await head.stop()
-            calls = keep.call_count
-            await until(lambda: keep.call_count > calls + 1)
-            shutil.rmtree(head.home.root)
-            backup.restore(
-                root / "backup", head.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}}, takes_over=True
-            )
-            run.nodes["H"] = await run.enter_async_context(Single(head.home, schema.Config.load(head.home)).running())
-            assert [(each.version, each.patch_bytes < SIZE / 50) for each in await results] == [(3, True)] * 2
-            assert [first_number(each) for each in await results] == [2, 2]
-            served = tensors_of((await run.host.committed("s", 3)).path)
-            assert all(served[name][2] == each.tobytes() for name, each in arrays.items())
-            assert run.snapshots() == [1]
+async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_it(root, jobs, monkeypatch):
+    async with Run(root, jobs) as run:
+        head = run.nodes["H"] = await run.enter_async_context(head_of(root, min_interval_s=0.0))
+        run.host = await run.add("host", "far")
+        await run.publish("ab")
+        (root / "backup").write_bytes(backup.create(head.home))
+        arrays = {name: each + (run.random.random(SHAPE) < 0.002) for name, each in run.versions[1].items()}
+        send, sockets = head.driver.peers.run_effect, [run.nodes[name].config.local.socket for name in "ab"]
+        head.driver.peers.run_effect = lambda effect: type(effect).__name__ == "Serve" or send(effect)
+        monkeypatch.setattr(RemoteHead, "keep", keep := create_autospec(RemoteHead.keep, side_effect=RemoteHead.keep))
+        arguments = row_shards.publish, sockets, arrays, root / "side", 240
+        results = asyncio.ensure_future(asyncio.to_thread(jobs[2].run, *arguments, retry_s=240))
+        await until(lambda: keep.called)
+        await head.stop()
+        calls = keep.call_count
+        await until(lambda: keep.call_count > calls + 1)
+        shutil.rmtree(head.home.root)
+        backup.restore(root / "backup", head.home, {"node": {"listen": f"127.0.0.1:{free_port()}"}}, takes_over=True)
+        run.nodes["H"] = await run.enter_async_context(Single(head.home).running())
+        assert [(each.version, each.patch_bytes < SIZE / 50) for each in await results] == [(3, True)] * 2
+        assert [first_number(each) for each in await results] == [2, 2]
+        served = tensors_of((await run.host.committed("s", 3)).path)
+        assert all(served[name][2] == each.tobytes() for name, each in arrays.items())
+        assert run.snapshots() == [1]
 
 
-async def test_a_growing_side_file_and_another_split_stay_pending(jobs, monkeypatch):
-    with short_path() as root:
-        async with Run(root, jobs) as run:
-            await run.start()
-            for count, shard_bytes in enumerate([300_000, 300_000, 500_000, 500_000], 1):
-                monkeypatch.setattr(jobs[3], "run", partial(RankPool.run, jobs[3], shard_bytes=shard_bytes))
-                (root / "side/metrics.json").write_text(json.dumps([0.5] * count))
-                assert (await run.publish("Hab")).patch_bytes < SIZE / 50
-            service = run.host.node.service
-            assert (service.status("s").files.pending_steps, run.snapshots()) == (5, [1])
-            assert (await service.next_delta("s", 3, 4, 5, relative=True)).changed_files == ["metrics.json"]
-            await run.check_files(run.host)
-            async with service.open_version("s", 6) as opened:
-                assert json.loads((opened.path / "metrics.json").read_text()) == [0.5] * 4
-                assert len(list(opened.path.glob("*.safetensors"))) == 3
+async def test_a_growing_side_file_and_another_split_stay_pending(root, jobs, monkeypatch):
+    async with Run(root, jobs) as run:
+        await run.start()
+        for count, shard_bytes in enumerate([300_000, 300_000, 500_000, 500_000], 1):
+            monkeypatch.setattr(jobs[3], "run", partial(RankPool.run, jobs[3], shard_bytes=shard_bytes))
+            (root / "side/metrics.json").write_text(json.dumps([0.5] * count))
+            assert (await run.publish("Hab")).patch_bytes < SIZE / 50
+        service = run.host.node.service
+        assert (service.status("s").files.pending_steps, run.snapshots()) == (5, [1])
+        assert (await service.next_delta("s", 3, 4, 5, relative=True)).changed_files == ["metrics.json"]
+        await run.check_files(run.host)
+        async with service.open_version("s", 6) as opened:
+            assert json.loads((opened.path / "metrics.json").read_text()) == [0.5] * 4
+            assert len(list(opened.path.glob("*.safetensors"))) == 3
 
 
 @pytest.mark.parametrize(("bits", "has_host"), [(11, False), (16, True)], ids=["like BF16", "incompressible"])
@@ -368,7 +348,7 @@ async def test_three_shares_are_enough(jobs, monkeypatch, bits, has_host):
         async with Run(root, jobs) as run:
             arrays = {name: run.random.integers(0, 1 << bits, SHAPE).astype(np.int16) for name in run.versions[0]}
             run.nodes["H"] = await run.enter_async_context(head_of(root))
-            run.host = await run.add("host", "far", rebuild="on_demand") if has_host else None
+            run.host = await run.add("host", "far") if has_host else None
             disk = disks.add(root / "a", 3 * SIZE // 2)
             for version in range(1, 36):
                 run.versions[0] = arrays = {n: each ^ (run.random.random(SHAPE) < 0.05) for n, each in arrays.items()}

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from daemon.single import head_of, member_of, short_path
+from daemon.single import head_of, member_of
 from safetensors.numpy import save_file
 from support.timing import PATIENCE_S
 
@@ -44,7 +44,7 @@ def test_a_trainer_refuses_and_a_host_reports_what_is_not_in_the_list(value):
         assert Declaration.decode(text) == Declaration(binding=True, unknown=(name,))
 
 
-async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_it(tmp_path, caplog):
+async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_it(root, tmp_path, caplog):
     save_file(TENSORS, tmp_path / "model.safetensors")
 
     def train(head, host):
@@ -72,9 +72,8 @@ async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_i
             assert arrived(version).settings.given() == given
         assert len({each.content for each in host.versions("s") if each.version in {2, 6, 7}}) == 1
 
-    with short_path() as root:
-        async with head_of(root, min_interval_s=0.0) as head, member_of(head, root) as host:
-            await asyncio.to_thread(train, Client(head.config.local.socket), Client(host.config.local.socket))
+    async with head_of(root, min_interval_s=0.0) as head, member_of(head, root) as host:
+        await asyncio.to_thread(train, Client(head.config.local.socket), Client(host.config.local.socket))
 
 
 @pytest.mark.parametrize(
@@ -136,18 +135,17 @@ def test_a_subclass_keeps_its_own_attribute_named_declaration():
     assert declarer_of(publisher).declaration == Declaration(EngineSettings(dtype="float16"), binding=True)
 
 
-async def test_a_held_version_keeps_its_declaration_after_the_cluster_has_forgotten_it(tmp_path, monkeypatch):
+async def test_a_held_version_keeps_its_declaration_after_the_cluster_has_forgotten_it(root, tmp_path, monkeypatch):
     save_file(TENSORS, tmp_path / "model.safetensors")
     first, later = (Declaration(EngineSettings(max_model_len=each), binding=True).encode() for each in (1, 2))
-    with short_path() as root:
-        async with head_of(root) as head, member_of(head, root) as host:
-            await head.publish("s", tmp_path, engine_settings=first)
-            await host.committed("s", 1)
-            holds = host.node.service.holds["s"]
-            for _ in range(2):
-                await holds.put("eval", HoldRequest(version=1))
-                monkeypatch.setattr(type(host.driver.view), "engine_settings", lambda *_: later)
-                assert holds.describe()[0].target.engine_settings == first
+    async with head_of(root) as head, member_of(head, root) as host:
+        await head.publish("s", tmp_path, engine_settings=first)
+        await host.committed("s", 1)
+        holds = host.node.service.holds["s"]
+        for _ in range(2):
+            await holds.put("eval", HoldRequest(version=1))
+            monkeypatch.setattr(type(host.driver.view), "engine_settings", lambda *_: later)
+            assert holds.describe()[0].target.engine_settings == first
 
 
 def test_a_trainer_hears_of_each_finding_once_whenever_its_host_joins(caplog):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from daemon.single import head_of, short_path
+from daemon.single import head_of
 from support.checkpoints import model, write
 from support.timing import PATIENCE_S
 
@@ -112,7 +112,7 @@ def test_a_logger_combines_the_values_of_other_processes(run):
     assert collect(logger).items() >= expected.items()
 
 
-async def test_a_publisher_measures_its_own_calls(run, tmp_path):
+async def test_a_publisher_measures_its_own_calls(root, run, tmp_path):
     def train(client):
         publisher = Publisher("qwen", client=client, staging=tmp_path / "staging")  # so both calls use `client.publish`
         weights = {"w": np.ones(1000, np.float32)}
@@ -152,6 +152,5 @@ async def test_a_publisher_measures_its_own_calls(run, tmp_path):
             serve(version)
             assert collect(publisher.metrics).items() >= {"served_version": version, "served_seconds": 4}.items()
 
-    with short_path() as root:
-        async with head_of(root) as head:
-            await asyncio.to_thread(train, Client(head.config.local.socket))
+    async with head_of(root) as head:
+        await asyncio.to_thread(train, Client(head.config.local.socket))

@@ -3,9 +3,8 @@
 import contextlib
 import shutil
 
-import msgspec
 from daemon.nodes import free_port
-from daemon.single import Single
+from daemon.single import Single, configured
 
 from patchswarm.daemon.config.home import Home
 
@@ -17,17 +16,10 @@ def _copy_unless_gone(source, target):
 
 def copy_of(node, root, *, seeds):
     """Another daemon on a copy of the node's home."""
-    ignored = shutil.ignore_patterns("*.sock", "*.shm", "lock", "s")
+    ignored = shutil.ignore_patterns("*.sock", "*.shm", "lock")
     shutil.copytree(node.home.root, root, ignore=ignored, copy_function=_copy_unless_gone)
-    config = node.config
-    replace = msgspec.structs.replace
-    listen = f"127.0.0.1:{free_port()}" if config.node.listen else ""
-    config = replace(
-        config,
-        node=replace(config.node, listen=listen, seeds=seeds),
-        local=replace(config.local, socket=root / "s"),
-        storage=replace(config.storage, slot_dir=root / "slots"),
-    )
+    own = {"listen": f"127.0.0.1:{free_port()}" if node.config.node.listen else "", "seeds": seeds}
+    config = configured(node.config, node=own, local={"socket": root / "s"}, storage={"slot_dir": root / "slots"})
     return Single(Home.at(root), config)
 
 

@@ -6,8 +6,8 @@ import itertools
 import shutil
 
 from click.testing import CliRunner
-from daemon.nodes import Head, free_port, make_head, make_member
-from daemon.single import Single
+from daemon.nodes import free_port, make_head
+from daemon.single import Single, enroll
 from support.streams import read_tree, write_tree
 from support.timing import MS, PATIENCE_S, until
 
@@ -18,7 +18,6 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import WATCH
-from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.trainer.sharded.publisher import _choose_mode
 from patchswarm.daemon.trainer.transport import messages as m
@@ -45,7 +44,8 @@ class Cluster:
 
     async def __aenter__(self):
         self._first = first = make_head(self.root / "head")
-        self._configure("head", first.home, listen=first.config.node.listen)
+        schema.change(first.home, {"node": {"site": "head"}, **self.settings})
+        self.homes["head"] = first.home
         await self.start("head")
         return self
 
@@ -57,20 +57,14 @@ class Cluster:
     def head(self):
         return self.nodes["head"]
 
-    def _configure(self, name, home, **node):
-        schema.write(home, {"node": {"site": name, **node}, **self.settings})
-        self.homes[name] = home
-
     async def join(self, name, *, seeds=None):
-        first = self._first
-        home = make_member(Head(first.home, first.config, first.identity), self.root / name)
-        listen, seeds = f"127.0.0.1:{free_port()}", [first.config.node.listen] if seeds is None else seeds
-        self._configure(name, home, listen=listen, seeds=seeds)
+        self.homes[name], _ = enroll(self._first, self.root / name, site=name, listen=f"127.0.0.1:{free_port()}")
+        schema.change(self.homes[name], self.settings | ({} if seeds is None else {"node": {"seeds": seeds}}))
         return await self.start(name)
 
     async def start(self, name):
         home, stack = self.homes[name], contextlib.AsyncExitStack()
-        self.nodes[name] = await stack.enter_async_context(Single(home, Config.load(home)).running())
+        self.nodes[name] = await stack.enter_async_context(Single(home).running())
         self._stacks[name] = stack
         return self.nodes[name]
 

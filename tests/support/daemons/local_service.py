@@ -129,7 +129,7 @@ class HeldLease:
     gone: bool = False
 
 
-class EmptyFleet:
+class NoHosts:
     async def status(self, stream):
         return FleetStatus(stream=stream, epoch=None, latest=None, hosts=[])
 
@@ -149,7 +149,7 @@ class MemoryService:
         self.epoch = 1
         self.leases: dict[str, HeldLease] = {}
         self.group_hosts: set[str] = set()
-        self.hosts = EmptyFleet()
+        self.hosts = NoHosts()
         self.lifecycle = NoHistory()
         self.told = Timelines(lambda *_: None)
         self.on_the_way: list[ChunkMap] = []

@@ -2,8 +2,7 @@
 
 import re
 
-import numpy as np
-from support.checkpoints import files_of, model, stepped, write
+from support.checkpoints import Training, files_of, model
 from support.timing import PATIENCE_S
 
 
@@ -26,21 +25,18 @@ def add_host(fleet, name, **storage):
     return node
 
 
-class Run:
+class Run(Training):
     """Publishes one stream's versions, and remembers their files."""
 
     def __init__(self, fleet, stream, root):
-        self.fleet, self.stream, self.root = fleet, stream, root
-        self.random, self.tensors, self.truth = np.random.default_rng(3), model(), {}
+        super().__init__(root, model(), seed=3)
+        self.fleet, self.stream = fleet, stream
 
     def step(self, *nodes, count=1, fraction=0.001, shards=1):
         for _ in range(count):
-            version, self.tensors = len(self.truth) + 1, stepped(self.tensors, self.random, fraction)
-            directory = write(self.root / str(version), self.tensors, shards=shards)
-            self.truth[version] = files_of(directory)
-            self.fleet.head.client.publish(directory, stream=self.stream)
+            self.fleet.head.client.publish(self.save(fraction=fraction, shards=shards), stream=self.stream)
             for node in nodes:
-                assert node.client.wait(self.stream, version, PATIENCE_S).version == version
+                assert node.client.wait(self.stream, self.version, PATIENCE_S).version == self.version
 
     def files(self, node):
         return node.client.status(self.stream).files

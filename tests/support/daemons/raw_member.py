@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import time
 
-from daemon.nodes import Head, make_member
+from daemon.nodes import make_member
 from support.timing import PATIENCE_S
 
 from patchswarm.daemon.pki.identity import Identity
@@ -19,7 +19,7 @@ class RawMember:
 
     def __init__(self, head, root):
         self.head = head
-        self.own = Identity.load(make_member(Head(head.home, head.config, head.identity), root))
+        self.own = Identity.load(make_member(head, root))
         self.serial = 0
         self.heard = []
         self.decoder = FrameDecoder()

@@ -12,13 +12,12 @@ import numpy as np
 import pytest
 from aiohttp import web
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.route.routers import require_haproxy
 from daemon.single import head_of, member_of, short_path
 from local_fleet import COMMAND, free_port
 
 from daemon.gateway import host
 from patchswarm import Client, Publisher
-from patchswarm.daemon.errors import ConfigError
-from patchswarm.daemon.route.haproxy import find_haproxy
 
 torch, safetensors = pytest.importorskip("torch"), pytest.importorskip("safetensors.torch")
 
@@ -58,10 +57,7 @@ class TokenVllm(ContractVllm):
 @contextlib.asynccontextmanager
 async def routed_fleet(make_engine, east, west):
     """`east` and `west` are the settings of the two gateways. `routed` waits for the router to use both."""
-    try:
-        find_haproxy()
-    except ConfigError:
-        pytest.skip("haproxy is not installed")
+    require_haproxy()
     async with contextlib.AsyncExitStack() as stack:
         root = stack.enter_context(short_path())
         head = await stack.enter_async_context(head_of(root))
@@ -74,7 +70,9 @@ async def routed_fleet(make_engine, east, west):
         for name, settings in (("east", east), ("west", west)):
             socket = (await stack.enter_async_context(member_of(head, root, name))).config.local.socket
             engine = await stack.enter_async_context(make_engine())
-            gateway = await stack.enter_async_context(running_gateway(socket, settings | {"engine_url": engine.url}))
+            gateway = await stack.enter_async_context(
+                host.gateway(socket, engine="vllm", engine_url=engine.url, **settings)
+            )
             address = gateway.url.removeprefix("http://")
             setattr(
                 fleet, name, SimpleNamespace(client=Client(socket), engine=engine, gateway=gateway, address=address)
@@ -87,21 +85,3 @@ async def routed_fleet(make_engine, east, west):
 
         fleet.routed = routed
         yield fleet
-
-
-@contextlib.asynccontextmanager
-async def running_gateway(socket, settings):
-    """Run a gateway in its own task, because a fixture is entered and left by different ones."""
-    started, stop = asyncio.Future(), asyncio.Event()
-
-    async def serve():
-        async with host.gateway(socket, engine="vllm", **settings) as gateway:
-            started.set_result(gateway)
-            await stop.wait()
-
-    serving = asyncio.create_task(serve())
-    try:
-        yield await started
-    finally:
-        stop.set()
-        await serving

@@ -56,7 +56,7 @@ def command(page, start, replacements=None):
 
 
 @dataclass
-class Fleet:
+class JobSite:
     """A head, a router and two hosts that serve `model`, and the folder of the jobs."""
 
     cluster: Cluster
@@ -101,7 +101,7 @@ def run_fleet(root, page="docs/frameworks/slime.md"):
     serve = command(page, "patchswarm serve", {"--tp-size 8": "--tp-size 1"})
     options, engine = serve[serve.index("sglang") + 1 : serve.index("--")], serve[serve.index("--") + 1 :]
     with run_cluster(root, engine, kind="sglang", options=options, has_token=False) as cluster:
-        fleet = Fleet(cluster, model, root)
+        fleet = JobSite(cluster, model, root)
         cluster.head.command(*command(page, "patchswarm publish", fleet.examples)[1:])
         fleet.wait_ready()
         yield fleet

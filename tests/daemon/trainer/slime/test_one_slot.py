@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from daemon.single import head_of, member_of, short_path
+from daemon.single import EACH_STEP, head_of, member_of
 from support.checkpoints import files_of
 from support.trainers.slime_fleet import Trainer
 
@@ -13,7 +13,7 @@ from patchswarm.daemon.trainer.slime.reader import applied
 
 
 @pytest.mark.parametrize("run", [3], indirect=True)
-async def test_deltas_are_published_and_exported_without_blocking_the_slot(run, tmp_path):
+async def test_deltas_are_published_and_exported_without_blocking_the_slot(root, run, tmp_path):
     slime = Trainer(tmp_path / "deltas", run.bytes())
 
     def train(trainer, engine):
@@ -28,6 +28,5 @@ async def test_deltas_are_published_and_exported_without_blocking_the_slot(run, 
                 assert exporter.step(60).number == number
                 assert files_of(tmp_path / "out" / folder.name) == files_of(truth)
 
-    with short_path() as root:
-        async with head_of(root, slots=1) as head, member_of(head, root) as host:
-            await asyncio.to_thread(train, Client(head.config.local.socket), Client(host.config.local.socket))
+    async with head_of(root, **EACH_STEP | {"slots": 1}) as head, member_of(head, root) as host:
+        await asyncio.to_thread(train, Client(head.config.local.socket), Client(host.config.local.socket))
