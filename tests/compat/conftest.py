@@ -7,16 +7,22 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from compat.mixed_fleet import Service
-from daemon.conftest import Fleet
+from daemon.conftest import empty_fleet
 from local_fleet import free_port
 
 from daemon.gateway import host
 
 
 @pytest.fixture
-async def site(root):
+def fleet(request, root):
+    with empty_fleet(request, root) as made:
+        yield made
+
+
+@pytest.fixture
+async def site(fleet, root):
     async with contextlib.AsyncExitStack() as stack:
-        fleet, session = stack.enter_context(Fleet(root)), await stack.enter_async_context(aiohttp.ClientSession())
+        session = await stack.enter_async_context(aiohttp.ClientSession())
 
         def start(program, *arguments, port=0):
             port = port or free_port()

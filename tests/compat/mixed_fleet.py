@@ -6,8 +6,8 @@ import sys
 
 import aiohttp
 import numpy as np
-from daemon.conftest import WAIT_S
-from daemon.sharded.conftest import configure, tensors
+from daemon.conftest import WAIT_S, configure
+from daemon.sharded.conftest import tensors
 from local_fleet import Node, clean_environment
 from support.checkpoints import model, stepped, write
 from support.timing import until
@@ -22,8 +22,7 @@ def add(fleet, name, program, token=None, **settings):
         node.init()
     else:
         node.join(token or fleet.head.invite())
-    if settings:
-        configure(node, settings)
+    configure(node, **settings)
     return node
 
 

@@ -7,8 +7,7 @@ import subprocess
 import msgspec
 import pytest
 from compat.mixed_fleet import CURRENT, add, switch
-from daemon.conftest import Fleet
-from daemon.sharded.conftest import configure
+from daemon.conftest import configure
 from golden.protocol_examples import EXAMPLES, LAYOUT
 from support.checkpoints import files_of
 from support.released import RELEASES, released_command, released_python
@@ -62,20 +61,19 @@ def signed_sums(node, version):
 
 
 @pytest.mark.usefixtures("patient_peers")
-def test_an_upgraded_head_signs_sums_and_a_released_host_relays_them(root, tmp_path, release):
+def test_an_upgraded_head_signs_sums_and_a_released_host_relays_them(fleet, tmp_path, release):
     released, trees = released_command(release), [every_kind(step) for step in range(3)]
     folders = [write_tree(tmp_path / str(step), tree) for step, tree in enumerate(trees)]
-    with Fleet(root) as fleet:
-        (head := add(fleet, "head", released)).start()
-        add(fleet, "relay", released).start()
-        fleet.publish(folders[0], "qwen")
-        configure(head, {"stream.qwen": {"bands": 1}})
-        switch(head, CURRENT)
-        for folder in folders[1:]:
-            fleet.publish(folder, "qwen")
-        host = add(fleet, "host", CURRENT, node={"seeds": [fleet.nodes["relay"].address]})
-        head.stop()
-        host.start()
-        fleet.check(host, "qwen", 3, files_of(folders[2]))
-        assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
-        assert signed_sums(host, 3) == sums_of_tree(trees[2])
+    (head := add(fleet, "head", released)).start()
+    add(fleet, "relay", released).start()
+    fleet.publish(folders[0], "qwen")
+    configure(head, stream={"qwen": {"bands": 1}})
+    switch(head, CURRENT)
+    for folder in folders[1:]:
+        fleet.publish(folder, "qwen")
+    host = add(fleet, "host", CURRENT, node={"seeds": [fleet.nodes["relay"].address]})
+    head.stop()
+    host.start()
+    fleet.check(host, "qwen", 3, files_of(folders[2]))
+    assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
+    assert signed_sums(host, 3) == sums_of_tree(trees[2])

@@ -2,7 +2,6 @@
 
 import pytest
 from compat.mixed_fleet import CURRENT, add, checkpoints
-from daemon.conftest import Fleet
 from support.released import FIFTH, FOURTH, RELEASES, THIRD, released_command
 from support.timing import PATIENCE_S, wait_until
 
@@ -14,85 +13,81 @@ from patchswarm.daemon.trainer.outage import Patience
 
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("patient_peers")
-def test_a_released_host_counts_until_it_is_killed(root, tmp_path):
-    with Fleet(root) as fleet:
-        add(fleet, "head", CURRENT).start()
-        old, client, steps = add(fleet, "old", released_command()), fleet.head.client, checkpoints(tmp_path)
-        old.start()
-        for version in (1, 2):
-            client.publish(next(steps), stream="qwen")
-            assert client.wait_fleet("qwen", version, until="committed").reached == 1
-        host = client.fleet("qwen").hosts[1]
-        assert (host.name, host.source, host.committed, host.serving) == (old.address, "record", 2, None)
-        assert [each.release for each in client.fleet("qwen").hosts] == [__version__, "older"]
-        with pytest.raises(BarrierTimeoutError, match="older release"):
-            client.wait_fleet("qwen", timeout_s=0)
-        assert [(peer.connected, peer.strikes) for peer in old.client.peers()] == [(True, 0)]
-        old.kill()
-        wait_until(lambda: not any(each.online for each in client.fleet("qwen").hosts[1:]))
-        with pytest.raises(BarrierTimeoutError, match="0 of 0 hosts"):
-            client.wait_fleet("qwen", 3, until="committed", timeout_s=0)
+def test_a_released_host_counts_until_it_is_killed(fleet, tmp_path):
+    add(fleet, "head", CURRENT).start()
+    old, client, steps = add(fleet, "old", released_command()), fleet.head.client, checkpoints(tmp_path)
+    old.start()
+    for version in (1, 2):
+        client.publish(next(steps), stream="qwen")
+        assert client.wait_fleet("qwen", version, until="committed").reached == 1
+    host = client.fleet("qwen").hosts[1]
+    assert (host.name, host.source, host.committed, host.serving) == (old.address, "record", 2, None)
+    assert [each.release for each in client.fleet("qwen").hosts] == [__version__, "older"]
+    with pytest.raises(BarrierTimeoutError, match="older release"):
+        client.wait_fleet("qwen", timeout_s=0)
+    assert [(peer.connected, peer.strikes) for peer in old.client.peers()] == [(True, 0)]
+    old.kill()
+    wait_until(lambda: not any(each.online for each in client.fleet("qwen").hosts[1:]))
+    with pytest.raises(BarrierTimeoutError, match="0 of 0 hosts"):
+        client.wait_fleet("qwen", 3, until="committed", timeout_s=0)
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.usefixtures("patient_peers")
-def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(root, tmp_path, release):
+def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(fleet, tmp_path, release):
     """Neither host can be dialed, so each learns of the other only through the released head."""
-    with Fleet(root) as fleet:
-        add(fleet, "head", released_command(release)).start()
-        for name in "ab":
-            add(fleet, name, CURRENT, node={"listen": ""}).start()
-        fleet.head.publish(next(checkpoints(tmp_path)), "qwen")
-        client = fleet.nodes["a"].client
-        client.wait("qwen", 1, PATIENCE_S)
-        client.wait_fleet("qwen", 1, hosts=2, until="committed", timeout_s=PATIENCE_S)
-        found = {each.site: each.release for each in client.fleet("qwen").hosts}
-        named = "0.4.0" if release == FIFTH else "older"
-        assert found == {"region/a": __version__, "region/b": __version__, "region/head": named}
-        assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2
-        if release in {THIRD, FOURTH}:  # the earlier ones do not list the fleet
-            assert {each.release for each in fleet.head.client.fleet("qwen").hosts} == {None}
+    add(fleet, "head", released_command(release)).start()
+    for name in "ab":
+        add(fleet, name, CURRENT, node={"listen": ""}).start()
+    fleet.head.publish(next(checkpoints(tmp_path)), "qwen")
+    client = fleet.nodes["a"].client
+    client.wait("qwen", 1, PATIENCE_S)
+    client.wait_fleet("qwen", 1, hosts=2, until="committed", timeout_s=PATIENCE_S)
+    found = {each.site: each.release for each in client.fleet("qwen").hosts}
+    named = "0.4.0" if release == FIFTH else "older"
+    assert found == {"region/a": __version__, "region/b": __version__, "region/head": named}
+    assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2
+    if release in {THIRD, FOURTH}:  # the earlier ones do not list the fleet
+        assert {each.release for each in fleet.head.client.fleet("qwen").hosts} == {None}
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [THIRD, FOURTH])
-def test_a_host_that_serves_another_stream_holds_up_no_barrier(root, tmp_path, release):
+def test_a_host_that_serves_another_stream_holds_up_no_barrier(fleet, tmp_path, release):
     """Each host is named after the stream that it serves. That of llama follows both streams."""
     programs = {"head": released_command(release), "llama": CURRENT}
-    with Fleet(root) as fleet:
-        for name, program in programs.items():
-            add(fleet, name, program).start()
-        add(fleet, "qwen", CURRENT, streams={"follow": ["*", "!not-served"]}).start()
-        client, step = fleet.head.client, next(checkpoints(tmp_path))
-        for stream in "qwen", "llama":
-            client.publish(step, stream=stream)
-            served = {stream: ServedVersion(epoch=1, version=1)}
-            fleet.nodes[stream].client.register_gateway("g", Registration(streams=served, ttl_s=600))
-        client.wait_fleet("qwen", hosts=2, until="committed")
-        assert [client.wait_fleet(stream, hosts="90%").total for stream in ("qwen", "llama")] == [1, 1]
-        assert Patience(client).wait_fleet("qwen", 1, "Most", "serving", PATIENCE_S).reached == 1
-        assert [each.stream for each in fleet.nodes["qwen"].client.streams()] == ["qwen"]
+    for name, program in programs.items():
+        add(fleet, name, program).start()
+    add(fleet, "qwen", CURRENT, streams={"follow": ["*", "!not-served"]}).start()
+    client, step = fleet.head.client, next(checkpoints(tmp_path))
+    for stream in "qwen", "llama":
+        client.publish(step, stream=stream)
+        served = {stream: ServedVersion(epoch=1, version=1)}
+        fleet.nodes[stream].client.register_gateway("g", Registration(streams=served, ttl_s=600))
+    client.wait_fleet("qwen", hosts=2, until="committed")
+    assert [client.wait_fleet(stream, hosts="90%").total for stream in ("qwen", "llama")] == [1, 1]
+    assert Patience(client).wait_fleet("qwen", 1, "Most", "serving", PATIENCE_S).reached == 1
+    assert [each.stream for each in fleet.nodes["qwen"].client.streams()] == ["qwen"]
 
-        downgraded = add(fleet, "downgraded", released_command(release), streams={"follow": ["*", "!not-served"]})
-        downgraded.start()
-        assert downgraded.client.wait("qwen", 1, PATIENCE_S)
+    downgraded = add(fleet, "downgraded", released_command(release), streams={"follow": ["*", "!not-served"]})
+    downgraded.start()
+    assert downgraded.client.wait("qwen", 1, PATIENCE_S)
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [THIRD, FIFTH])
-def test_a_released_head_neither_awaits_a_held_host_nor_lists_it_for_its_router(root, tmp_path, release):
-    with Fleet(root) as fleet:
-        for name, program in {"head": released_command(release), "free": CURRENT, "held": CURRENT}.items():
-            add(fleet, name, program).start()
-        client, steps = fleet.head.client, checkpoints(tmp_path)
-        for name, version, held in ("held", 1, {"qwen": 1}), ("free", 2, {}):
-            client.publish(next(steps), stream="qwen")
-            served = {"qwen": ServedVersion(epoch=1, version=version)}
-            fleet.nodes[name].client.register_gateway("g", Registration(streams=served, held=held, ttl_s=600))
-        client.wait_fleet("qwen", 2, hosts=2, until="committed")
-        assert client.wait_fleet("qwen", 2).total == 1
-        assert [each.serving for host in client.fleet("qwen").hosts for each in host.gateways] == [2]
+def test_a_released_head_neither_awaits_a_held_host_nor_lists_it_for_its_router(fleet, tmp_path, release):
+    for name, program in {"head": released_command(release), "free": CURRENT, "held": CURRENT}.items():
+        add(fleet, name, program).start()
+    client, steps = fleet.head.client, checkpoints(tmp_path)
+    for name, version, held in ("held", 1, {"qwen": 1}), ("free", 2, {}):
+        client.publish(next(steps), stream="qwen")
+        served = {"qwen": ServedVersion(epoch=1, version=version)}
+        fleet.nodes[name].client.register_gateway("g", Registration(streams=served, held=held, ttl_s=600))
+    client.wait_fleet("qwen", 2, hosts=2, until="committed")
+    assert client.wait_fleet("qwen", 2).total == 1
+    assert [each.serving for host in client.fleet("qwen").hosts for each in host.gateways] == [2]

@@ -4,7 +4,6 @@ import shutil
 
 import pytest
 from compat.mixed_fleet import CURRENT, add, checkpoints, switch
-from daemon.conftest import Fleet
 from local_fleet import Node
 from support.checkpoints import files_of
 from support.logs import said
@@ -16,7 +15,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("is_early", [True, False], ids=["early backup and an upgrade", "later backup"])
-def test_a_released_backup_opens_a_released_mirror(root, tmp_path, is_early):
+def test_a_released_backup_opens_a_released_mirror(fleet, root, tmp_path, is_early):
     released, steps, mirror, backup = released_command(FIFTH), checkpoints(tmp_path), root / "mirror", root / "backup"
     mirror.mkdir()
 
@@ -26,52 +25,50 @@ def test_a_released_backup_opens_a_released_mirror(root, tmp_path, is_early):
         wait_until(lambda: any(each["version"] == version for each in said(head, "mirrored")))
         return files_of(folder)
 
-    with Fleet(root) as fleet:
-        head = add(fleet, "head", released)
-        head.command("backup", backup)
-        set_mirror(head, url := f"file://{mirror}")
-        head.start()
-        publish(1)
-        if not is_early:
-            head.command("backup", backup, "--force")
-        isolated = add(fleet, "isolated", released, mirror={"url": url})
-        latest = publish(2)
-        if is_early:
-            switch(head, CURRENT)
-            wait_until(lambda: any(mirror.glob("recovery/*/" + "?" * 32)))
-        head.kill()
-        shutil.rmtree(head.home)
+    head = add(fleet, "head", released)
+    head.command("backup", backup)
+    set_mirror(head, url := f"file://{mirror}")
+    head.start()
+    publish(1)
+    if not is_early:
+        head.command("backup", backup, "--force")
+    isolated = add(fleet, "isolated", released, mirror={"url": url})
+    latest = publish(2)
+    if is_early:
+        switch(head, CURRENT)
+        wait_until(lambda: any(mirror.glob("recovery/*/" + "?" * 32)))
+    head.kill()
+    shutil.rmtree(head.home)
 
-        head.use(CURRENT)
-        head.command("restore", backup, *(["--mirror", url] if is_early else []))
-        head.start()
-        (host := add(fleet, "host", CURRENT)).start()
-        fleet.check(host, "qwen", 2, latest)
-        latest = publish(3)
-        head.stop()
-        host.stop()
-        isolated.start()  # with the key that the released head gave it
-        fleet.check(isolated, "qwen", 3, latest)
+    head.use(CURRENT)
+    head.command("restore", backup, *(["--mirror", url] if is_early else []))
+    head.start()
+    (host := add(fleet, "host", CURRENT)).start()
+    fleet.check(host, "qwen", 2, latest)
+    latest = publish(3)
+    head.stop()
+    host.stop()
+    isolated.start()  # with the key that the released head gave it
+    fleet.check(isolated, "qwen", 3, latest)
 
 
-def test_a_released_host_follows_a_replacement_while_the_old_head_returns(root, tmp_path):
+def test_a_released_host_follows_a_replacement_while_the_old_head_returns(fleet, root, tmp_path):
     steps, backup = checkpoints(tmp_path), root / "backup"
     (root / "mirror").mkdir()
-    with Fleet(root) as fleet:
-        old, new = fleet.nodes["head"], fleet.nodes["new"] = Node(root, "head", "a"), Node(root, "new", "a")
-        old.command("init", "--site", "a", "--listen", old.address, "--mirror", f"file://{root}/mirror")
-        old.start()
-        (host := add(fleet, "host", released_command(FIFTH))).start()
-        old.publish(folder := next(steps), "qwen")
-        fleet.check(host, "qwen", 1, files_of(folder))
-        old.command("backup", backup)
-        old.publish(next(steps), "qwen")
-        old.kill()
+    old, new = fleet.nodes["head"], fleet.nodes["new"] = Node(root, "head", "a"), Node(root, "new", "a")
+    old.command("init", "--site", "a", "--listen", old.address, "--mirror", f"file://{root}/mirror")
+    old.start()
+    (host := add(fleet, "host", released_command(FIFTH))).start()
+    old.publish(folder := next(steps), "qwen")
+    fleet.check(host, "qwen", 1, files_of(folder))
+    old.command("backup", backup)
+    old.publish(next(steps), "qwen")
+    old.kill()
 
-        new.command("restore", backup, "--listen", new.address)
-        new.start()
-        assert "this head was replaced" in old.command("daemon", expect=8).stderr
-        folder = next(steps)
-        assert new.publish(folder, "qwen")["version"] == 3
-        fleet.check(host, "qwen", 3, files_of(folder))
-        assert "fence: on" in new.command("status").stdout
+    new.command("restore", backup, "--listen", new.address)
+    new.start()
+    assert "this head was replaced" in old.command("daemon", expect=8).stderr
+    folder = next(steps)
+    assert new.publish(folder, "qwen")["version"] == 3
+    fleet.check(host, "qwen", 3, files_of(folder))
+    assert "fence: on" in new.command("status").stdout

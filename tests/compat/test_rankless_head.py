@@ -2,7 +2,7 @@
 
 import pytest
 from compat.mixed_fleet import CURRENT, add
-from daemon.conftest import WAIT_S, Fleet
+from daemon.conftest import WAIT_S
 from local_fleet import Node
 from support.checkpoints import files_of
 from support.ranks.socket_ranks import Ranks, lose_step, save_step, steps
@@ -14,41 +14,40 @@ from patchswarm.protocol.sharding.records import Mode
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 
-def test_released_hosts_follow_a_head_without_a_rank(root, tmp_path):
-    with Fleet(root) as fleet:
-        for name, program in ({"head": CURRENT} | {f"r{each}": released_command(each) for each in RELEASES}).items():
-            add(fleet, name, program).start()
-        head, *hosts = fleet.nodes.values()
-        token = head.invite("--publish", "s")
-        for name in "abc":
-            node = fleet.nodes[name] = Node(root, name, "far")
-            node.join(token)
-            node.start()
-        weights = steps()
-        publishes = [
-            ("ab", {}),
-            ("ab", {}),
-            ("ab", {"indexes": 0}),
-            ("ab", {"mode": Mode.BOTH}),
-            ("cb", {}),
-            ("cb", {}),
-        ]
-        for (names, options), data in zip(publishes, weights, strict=False):
-            with Ranks([fleet.nodes[name].client.socket for name in names], data, **options) as ranks:
-                version = ranks.commit().version
-            for host in hosts:
-                assert host.client.wait("s", version, WAIT_S), host.log.read_text()
-                with host.client.lease("s", version) as lease:
-                    assert (lease.path / "weights").read_bytes() == data
-        lose_step(fleet.nodes["c"], fleet.nodes["b"], next(weights))
-        save_step(tmp_path, next(weights))
-        result = fleet.nodes["c"].client.publish(
-            tmp_path, stream="s", allow_incomplete=True, engine_settings={"fp32_head": True}
-        )
-        assert Declaration.decode(head.client.versions("s")[0].engine_settings).settings.fp32_head
-        assert result.ratio > 10
+def test_released_hosts_follow_a_head_without_a_rank(fleet, root, tmp_path):
+    for name, program in ({"head": CURRENT} | {f"r{each}": released_command(each) for each in RELEASES}).items():
+        add(fleet, name, program).start()
+    head, *hosts = fleet.nodes.values()
+    token = head.invite("--publish", "s")
+    for name in "abc":
+        node = fleet.nodes[name] = Node(root, name, "far")
+        node.join(token)
+        node.start()
+    weights = steps()
+    publishes = [
+        ("ab", {}),
+        ("ab", {}),
+        ("ab", {"indexes": 0}),
+        ("ab", {"mode": Mode.BOTH}),
+        ("cb", {}),
+        ("cb", {}),
+    ]
+    for (names, options), data in zip(publishes, weights, strict=False):
+        with Ranks([fleet.nodes[name].client.socket for name in names], data, **options) as ranks:
+            version = ranks.commit().version
         for host in hosts:
-            assert host.client.wait("s", result.version, WAIT_S), host.log.read_text()
-            with host.client.lease("s", result.version) as lease:
-                assert files_of(lease.path) == files_of(tmp_path)
-            host.command("verify", "--stream", "s")
+            assert host.client.wait("s", version, WAIT_S), host.log.read_text()
+            with host.client.lease("s", version) as lease:
+                assert (lease.path / "weights").read_bytes() == data
+    lose_step(fleet.nodes["c"], fleet.nodes["b"], next(weights))
+    save_step(tmp_path, next(weights))
+    result = fleet.nodes["c"].client.publish(
+        tmp_path, stream="s", allow_incomplete=True, engine_settings={"fp32_head": True}
+    )
+    assert Declaration.decode(head.client.versions("s")[0].engine_settings).settings.fp32_head
+    assert result.ratio > 10
+    for host in hosts:
+        assert host.client.wait("s", result.version, WAIT_S), host.log.read_text()
+        with host.client.lease("s", result.version) as lease:
+            assert files_of(lease.path) == files_of(tmp_path)
+        host.command("verify", "--stream", "s")

@@ -2,7 +2,6 @@
 
 import pytest
 from compat.mixed_fleet import CURRENT, add
-from daemon.conftest import Fleet
 from support.checkpoints import files_of
 from support.released import released_command
 from support.storage.weight_formats import write_gguf, write_one, write_ranks, write_torch
@@ -24,37 +23,35 @@ def publish(fleet, folder, stream):
     return result.patch_bytes / result.full_bytes
 
 
-def test_a_released_host_applies_patches_between_keyed_layouts(root, tmp_path):
-    with Fleet(root) as fleet:
-        add(fleet, "head", CURRENT).start()
-        formats = FORMATS | {"renamed": write_renamed}
-        for stream, write in formats.items():
-            publish(fleet, write(tmp_path / stream, 0), stream)
-        (old := add(fleet, "old", released_command())).start()
-        for stream, write in formats.items():
-            assert publish(fleet, write(tmp_path / stream, 1), stream) < 0.01
-            with old.client.lease(stream):
-                assert publish(fleet, write(tmp_path / stream, 2), stream) < 0.01
-                with pytest.raises(LoadInFullError):
-                    old.client.delta(stream, 2, 3)
-        assert '"level":"error"' not in old.log.read_text()
+def test_a_released_host_applies_patches_between_keyed_layouts(fleet, tmp_path):
+    add(fleet, "head", CURRENT).start()
+    formats = FORMATS | {"renamed": write_renamed}
+    for stream, write in formats.items():
+        publish(fleet, write(tmp_path / stream, 0), stream)
+    (old := add(fleet, "old", released_command())).start()
+    for stream, write in formats.items():
+        assert publish(fleet, write(tmp_path / stream, 1), stream) < 0.01
+        with old.client.lease(stream):
+            assert publish(fleet, write(tmp_path / stream, 2), stream) < 0.01
+            with pytest.raises(LoadInFullError):
+                old.client.delta(stream, 2, 3)
+    assert '"level":"error"' not in old.log.read_text()
 
-        publish(fleet, tmp_path / "ranks", "begun-later")
-        assert {each.dtype for each in old.client.tensor_list("begun-later", 1).tensors} == {"F16"}
+    publish(fleet, tmp_path / "ranks", "begun-later")
+    assert {each.dtype for each in old.client.tensor_list("begun-later", 1).tensors} == {"F16"}
 
 
 @pytest.mark.slow
-def test_streams_that_the_released_head_stored_continue_and_reach_new_hosts(root, tmp_path):
-    with Fleet(root) as fleet:
-        (head := add(fleet, "head", released_command())).start()
-        for stream, write in FORMATS.items():
-            publish(fleet, write(tmp_path / stream, 0), stream)
-            assert publish(fleet, write(tmp_path / stream, 1), stream) > 0.3
-        head.stop()
-        head.use(CURRENT)
-        head.start()
-        add(fleet, "new", CURRENT).start()
-        for stream, write in FORMATS.items():
-            assert publish(fleet, tmp_path / stream, stream) == 0
-            publish(fleet, write(tmp_path / stream, 2), stream)  # the first change of layout switches the matching
-            assert publish(fleet, write(tmp_path / stream, 3), stream) < 0.01
+def test_streams_that_the_released_head_stored_continue_and_reach_new_hosts(fleet, tmp_path):
+    (head := add(fleet, "head", released_command())).start()
+    for stream, write in FORMATS.items():
+        publish(fleet, write(tmp_path / stream, 0), stream)
+        assert publish(fleet, write(tmp_path / stream, 1), stream) > 0.3
+    head.stop()
+    head.use(CURRENT)
+    head.start()
+    add(fleet, "new", CURRENT).start()
+    for stream, write in FORMATS.items():
+        assert publish(fleet, tmp_path / stream, stream) == 0
+        publish(fleet, write(tmp_path / stream, 2), stream)  # the first change of layout switches the matching
+        assert publish(fleet, write(tmp_path / stream, 3), stream) < 0.01

@@ -42,39 +42,38 @@ def bands_in_store(node):
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("order", [("a", "head", "b"), pytest.param(("head", "b", "a"), marks=pytest.mark.slow)])
 @pytest.mark.usefixtures("patient_peers")
-def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_path, order, release):
+def test_every_node_serves_every_version_throughout_a_rolling_upgrade(fleet, tmp_path, order, release):
     released, steps = released_command(release), checkpoints(tmp_path)
     one_slot = {} if release == FIRST else {"storage": {"slots": 1}}
-    with Fleet(root) as fleet:
-        for name, settings in {"head": {}, "a": one_slot, "b": {}}.items():
-            add(fleet, name, released, **settings).start()
-        old_token = fleet.head.invite()
-        for _ in range(3):
+    for name, settings in {"head": {}, "a": one_slot, "b": {}}.items():
+        add(fleet, name, released, **settings).start()
+    old_token = fleet.head.invite()
+    for _ in range(3):
+        result = fleet.publish(latest := next(steps), "qwen")
+
+    for name in order:
+        node = fleet.nodes[name]
+        identity, inodes = node.client.node().node, weight_inodes(node)
+        switch(node, CURRENT)
+        fleet.check(node, "qwen", result["version"], files_of(latest))
+        assert (node.client.node().node, weight_inodes(node)) == (identity, inodes)
+        node.command("verify", "--stream", "qwen")
+        for _ in range(2):
             result = fleet.publish(latest := next(steps), "qwen")
+            assert result["patch_bytes"] < result["full_bytes"] / 10
 
-        for name in order:
-            node = fleet.nodes[name]
-            identity, inodes = node.client.node().node, weight_inodes(node)
-            switch(node, CURRENT)
-            fleet.check(node, "qwen", result["version"], files_of(latest))
-            assert (node.client.node().node, weight_inodes(node)) == (identity, inodes)
-            node.command("verify", "--stream", "qwen")
-            for _ in range(2):
-                result = fleet.publish(latest := next(steps), "qwen")
-                assert result["patch_bytes"] < result["full_bytes"] / 10
-
-        for node in (add(fleet, "new", CURRENT, old_token), add(fleet, "old", released)):
-            node.start()
-            fleet.check(node, "qwen", result["version"], files_of(latest))
-        assert fleet.publish(next(steps), "qwen")["version"] == 10
-        assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
+    for node in (add(fleet, "new", CURRENT, old_token), add(fleet, "old", released)):
+        node.start()
+        fleet.check(node, "qwen", result["version"], files_of(latest))
+    assert fleet.publish(next(steps), "qwen")["version"] == 10
+    assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
 
 
 @pytest.mark.usefixtures("patient_peers")
 def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
     steps = checkpoints(tmp_path)
     with Fleet(root) as fleet:
-        head = add(fleet, "head", CURRENT, storage={"slots": 1}, **{"stream.qwen": {"bands": 1}})
+        head = add(fleet, "head", CURRENT, storage={"slots": 1}, stream={"qwen": {"bands": 1}})
         head.start()
         hosts = [add(fleet, release, released_command(release)) for release in RELEASES]
         for host in hosts:
@@ -92,72 +91,68 @@ def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_new_host_joins_by_blocks_from_a_release_at_its_site(root, tmp_path, release):
+def test_a_new_host_joins_by_blocks_from_a_release_at_its_site(fleet, tmp_path, release):
     base = next(checkpoints(tmp_path))
-    with Fleet(root) as fleet:
-        for name, program in (("head", released_command(release)), ("host", CURRENT)):
-            add(fleet, name, program, node={"site": "region/one"}).start()
-        fleet.publish(base, "qwen", "--base")
-        assert [each.get("how") for each in wait_until(lambda: said(fleet.nodes["host"], "committed"))] == ["blocks"]
+    for name, program in (("head", released_command(release)), ("host", CURRENT)):
+        add(fleet, name, program, node={"site": "region/one"}).start()
+    fleet.publish(base, "qwen", "--base")
+    assert [each.get("how") for each in wait_until(lambda: said(fleet.nodes["host"], "committed"))] == ["blocks"]
 
 
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(root, tmp_path, release):
+def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(fleet, tmp_path, release):
     released, steps = released_command(release), checkpoints(tmp_path)
-    with Fleet(root) as fleet:
-        (head := add(fleet, "head", released, storage={"slots": 1, "retain_versions": 1})).start()
-        add(fleet, "host", released, storage={"slots": 1}).start()
-        for program in (CURRENT, released):  # the upgrade, and the way back
-            version = fleet.publish(pinned := next(steps), "qwen")["version"]
-            head.client.pin("qwen", version)
-            for _ in range(2):
-                fleet.publish(next(steps), "qwen")
-            switch(head, program)
-            assert version in {each.version for each in head.client.versions("qwen") if each.pinned}
-            assert head.client.rollback("qwen", version).version == version + 3
-            for node in fleet.running():
-                fleet.check(node, "qwen", version + 3, files_of(pinned))
-        head.command("verify", "--stream", "qwen")
+    (head := add(fleet, "head", released, storage={"slots": 1, "retain_versions": 1})).start()
+    add(fleet, "host", released, storage={"slots": 1}).start()
+    for program in (CURRENT, released):  # the upgrade, and the way back
+        version = fleet.publish(pinned := next(steps), "qwen")["version"]
+        head.client.pin("qwen", version)
+        for _ in range(2):
+            fleet.publish(next(steps), "qwen")
+        switch(head, program)
+        assert version in {each.version for each in head.client.versions("qwen") if each.pinned}
+        assert head.client.rollback("qwen", version).version == version + 3
+        for node in fleet.running():
+            fleet.check(node, "qwen", version + 3, files_of(pinned))
+    head.command("verify", "--stream", "qwen")
 
 
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_a_backup_of_the_release_is_restored_and_leads_its_hosts(root, tmp_path, release):
+def test_a_backup_of_the_release_is_restored_and_leads_its_hosts(fleet, root, tmp_path, release):
     released, steps = released_command(release), checkpoints(tmp_path)
-    with Fleet(root) as fleet:
-        (head := add(fleet, "head", released)).start()
-        add(fleet, "old", released).start()
-        fleet.publish(next(steps), "qwen")
-        token = head.invite()
-        head.command("backup", root / "head.tgz")
-        fleet.publish(latest := next(steps), "qwen")
-        head.kill()
-        shutil.rmtree(head.home)
+    (head := add(fleet, "head", released)).start()
+    add(fleet, "old", released).start()
+    fleet.publish(next(steps), "qwen")
+    token = head.invite()
+    head.command("backup", root / "head.tgz")
+    fleet.publish(latest := next(steps), "qwen")
+    head.kill()
+    shutil.rmtree(head.home)
 
-        head.use(CURRENT)
-        head.command("restore", root / "head.tgz")
-        head.start()
-        fleet.check(head, "qwen", 2, files_of(latest))
-        add(fleet, "new", CURRENT, token).start()
-        assert fleet.publish(next(steps), "qwen")["version"] == 3
+    head.use(CURRENT)
+    head.command("restore", root / "head.tgz")
+    head.start()
+    fleet.check(head, "qwen", 2, files_of(latest))
+    add(fleet, "new", CURRENT, token).start()
+    assert fleet.publish(next(steps), "qwen")["version"] == 3
 
 
 @pytest.mark.parametrize(
     ("writer", "reader"), [*((each, None) for each in RELEASES), *((None, each) for each in RELEASES[1:])]
 )
-async def test_a_mirror_of_one_release_is_read_by_another_without_any_peer(root, tmp_path, writer, reader):
+async def test_a_mirror_of_one_release_is_read_by_another_without_any_peer(fleet, tmp_path, writer, reader):
     writer, reader = (released_command(each) if each else CURRENT for each in (writer, reader))
     mirror, steps = tmp_path / "mirror", checkpoints(tmp_path)
     mirror.mkdir()
-    with Fleet(root) as fleet:
-        head = add(fleet, "head", writer)
-        set_mirror(head, f"file://{mirror}")
-        head.start()
-        fleet.publish(next(steps), "qwen")
-        await until(lambda: said(head, "mirrored"))
-        host = add(fleet, "host", reader)  # it gets the mirror's key when it enrolls
-        set_mirror(host, f"file://{mirror}")
-        fleet.publish(latest := next(steps), "qwen")
-        await until(lambda: said(head, "mirrored")[-1]["version"] == 2)
-        head.stop()
-        host.start()
-        fleet.check(host, "qwen", 2, files_of(latest))
+    head = add(fleet, "head", writer)
+    set_mirror(head, f"file://{mirror}")
+    head.start()
+    fleet.publish(next(steps), "qwen")
+    await until(lambda: said(head, "mirrored"))
+    host = add(fleet, "host", reader)  # it gets the mirror's key when it enrolls
+    set_mirror(host, f"file://{mirror}")
+    fleet.publish(latest := next(steps), "qwen")
+    await until(lambda: said(head, "mirrored")[-1]["version"] == 2)
+    head.stop()
+    host.start()
+    fleet.check(host, "qwen", 2, files_of(latest))

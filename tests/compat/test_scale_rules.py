@@ -8,7 +8,7 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from compat.mixed_fleet import CURRENT, add, switch
-from daemon.conftest import WAIT_S, Fleet
+from daemon.conftest import WAIT_S
 from safetensors.torch import save_file
 from support.daemons.trainer_head import tensors_of
 from support.ranks.plain_job import job
@@ -40,66 +40,60 @@ def check(host, stream, version, folder):
         assert tensors_of(lease.path) == tensors_of(folder)
 
 
-def test_a_released_rank_starts_fresh_scales_and_cannot_change_served_ones(root, folders, capfd):
+def test_a_released_rank_starts_fresh_scales_and_cannot_change_served_ones(fleet, folders, capfd):
     plain, served, fresh = folders
-    with Fleet(root) as fleet:
-        for name in ("head", "host"):
-            add(fleet, name, CURRENT).start()
-        head, host = fleet.nodes.values()
-        Publisher("kept", client=head.client).publish(plain, quantize_like=served)
-        with job([released_python(FIFTH), PYTHON], [head.client.socket] * 2, "plain") as publish:
-            check(host, "plain", publish(plain, columns=True)[0], plain)
-            for restart in ("fresh", None):
-                check(host, "fresh", publish(plain, restart, quantize_like=served)[0], fresh)
-            assert capfd.readouterr().err.count("because a rank runs 0.4.0") == 1
-            with pytest.raises(ValueError, match="keeps the served scales, which a rank"):
-                publish(plain, "kept", quantize_like=served)
-        assert head.client.version("kept").version == 1
+    for name in ("head", "host"):
+        add(fleet, name, CURRENT).start()
+    head, host = fleet.nodes.values()
+    Publisher("kept", client=head.client).publish(plain, quantize_like=served)
+    with job([released_python(FIFTH), PYTHON], [head.client.socket] * 2, "plain") as publish:
+        check(host, "plain", publish(plain, columns=True)[0], plain)
+        for restart in ("fresh", None):
+            check(host, "fresh", publish(plain, restart, quantize_like=served)[0], fresh)
+        assert capfd.readouterr().err.count("because a rank runs 0.4.0") == 1
+        with pytest.raises(ValueError, match="keeps the served scales, which a rank"):
+            publish(plain, "kept", quantize_like=served)
+    assert head.client.version("kept").version == 1
 
 
-def test_a_job_keeps_its_rule_when_its_daemon_changes_release(root, folders):
+def test_a_job_keeps_its_rule_when_its_daemon_changes_release(fleet, folders):
     plain, served, fresh = folders
-    with Fleet(root) as fleet:
-        for name in ("head", "host"):
-            add(fleet, name, CURRENT if name == "head" else released_command(FIFTH)).start()
-        head, host = fleet.nodes.values()
-        check(host, "kept", head.client.publish(served, stream="kept").version, served)
-        with job(PYTHON, [head.client.socket] * 2, "kept") as publish:
-            check(host, "kept", publish(plain, quantize_like=served)[0], served)
-            for program in (released_command(FIFTH), CURRENT):
-                switch(head, program)
-                for stream, expected in (("kept", served), ("fresh", fresh)):
-                    check(host, stream, publish(plain, stream, quantize_like=served)[0], expected)
+    for name in ("head", "host"):
+        add(fleet, name, CURRENT if name == "head" else released_command(FIFTH)).start()
+    head, host = fleet.nodes.values()
+    check(host, "kept", head.client.publish(served, stream="kept").version, served)
+    with job(PYTHON, [head.client.socket] * 2, "kept") as publish:
+        check(host, "kept", publish(plain, quantize_like=served)[0], served)
+        for program in (released_command(FIFTH), CURRENT):
+            switch(head, program)
+            for stream, expected in (("kept", served), ("fresh", fresh)):
+                check(host, stream, publish(plain, stream, quantize_like=served)[0], expected)
 
 
-def test_a_trainer_keeps_its_rule_on_new_nodes_with_a_token(root, folders):
+def test_a_trainer_keeps_its_rule_on_new_nodes_with_a_token(fleet, folders):
     plain, served, fresh = folders
-    with Fleet(root) as fleet:
-        for name in ("head", "host"):
-            add(fleet, name, CURRENT).start()
-        head, host = fleet.nodes.values()
-        for stream, first in (("kept", served), ("fresh", fresh)):
-            check(host, stream, head.client.publish(first, stream=stream).version, first)
-        for number, (stream, program, expected) in enumerate(
-            [("fresh", CURRENT, fresh), ("kept", CURRENT, served), ("kept", released_command(FIFTH), served)]
-        ):
-            (node := add(fleet, f"trainer{number}", program, head.invite("--publish", stream))).start()
-            for _ in range(2):
-                check(
-                    host, stream, Publisher(stream, client=node.client).publish(plain, quantize_like=served), expected
-                )
+    for name in ("head", "host"):
+        add(fleet, name, CURRENT).start()
+    head, host = fleet.nodes.values()
+    for stream, first in (("kept", served), ("fresh", fresh)):
+        check(host, stream, head.client.publish(first, stream=stream).version, first)
+    for number, (stream, program, expected) in enumerate(
+        [("fresh", CURRENT, fresh), ("kept", CURRENT, served), ("kept", released_command(FIFTH), served)]
+    ):
+        (node := add(fleet, f"trainer{number}", program, head.invite("--publish", stream))).start()
+        for _ in range(2):
+            check(host, stream, Publisher(stream, client=node.client).publish(plain, quantize_like=served), expected)
 
 
-def test_the_first_step_from_the_served_checkpoint_is_a_small_patch_and_a_delta(root, folders):
+def test_the_first_step_from_the_served_checkpoint_is_a_small_patch_and_a_delta(fleet, folders):
     _, served, _ = folders
-    with Fleet(root) as fleet:
-        for name in ("head", "host"):
-            add(fleet, name, CURRENT).start()
-        head, host = fleet.nodes.values()
-        publisher = Publisher("s", client=head.client)
-        check(host, "s", publisher.publish(served), served)
-        (weights := read_dequantized(served, "fp8"))["layers.1.o_proj.weight"][0, 0] *= -1
-        assert host.client.wait("s", publisher.publish(weights, quantize_like=served), WAIT_S)
-        assert publisher.last.patch_bytes < 0.01 * publisher.last.full_bytes
-        for relative in (False, True):
-            assert len(list(host.client.delta("s", 1, 2, relative=relative))) == 1
+    for name in ("head", "host"):
+        add(fleet, name, CURRENT).start()
+    head, host = fleet.nodes.values()
+    publisher = Publisher("s", client=head.client)
+    check(host, "s", publisher.publish(served), served)
+    (weights := read_dequantized(served, "fp8"))["layers.1.o_proj.weight"][0, 0] *= -1
+    assert host.client.wait("s", publisher.publish(weights, quantize_like=served), WAIT_S)
+    assert publisher.last.patch_bytes < 0.01 * publisher.last.full_bytes
+    for relative in (False, True):
+        assert len(list(host.client.delta("s", 1, 2, relative=relative))) == 1

@@ -16,7 +16,7 @@ import aiohttp
 import pytest
 from compat import engine
 from compat.mixed_fleet import CURRENT, Service, add, check, checkpoints, switch
-from daemon.conftest import WAIT_S, Fleet
+from daemon.conftest import WAIT_S
 from local_fleet import Node, free_port
 from support.logs import said
 from support.ranks.plain_job import job
@@ -36,12 +36,11 @@ HEAD_LAST = ("split", "serve", "trainer", "head", "route", "library")
 HEAD_FIRST = ("route", "head", "serve", "trainer", "split")
 
 
-class ServingFleet:
+class Deployment:
     """The daemons, gateways and router, all of one release at first. `stack` stops them."""
 
-    def __init__(self, root, stack, program):
+    def __init__(self, fleet, root, stack, program):
         self._root, self._stack = root, stack
-        fleet = stack.enter_context(Fleet(root))
         self.trainers = [add(fleet, "head", program)]
         fleet.head.start()
         self.trainers.append(add(fleet, "trainer", program))
@@ -176,13 +175,9 @@ class Trainer:
 
 
 @pytest.fixture
-def fleet(root, request, release):
-    failed = request.session.testsfailed
+def fleet(fleet, root, release):
     with contextlib.ExitStack() as stack:
-        yield ServingFleet(root, stack, released_command(release))
-        if request.session.testsfailed > failed:
-            for log in sorted(root.glob("*.log")):
-                print(f"==== {log.name}\n{log.read_text()[-4000:]}")
+        yield Deployment(fleet, root, stack, released_command(release))
 
 
 @pytest.mark.parametrize(

@@ -4,20 +4,35 @@ import re
 import shutil
 import socket
 import subprocess
-import tempfile
+import sys
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
+from daemon.single import short_path
 from local_fleet import LocalFleet, free_port
 from support.checkpoints import files_of
 from support.timing import PATIENCE_S, wait_until
 
+from patchswarm.daemon.config import schema
+from patchswarm.daemon.config.home import Home
+
 WAIT_S = PATIENCE_S
+
+
+def configure(node, **sections):
+    """Change keys of these sections in a node's config.toml. None restores a default."""
+    schema.change(Home.at(node.home), sections)
 
 
 class Fleet(LocalFleet):
     """A fleet whose every version is compared on every node."""
+
+    def add(self, name, site, *, start=True, **sections):
+        """Enrol a rollout node, `configure` it, and start its daemon."""
+        configure(node := super().add(name, site, start=False), **sections)
+        if start:
+            node.start()
+        return node
 
     def publish(self, directory, stream, *arguments, on=None):
         """Publish on the head, wait until `on` (all running nodes) have it, compare every file; what `publish` said."""
@@ -40,21 +55,26 @@ class Fleet(LocalFleet):
 
 
 @contextmanager
-def fleet_of(request, rollouts):
-    """A head and these rollout nodes, by name and site. What they logged is shown when a test of theirs failed."""
-    root = Path(tempfile.mkdtemp(prefix="patchswarm-"))  # short: a socket's path has at most 107 bytes
+def empty_fleet(request, root):
+    """A fleet without nodes. What they log is shown when a test of theirs fails."""
     failed = request.session.testsfailed
     try:
         with Fleet(root) as fleet:
-            fleet.add_head("us-east/a")
-            for name, site in rollouts.items():
-                fleet.add(name, site)
             yield fleet
     finally:
         if request.session.testsfailed > failed:
             for log in sorted(root.glob("*.log")):
                 print(f"==== {log.name}\n{log.read_text()[-6000:]}")
-        shutil.rmtree(root, ignore_errors=True)
+
+
+@contextmanager
+def fleet_of(request, rollouts):
+    """A head and these rollout nodes, by name and site."""
+    with short_path() as root, empty_fleet(request, root) as fleet:
+        fleet.add_head("us-east/a")
+        for name, site in rollouts.items():
+            fleet.add(name, site)
+        yield fleet
 
 
 @pytest.fixture(scope="module")
@@ -75,6 +95,12 @@ def own_fleet(request):
 def stream(request):
     """A stream that no other test uses."""
     return re.sub(r"[^A-Za-z0-9]+", "-", request.node.name)[-60:].strip("-")
+
+
+@pytest.fixture(autouse=True)
+def _seeded_torch():
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
 
 
 def _accepts(port):

@@ -4,6 +4,7 @@ import base64
 import stat
 from pathlib import Path
 
+from daemon.conftest import configure
 from daemon.nodes import make_head
 from local_fleet import LocalFleet, Node
 from support.checkpoints import model, write
@@ -64,9 +65,7 @@ def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_p
             node.daemon = ("env", *node.daemon)  # a real start: a forked process has its server's title
         head, member = fleet.nodes.values()
         head.init()
-        config = head.home / "config.toml"
-        config.write_text(config.read_text().replace('# level = "info"', 'level = "debug"'))
-        assert '\nlevel = "debug"' in config.read_text(), "it is asked to say everything"
+        configure(head, log={"level": "debug"})
         head.start()
         member.join(token := head.invite())
         member.start()

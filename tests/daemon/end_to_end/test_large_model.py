@@ -6,6 +6,7 @@ import shutil
 import numpy as np
 import pytest
 from blake3 import blake3
+from daemon.conftest import configure
 
 ELEMENTS = 2**31 + 12_345
 BYTES = 2 * ELEMENTS
@@ -31,12 +32,6 @@ def digest_of(path):
     return blake3(max_threads=1).update_mmap(path).digest()
 
 
-def with_storage(node, **keys):
-    config = node.home / "config.toml"
-    lines = "\n".join(f"{key} = {json.dumps(value)}" for key, value in keys.items())
-    config.write_text(config.read_text().replace("[storage]", f"[storage]\n{lines}"))
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(3 * WAIT_S)
 def test_counts_and_offsets_over_32_bits_go_through_publish_transfer_and_rebuild(own_fleet, stream, tmp_path):
@@ -45,8 +40,8 @@ def test_counts_and_offsets_over_32_bits_go_through_publish_transfer_and_rebuild
         pytest.skip(f"needs {5 * BYTES >> 30} GiB free")
     node = fleet.add("node", "eu-west/b", start=False)
     fleet.head.stop()
-    with_storage(fleet.head, slots=1)  # which makes two on the head
-    with_storage(node, slots=1)
+    configure(fleet.head, storage={"slots": 1})  # which makes two on the head
+    configure(node, storage={"slots": 1})
     fleet.head.start()
     node.start()
     directory = tmp_path / "trainer"

@@ -3,10 +3,10 @@
 import shutil
 
 import pytest
-from daemon.conftest import WAIT_S
+from daemon.conftest import WAIT_S, configure
 from local_fleet import CommandError
 from support.checkpoints import files_of, model, write
-from support.daemons.on_demand import Run, add_host, configure
+from support.daemons.on_demand import Run, add_host
 from support.logs import said
 from support.storage.mirrors import set_mirror
 from support.timing import wait_until
@@ -15,13 +15,6 @@ from support.timing import wait_until
 @pytest.fixture
 def run(own_fleet, tmp_path):
     return Run(own_fleet, "qwen", tmp_path)
-
-
-def edit(node, old, new):
-    """Replace text in a stopped node's config.toml."""
-    path = node.home / "config.toml"
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new))
 
 
 def behind(run, node):
@@ -51,10 +44,10 @@ def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp
     wait_until(lambda: said(head, "mirrored"))
     host = run.fleet.add("host", "eu-west/b", start=False)
     set_mirror(host, url)
-    configure(host, rebuild="on_demand", slots=1, retain_versions=1)
-    edit(host, f'listen = "{host.address}"', 'listen = ""')
+    configure(host, storage={"rebuild": "on_demand", "slots": 1, "retain_versions": 1})
+    configure(host, node={"listen": ""})
     head.stop()
-    edit(head, f'listen = "{head.address}"', 'listen = ""')
+    configure(head, node={"listen": ""})
     head.start()
     wait_until(lambda: said(head, "mirrored")[-1]["version"] == 2)
     host.start()
@@ -109,7 +102,7 @@ def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_
     head, heir = run.fleet.head, add_host(run.fleet, "heir")
     run.step(heir, count=4)
     head.stop()
-    edit(head, '# upload = ""', 'upload = "20kB/s"')
+    configure(head, limits={"upload": "20kB/s"})
     head.start()
     head.publish(write(tmp_path / "unrelated", model(seed=9)), run.stream, "--base")
     wait_until(lambda: heir.client.status(run.stream).progress)
@@ -138,11 +131,11 @@ def test_pending_steps_count_as_a_copy_and_the_last_one_is_guarded(run, tmp_path
     refuses("leave")
     last.stop()
     refuses("leave")
-    edit(last, '# follow = ["*"]', 'follow = ["other"]')
+    configure(last, streams={"follow": ["other"]})
     last.start()
     refuses("stream", "free", run.stream)
     last.stop()
-    edit(last, 'follow = ["other"]', "")
+    configure(last, streams={"follow": None})
     last.start()
     run.check(last, 4)
     last.client.pull(run.stream, tmp_path / "pinned", 3)

@@ -1,8 +1,7 @@
 """Skips and full transitions are made in the background, so that late joiners get in cheaply."""
 
-import json
-
 import pytest
+from daemon.conftest import configure
 from support.checkpoints import files_of, model, stepped, write
 from support.logs import said
 from support.timing import wait_until
@@ -12,9 +11,7 @@ pytestmark = pytest.mark.extended
 
 def configured(node, stream, **keys):
     """Set keys of a stream's table, and restart the node."""
-    lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
-    with (node.home / "config.toml").open("a") as config:
-        config.write("\n".join(["", f"[stream.{stream}]", *lines, ""]))
+    configure(node, stream={stream: keys})
     if node.running:
         node.stop()
     node.start()

@@ -1,15 +1,7 @@
 """Fixtures import torch only when a test asks for them, because it is optional."""
 
-import sys
-
 import pytest
 from support.timing import MS
-
-
-@pytest.fixture(autouse=True)
-def _seeded():
-    if torch := sys.modules.get("torch"):
-        torch.default_generator.manual_seed(0)
 
 
 @pytest.fixture

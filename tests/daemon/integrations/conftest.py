@@ -2,7 +2,6 @@
 
 import importlib
 
-import numpy as np
 import pytest
 from support.daemons.local_api import api, local_config
 from support.daemons.local_service import STREAM
@@ -19,11 +18,6 @@ def head(api, monkeypatch, tmp_path):
     monkeypatch.setenv("PATCHSWARM_SOCKET", str(api.api.socket))
     monkeypatch.setenv("PATCHSWARM_STAGING", str(tmp_path / "staging"))
     return TrainerHead(api)
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(9)
 
 
 def load_function(path):

@@ -1,16 +1,15 @@
 """Four trainer nodes, of which one is the head, and a rollout host: real daemons with private folders."""
 
 import itertools
-import json
 import math
 import shutil
-import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+from daemon.conftest import Fleet, configure
 from daemon.single import short_path
-from local_fleet import LocalFleet, Node
+from local_fleet import Node
 from safetensors import deserialize
 from support.storage.sums import plain_sum
 from support.timing import PATIENCE_S, wait_until
@@ -20,7 +19,7 @@ MAX_STREAMS = 8
 """Every stream keeps five daemons a little busy, so beyond this number a new cluster is cheaper."""
 
 
-class Cluster(LocalFleet):
+class ShardedRun(Fleet):
     def __init__(self, root):
         super().__init__(root)
         self._folders = itertools.count()
@@ -35,23 +34,16 @@ class Cluster(LocalFleet):
         settings["storage"] = {"retain_versions": 2}
         self.nodes["head"] = Node(self.root, "head", "trainers")
         self.head.init()
-        configure(self.head, settings | {"stream.snapshots": {"full_every": 2}})
+        configure(self.head, stream={"snapshots": {"full_every": 2}}, **settings)
         self.head.start()
-        settings["stream.colocated"] = {"keep_replica": True}
+        settings["stream"] = {"colocated": {"keep_replica": True}}
         with ThreadPoolExecutor(2) as pool:
-            self.trainers = [self.head, *pool.map(lambda n: self.add(f"trainer{n}", "trainers", settings), (1, 2, 3))]
+            self.trainers = [self.head, *pool.map(lambda n: self.add(f"trainer{n}", "trainers", **settings), "123")]
         self.host = self.add("host", "rollouts")
         wait_until(lambda: self.connected() == 4)
 
     def connected(self):
         return sum(peer.connected for peer in self.head.client.peers())
-
-    def add(self, name, site, settings=None, *, start=True):
-        node = super().add(name, site, start=False)
-        configure(node, settings or {})
-        if start:
-            node.start()
-        return node
 
     def ranks(self, *nodes):
         """Start a job with one rank on each of these trainer nodes."""
@@ -69,7 +61,7 @@ class Cluster(LocalFleet):
         assert all(each == results[0] for each in results)
         self.reference = self.folder()
         ranks.run(jobs.save, self.reference)
-        self.check(results[0])
+        self.check_result(results[0])
         self.check_sums(results[0])
         return results[0]
 
@@ -83,26 +75,12 @@ class Cluster(LocalFleet):
         signed = self.host.client.sums(result.stream, result.version).sums
         assert {name: int(each, 16) for name, each in signed.items()} == expected
 
-    def check(self, result, host=None, reference=None):
+    def check_result(self, result, host=None, reference=None):
         client = (host or self.host).client
         assert client.wait(result.stream, at_least=result.version, timeout_s=PATIENCE_S).manifest == result.manifest
         wait_until(lambda: client.status(result.stream).proven)
         with client.lease(result.stream) as lease:
             assert tensors(lease.path) == tensors(reference or self.reference) != {}
-
-
-def configure(node, settings):
-    path = node.home / "config.toml"
-    tables = tomllib.loads(path.read_text())
-    for name, values in settings.items():
-        tables.setdefault(name, {}).update(values)
-    lines = []
-    for name, values in sorted(tables.items(), key=lambda each: isinstance(each[1], dict)):
-        if isinstance(values, dict):
-            lines += [f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in values.items())]
-        else:
-            lines.append(f"{name} = {json.dumps(values)}")
-    path.write_text("\n".join(lines))
 
 
 def tensors(folder):
@@ -111,7 +89,7 @@ def tensors(folder):
 
 @pytest.fixture(scope="module")
 def running_cluster():
-    with short_path() as root, Cluster(root) as fleet:
+    with short_path() as root, ShardedRun(root) as fleet:
         fleet.renew()
         yield fleet
         for log in root.glob("*.log"):

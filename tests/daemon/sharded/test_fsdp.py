@@ -113,13 +113,13 @@ def test_replicas_are_encoded_once_and_an_unchanged_model_costs_nothing(cluster,
 
     again = four.run(jobs.publish)[0]
     assert again.patch_bytes == 0
-    cluster.check(again)
+    cluster.check_result(again)
 
 
 def test_other_placements_and_whole_tensors_of_pipeline_and_expert_ranks(cluster, four):
     reference = cluster.folder()
     four.run(jobs.mixed_placements, "placements", reference)
-    cluster.check(four.run(jobs.publish)[0], reference=reference)
+    cluster.check_result(four.run(jobs.publish)[0], reference=reference)
 
 
 def test_fp8_equals_that_of_one_process(cluster, two):
@@ -128,7 +128,7 @@ def test_fp8_equals_that_of_one_process(cluster, two):
     assert result.engine_settings == '{"binding":true,"settings":{"deep_gemm":false}}'
     Publisher("fp8-alone", client=cluster.head.client).publish_model(jobs.new_model("moe"), dtype="bf16", fp8_block=4)
     with cluster.head.client.lease("fp8-alone") as lease:
-        cluster.check(result, reference=lease.path)
+        cluster.check_result(result, reference=lease.path)
 
 
 @pytest.fixture(scope="module")
@@ -157,7 +157,7 @@ def test_blocking_and_background_publishes_from_any_shards_equal_that_of_one_pro
 
     assert first == [first[0]] * 4
     assert (second.version, second.patch_bytes, second.warnings) == (2, 0, [])
-    cluster.check(second, reference=reference)
+    cluster.check_result(second, reference=reference)
     with cluster.host.client.lease(stream) as lease:
         ours, theirs = (json.loads((each / "config.json").read_text()) for each in (lease.path, reference))
     assert ours.get("quantization_config") == theirs.get("quantization_config")
@@ -173,7 +173,7 @@ def test_shards_beside_an_fp8_base_give_that_base_with_its_partial_blocks(cluste
     for publish in (jobs.publish_async, jobs.publish):
         result = four.run(publish, dtype="auto", fp8_block=fp8_bases.BLOCK)[0]
         assert result.warnings == []
-        cluster.check(result, reference=base)
+        cluster.check_result(result, reference=base)
 
 
 @pytest.mark.parametrize("start", ["start_built", "start_shards"])
@@ -194,11 +194,11 @@ def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cl
     assert [each.patch_bytes for each in results] == [0, 0]
     assert fp8_bases.DRAFT in "".join(results[0].warnings)
     assert results[1].warnings == []
-    cluster.check(results[0], reference=fp8)
+    cluster.check_result(results[0], reference=fp8)
     alone = Publisher(f"alone-{start[6:]}", client=cluster.head.client)
     alone.publish(plain, quantize_like=nvfp4)
     with alone.client.lease(alone.stream) as lease:
-        cluster.check(results[1], reference=lease.path)
+        cluster.check_result(results[1], reference=lease.path)
 
 
 def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cluster, four):
@@ -211,10 +211,10 @@ def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cl
     edit_weights(plain, lambda tensors: {name: each + each.flip(0) / 5 for name, each in tensors.items()})
 
     old = four.run(jobs.restart_with_columns, "old-rule", plain, quantize_like=served, as_released=True)[0]
-    cluster.check(old, reference=write_like(plain, cluster.folder(), served, Rule.FRESH))
+    cluster.check_result(old, reference=write_like(plain, cluster.folder(), served, Rule.FRESH))
     cluster.head.client.publish(served, stream="new-rule")
     new = four.run(jobs.restart_with_columns, "new-rule", plain, quantize_like=served)[0]
-    cluster.check(new, reference=write_like(plain, cluster.folder(), served))
+    cluster.check_result(new, reference=write_like(plain, cluster.folder(), served))
     for stream in ("old-rule", "new-rule"):
         assert four.run(jobs.restart_with_columns, stream, plain, quantize_like=served)[0].patch_bytes == 0
 
@@ -246,7 +246,7 @@ def test_a_sharded_model_with_a_tied_head_gets_the_fp8_configuration_of_one_proc
         jobs.new_model("dense"), dtype="bf16", fp8_block=4
     )
     with cluster.head.client.lease("tied-alone") as lease:
-        cluster.check(result, reference=lease.path)
+        cluster.check_result(result, reference=lease.path)
         with cluster.host.client.lease("tied") as ours:
             assert (ours.path / "config.json").read_text() == (lease.path / "config.json").read_text()
 
@@ -266,12 +266,12 @@ def test_one_process_joins_its_shards_and_refuses_too_few(cluster, alone):
     with pytest.raises(BadTensorError, match="is a Shard"):
         publisher.publish(tensors)
     publisher.publish_model(tensors, fp8_block=4)
-    cluster.check(publisher.last, reference=alone["fp8"])
+    cluster.check_result(publisher.last, reference=alone["fp8"])
 
 
 def test_a_replicated_model_is_published_in_the_background_by_the_rank_on_the_head(cluster, four, alone):
     four.run(jobs.start, "replicas", "moe", sharded=False)
-    cluster.check(four.run(jobs.publish_async)[0], reference=alone["bf16"])
+    cluster.check_result(four.run(jobs.publish_async)[0], reference=alone["bf16"])
 
 
 def test_a_framework_that_gathers_by_itself_publishes_from_the_rank_on_the_head(four):
@@ -301,14 +301,14 @@ def test_saved_checkpoints_are_published_on_the_head_as_small_patches_after_a_ga
     assert versions == (2,) * 4
     assert not results[0].warnings
     assert is_small(results[2])
-    cluster.check(results[2], reference=output / "checkpoint-1")
+    cluster.check_result(results[2], reference=output / "checkpoint-1")
     assert_logged(four, results[2])
 
 
 def test_a_rank_that_dies_in_a_background_exchange_is_named_on_the_others(cluster, alone):
     with cluster.ranks(0, 1, 2, 2) as ranks:  # it has a neighbour, and peers over gloo
         ranks.run(jobs.start_shards, "swapping", alone["base"])
-        cluster.check(ranks.run(jobs.publish)[0], reference=alone["bf16"])
+        cluster.check_result(ranks.run(jobs.publish)[0], reference=alone["bf16"])
         outcomes = ranks.attempt(jobs.die_while_swapping, 3)
     assert outcomes.pop(3) == Raised()
     assert_failed(outcomes, "ShardedPublishError", "rank 3 died")
@@ -326,7 +326,7 @@ def test_a_background_publish_outlasts_a_restart_that_the_trainer_does_not_wait_
     cluster.head.start()
     result = two.run(jobs.flush)[1]
     assert is_small(result)
-    cluster.check(result, reference=reference)
+    cluster.check_result(result, reference=reference)
 
 
 @pytest.mark.parametrize("fp8_block", [None, 4])
@@ -340,7 +340,7 @@ def test_tensors_that_no_rank_holds_come_from_the_base(cluster, two, fp8_block):
     alone.publish_model(jobs.new_model("moe"), fp8_block=fp8_block)
     with cluster.head.client.lease(alone.stream) as lease:
         assert tensors_of(lease.path)["mtp.fc.weight"] == tensors_of(base)["mtp.fc.weight"]
-        cluster.check(result, reference=lease.path)
+        cluster.check_result(result, reference=lease.path)
 
 
 @pytest.mark.parametrize("nodes", [(0, 0), (0, 0, 1, 1)], ids=["one-node", "two-nodes"])
@@ -350,7 +350,9 @@ def test_ranks_may_share_a_daemon(cluster, nodes):
         cluster.step(ranks)
         result = cluster.step(ranks)
         assert is_small(result)
-    cluster.check(result, cluster.trainers[nodes[-1]])  # a lone node, and one with keep_replica, hold whole versions
+    cluster.check_result(
+        result, cluster.trainers[nodes[-1]]
+    )  # a lone node, and one with keep_replica, hold whole versions
 
 
 def test_a_job_with_one_daemon_gathers_and_says_so(cluster, alone):
@@ -360,7 +362,7 @@ def test_a_job_with_one_daemon_gathers_and_says_so(cluster, alone):
         ranks.run(jobs.start, "replicated", sharded=False)
         assert not cluster.step(ranks).warnings
         ranks.run(jobs.start_stages, "gathered-stages")
-        cluster.check(ranks.run(jobs.publish_async, fp8_block=4)[0], reference=alone["fp8"])
+        cluster.check_result(ranks.run(jobs.publish_async, fp8_block=4)[0], reference=alone["fp8"])
 
 
 def test_mistakes_are_explained_on_every_rank(cluster, two):
@@ -408,16 +410,16 @@ def test_ordinary_and_sharded_publishes_alternate(cluster, four):
     four.run(jobs.save, base)
     first = head.publish(base, stream="mixed")
     for node in cluster.trainers:
-        cluster.check(first, node, base)
+        cluster.check_result(first, node, base)
 
     assert is_small(cluster.step(four))
     second = cluster.reference
     wait_until(lambda: all(stored_bytes(node, "mixed") < 0.3 * first.full_bytes for node in cluster.trainers))
     assert is_small(cluster.step(four))
-    cluster.check(rollback := head.rollback("mixed", 2), reference=second)
+    cluster.check_result(rollback := head.rollback("mixed", 2), reference=second)
     assert is_small(rollback)
     ordinary = head.publish(base, stream="mixed")
-    cluster.check(ordinary, reference=base)
+    cluster.check_result(ordinary, reference=base)
     wait_until(lambda: head.status("mixed").state == "current")
     assert is_small(cluster.step(four))
     assert is_small(cluster.step(four))
@@ -447,7 +449,7 @@ def test_a_replaced_node_or_lost_chunks_cause_no_snapshot_while_a_host_is_curren
         return sorted(patch.version for patch in patches(cluster.head, "replaced") if patch.kind == "full")
 
     two.run(jobs.start, "replaced")
-    cluster.check(cluster.step(two), node := cluster.trainers[2])
+    cluster.check_result(cluster.step(two), node := cluster.trainers[2])
     with cluster.ranks(0, 2) as ranks:
         ranks.run(jobs.start, "replaced")
         cluster.step(ranks)
@@ -478,7 +480,7 @@ def test_a_host_on_the_released_commit_follows(cluster, four):
     old.start()
     four.run(jobs.start, "released", "moe")
     for _ in range(2):
-        cluster.check(cluster.step(four), old)
+        cluster.check_result(cluster.step(four), old)
     old.command("verify", "--stream", "released")
     old.stop()
 
@@ -552,7 +554,7 @@ def test_retry_s_outlasts_a_restart_even_amid_an_exchange(cluster, four, rank, m
         node.kill()
         node.start()
     assert [each.version for each in results.result()] == [1] * 4
-    cluster.check(results.result()[0], reference=reference)
+    cluster.check_result(results.result()[0], reference=reference)
 
 
 def test_a_silent_rank_times_out(cluster):
@@ -596,7 +598,7 @@ torch.distributed.destroy_process_group()
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
     environment = clean_environment() | {"GLOO_SOCKET_IFNAME": "lo"}
     subprocess.run([*command, f"--master-port={free_port()}", "train.py"], cwd=tmp_path, env=environment, check=True)
-    cluster.check(cluster.head.client.versions("torchrun")[0], reference=tmp_path / "saved")
+    cluster.check_result(cluster.head.client.versions("torchrun")[0], reference=tmp_path / "saved")
 
 
 def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, four, tmp_path):
@@ -608,8 +610,8 @@ def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, fou
     assert sorted(patch.version for patch in patches(cluster.head, stream) if patch.kind == "full") == [1, 3]
     cluster.host.stop()  # from here on, no peer has a whole copy
 
-    late = cluster.add("late", "far", {"streams": {"follow": [stream]}, "storage": {"slots": 1}})
-    cluster.check(results[-1], late)
+    late = cluster.add("late", "far", streams={"follow": [stream]}, storage={"slots": 1})
+    cluster.check_result(results[-1], late)
     assert sorted((each.version, each.kind) for each in patches(late, stream) if each.here) == [
         (3, "full"),
         (4, "step"),
@@ -621,7 +623,7 @@ def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, fou
             file.seek(100_000)
             file.write(b"rot")
     late.client.verify(stream, repair=True)
-    cluster.check(results[-1], late)
+    cluster.check_result(results[-1], late)
     late.stop()
 
     def is_mirrored():
@@ -629,9 +631,9 @@ def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, fou
         return any(all(each in line for each in ('"mirrored"', '"snapshots"', '"version":4')) for line in lines)
 
     wait_until(is_mirrored)
-    alone = cluster.add("alone", "far", {"mirror": mirror, "streams": {"follow": [stream]}}, start=False)
+    alone = cluster.add("alone", "far", mirror=mirror, streams={"follow": [stream]}, start=False)
     for node in cluster.trainers:
         node.kill()
     alone.start()
-    cluster.check(results[-1], alone)
+    cluster.check_result(results[-1], alone)
     alone.stop()

@@ -51,7 +51,7 @@ def step(cluster, ranks, publish=jobs.publish, **options):
     answers = ranks.run(publish, **options)
     assert len({each[0].manifest for each in answers}) == 1
     ranks.run(jobs.save, folder := cluster.folder())
-    cluster.check(answers[0][0], reference=folder)
+    cluster.check_result(answers[0][0], reference=folder)
     return answers[0]
 
 
@@ -116,7 +116,7 @@ def test_fp8_equals_quantizing_the_gathered_model(cluster, ranks, bases):
             expected[name], expected[f"{name}_scale_inv"] = quantize(expected[name], 32)
         (folder := cluster.folder()).mkdir()
         save_file({name: each.contiguous() for name, each in expected.items()}, folder / "model.safetensors")
-        cluster.check(result, reference=folder)
+        cluster.check_result(result, reference=folder)
         assert gathers == 0
 
     with cluster.host.client.lease("fp8") as lease:
@@ -124,7 +124,7 @@ def test_fp8_equals_quantizing_the_gathered_model(cluster, ranks, bases):
         shutil.copytree(lease.path, quantized := cluster.folder())
     for each in ranks.attempt(jobs.publish_with_base, quantized):
         assert "the base checkpoint is quantized" in each.message
-    cluster.check(ranks.run(jobs.publish_with_base, quantized, fp8_block=32)[0][0], reference=folder)
+    cluster.check_result(ranks.run(jobs.publish_with_base, quantized, fp8_block=32)[0][0], reference=folder)
 
 
 def test_a_missing_or_wrong_base_is_named_on_every_rank(cluster, ranks, bases):

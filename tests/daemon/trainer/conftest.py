@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 
-import numpy as np
 import pytest
 from support.daemons.local_api import api, local_config
 from support.daemons.local_service import STREAM
@@ -18,17 +17,6 @@ __all__ = ["api", "head", "local_config", "loop_factory", "staging"]
 @pytest.fixture
 def publisher(head, staging):
     return Publisher(STREAM, client=head.client, staging=staging)
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(6)
-
-
-@pytest.fixture(autouse=True)
-def _seeded_torch():
-    if torch := sys.modules.get("torch"):
-        torch.default_generator.manual_seed(0)
 
 
 @pytest.fixture

@@ -1,28 +1,11 @@
 """Hosts that rebuild on demand, and a stream to step them through."""
 
-import re
-
 from support.checkpoints import Training, files_of, model
 from support.timing import PATIENCE_S
 
 
-def configure(node, **storage):
-    """Set keys of a stopped node's [storage] table."""
-    path = node.home / "config.toml"
-    text = path.read_text()
-    if not re.search(r"^\[storage\]$", text, re.MULTILINE):
-        text += "\n[storage]\n"
-    for key, value in storage.items():
-        text = re.sub(rf"^{key} =.*\n", "", text, flags=re.MULTILINE)
-        text = re.sub(r"^\[storage\]$", f"[storage]\n{key} = {value!r}", text, flags=re.MULTILINE)
-    path.write_text(text)
-
-
 def add_host(fleet, name, **storage):
-    node = fleet.add(name, "eu-west/b", start=False)
-    configure(node, **{"rebuild": "on_demand", "slots": 1, "retain_versions": 1} | storage)
-    node.start()
-    return node
+    return fleet.add(name, "eu-west/b", storage={"rebuild": "on_demand", "slots": 1, "retain_versions": 1} | storage)
 
 
 class Run(Training):

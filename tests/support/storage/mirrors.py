@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from daemon.conftest import configure
 from local_fleet import free_port
 from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs, running
 
@@ -139,8 +140,4 @@ class _Relay(_Quiet):
 
 
 def set_mirror(node, url):
-    """Say so in the node's config.toml, where the key stands with its default."""
-    config = node.home / "config.toml"
-    text = config.read_text()
-    assert text.count('# url = ""') == 1
-    config.write_text(text.replace('# url = ""', f'url = "{url}"').replace("# poll_s = 5.0", "poll_s = 0.2"))
+    configure(node, mirror={"url": url, "poll_s": 0.2})

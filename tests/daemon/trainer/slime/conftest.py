@@ -1,16 +1,10 @@
 """What tests of slime's folders share."""
 
-import numpy as np
 import pytest
 from support.checkpoints import model, stepped, write
 from support.daemons.trainer_head import head, loop_factory, staging
 
 __all__ = ["head", "loop_factory", "staging"]
-
-
-@pytest.fixture
-def random():
-    return np.random.default_rng(8)
 
 
 class Run:
