@@ -1,6 +1,7 @@
 """What every test shares: hypothesis judges results, never the speed of a shared machine; whole daemons in one loop."""
 
 import asyncio
+import contextlib
 import gc
 import math
 import os
@@ -20,6 +21,8 @@ from support.logs import logging_restored
 from support.running import forking, jitter, no_sync, virtual_clock
 from support.running.patient_peers import apply as allow_late_chunks
 from support.timing import MS
+
+from patchswarm.storage.catalog.database import Catalog
 
 LONG_FIRST = (
     "scripts/test_bench_runs.py",
@@ -179,6 +182,12 @@ def silent_damage(monkeypatch):
 @pytest.fixture
 def random():
     return np.random.default_rng(7)
+
+
+@pytest.fixture
+def catalog(tmp_path):
+    with contextlib.closing(Catalog(tmp_path / "home" / "catalog.sqlite")) as opened:
+        yield opened
 
 
 @pytest.fixture

@@ -1,10 +1,9 @@
 """One hostile member does at once all that scripts/chaos/hostile times: no one is left out, no wrong byte passes."""
 
-import shutil
-import tempfile
 from pathlib import Path
 
 import pytest
+from daemon.single import short_path
 from wanlab.attacker import ATTACKS
 from wanlab.hostile import MOST_MEMORY_MIB, Way, siege_of
 
@@ -16,12 +15,8 @@ pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]  # seven daemons o
 
 @pytest.fixture
 def siege():
-    root = Path(tempfile.mkdtemp(prefix="hostile-", dir=MEMORY if MEMORY.is_dir() else None))
-    try:
-        with siege_of(root, 1, 4 * MIB) as siege:
-            yield siege
-    finally:
-        shutil.rmtree(root, ignore_errors=True)
+    with short_path(MEMORY if MEMORY.is_dir() else None) as root, siege_of(root, 1, 4 * MIB) as siege:
+        yield siege
 
 
 def test_every_honest_host_completes_whatever_one_member_does(siege):

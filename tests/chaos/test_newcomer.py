@@ -2,12 +2,11 @@
 
 import shutil
 import statistics
-import tempfile
 import time
-from pathlib import Path
 
 import numpy as np
 import pytest
+from daemon.single import short_path
 from support.checkpoints import model, write
 from support.timing import MS
 from wanlab.lab import running
@@ -23,9 +22,8 @@ STEPS = 3
 
 @pytest.fixture
 def root():
-    made = Path(tempfile.mkdtemp(prefix="chaos-", dir="/dev/shm"))
-    yield made
-    shutil.rmtree(made, ignore_errors=True)
+    with short_path("/dev/shm") as made:
+        yield made
 
 
 def test_a_step_is_hardly_later_when_a_newcomer_takes_the_model(root):

@@ -11,6 +11,7 @@ import pytest
 from daemon.single import short_path
 from local_fleet import LocalFleet, free_port
 from support.checkpoints import files_of
+from support.daemons.homes import Cluster
 from support.timing import PATIENCE_S, wait_until
 
 from patchswarm.daemon.config import schema
@@ -89,6 +90,13 @@ def own_fleet(request):
     """A head, for tests that stop, kill or add nodes."""
     with fleet_of(request, {}) as own:
         yield own
+
+
+@pytest.fixture
+async def cluster(root):
+    """A head in this process, whose home can be backed up, lost and restored."""
+    async with Cluster(root) as running:
+        yield running
 
 
 @pytest.fixture

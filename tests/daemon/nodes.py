@@ -17,15 +17,15 @@ from patchswarm.daemon.cli.cluster.setup import new_storage
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.pki import ca as authority
-from patchswarm.daemon.pki import identity, tls
+from patchswarm.daemon.pki import enrollment, identity, tls
 from patchswarm.daemon.pki.identity import Identity
 
 UTC_NOW = dt.datetime.now(dt.UTC)
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class Head:
-    """An initialised head: its home and what is in it."""
+    """The home of a node, usually the head, and what is in it."""
 
     home: Home
     config: Config
@@ -34,6 +34,9 @@ class Head:
     @property
     def port(self) -> int:
         return int(self.config.node.listen.rpartition(":")[2])
+
+    def invite(self, *, ttl_s=3600, **options) -> str:
+        return enrollment.invite(self.home, self.identity, self.config, ttl_s=ttl_s, **options)
 
 
 def make_head(root: Path, listen: str | None = None, now: dt.datetime | None = None) -> Head:

@@ -25,7 +25,7 @@ from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.net.listener import bind
 from patchswarm.daemon.node.node import Node
-from patchswarm.daemon.pki import enrollment, invites
+from patchswarm.daemon.pki import invites
 from patchswarm.daemon.pki.enrollment import Issuer
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.publish_right import PublishRight
@@ -48,17 +48,15 @@ def configured(config: Config, **sections) -> Config:
     return replace(config, **sections | changed)
 
 
-class Single:
+class Single(Head):
     """A node that runs as long as its context lasts. Contexts that are given to `enter` end just before that one."""
 
     def __init__(self, home: Home, config: Config | None = None, chart=None) -> None:
-        self.home = home
-        self.config = config = config or Config.load(home)
+        super().__init__(home, config := config or Config.load(home), Identity.load(home))
         self.socket = config.local.socket
         self.chosen_storage = {}
         self._stack = contextlib.AsyncExitStack()
         self.enter = self._stack.enter_async_context
-        self.identity = Identity.load(home)
         self.catalog = Catalog(home.catalog)
         self.store = ChunkStore(home.chunks)
         slot_dir = open_slot_dir(config.storage.slot_dir, self.catalog)
@@ -73,9 +71,6 @@ class Single:
         """Publish `model(1, steps)` from the folder trainer/STEPS beside the home."""
         folder = write_tree(self.home.root.parent / "trainer" / str(steps), model(1, steps))
         return await self.publish(stream, folder, **options)
-
-    def invite(self, **options):
-        return enrollment.invite(self.home, self.identity, self.config, ttl_s=600, **options)
 
     async def add(self, name="member", **options) -> Single:
         """Start a member, with the options of `member_of`, for the rest of this head's context."""
@@ -166,7 +161,7 @@ async def head_of(root: Path, *, tcp: bool = False, sections=None, **storage) ->
         yield head
 
 
-def enroll(head: Head | Single, root: Path, *, site="b", enrolled=UTC_NOW, listen="", **storage) -> tuple[Home, Config]:
+def enroll(head: Head, root: Path, *, site="b", enrolled=UTC_NOW, listen="", **storage) -> tuple[Home, Config]:
     """Make the home of a member that dials the head. Its config is the head's, but for what `serve` would set."""
     home = make_member(head, root, now=enrolled)
     node = {"site": site, "listen": listen, "seeds": [head.config.node.listen]}

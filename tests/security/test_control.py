@@ -101,7 +101,7 @@ async def test_a_members_router_controls_generation_only_while_the_head_grants_i
 async def test_a_trainer_nodes_router_controls_only_the_stream_of_its_token(head, site, root):
     for stream, status in (("other", 403), (host.STREAM, 200)):
         token, home = (
-            enrollment.invite(head.home, head.identity, head.config, ttl_s=600, publish=stream),
+            head.invite(publish=stream),
             Home.at(root / stream),
         )
         joined = await enrollment.join(token, home, site="a", listen=f"127.0.0.1:{free_port()}")

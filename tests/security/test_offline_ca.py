@@ -34,7 +34,7 @@ def files_below(folder):
 
 
 async def joined(head, root, name):
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
+    token = head.invite(ttl_s=60)
     await enrollment.join(token, Home.at(root / name), site="b", listen="")
     home = Home.at(root / name)
     return Single(home)

@@ -114,7 +114,7 @@ async def join(token, root):
 
 
 async def test_token_replayed_lets_nobody_in(head, root):
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600)
+    token = head.invite()
     await join(token, root / "first")
     with pytest.raises(RefusedError, match="used already"):
         await join(token, root / "second")
@@ -122,14 +122,14 @@ async def test_token_replayed_lets_nobody_in(head, root):
 
 
 async def test_token_guessed_lets_nobody_in(head, root):
-    token = decode_token(enrollment.invite(head.home, head.identity, head.config, ttl_s=600))
+    token = decode_token(head.invite())
     guess = encode_token(msgspec.structs.replace(token, secret=secrets.token_bytes(32)))
     with pytest.raises(RefusedError, match="token is unknown"):
         await join(guess, root / "x")
 
 
 async def test_token_expired_lets_nobody_in(head, root):
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=0)
+    token = head.invite(ttl_s=0)
     with pytest.raises(RefusedError, match="expired"):
         await join(token, root / "x")
 
@@ -197,7 +197,7 @@ async def test_strangers_that_join_for_ever_keep_nobody_out(head, root, monkeypa
     await until(lambda: len(head.driver.handshaker.joiners) == 2)
     member = await head.add()
     await until(lambda: list(member.driver.swarm.connected()))
-    await join(enrollment.invite(head.home, head.identity, head.config, ttl_s=600), root / "joiner")
+    await join(head.invite(), root / "joiner")
     for _, writer in held:
         writer.transport.abort()
     await until(lambda: not head.driver.handshaker.joiners)

@@ -81,13 +81,6 @@ def test_slots_set_aside_what_a_version_takes_beside_them_and_begin_takes_it_ove
     assert space.free_bytes(tmp_path) == size
 
 
-@pytest.fixture
-def catalog(tmp_path):
-    made = Catalog(tmp_path / "home" / "catalog.sqlite")
-    yield made
-    made.close()
-
-
 def test_a_slot_directory_is_new_once_and_then_the_same(tmp_path, catalog):
     assert open_slot_dir(tmp_path / "slots", catalog).found is Found.NEW
     assert open_slot_dir(tmp_path / "slots", catalog).found is Found.SAME

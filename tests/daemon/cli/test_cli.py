@@ -471,7 +471,7 @@ def test_a_deferred_ctrl_c_lets_a_callback_of_the_event_loop_finish(wrapper, out
 
 def test_ctrl_c_ends_a_waiting_command_quietly(head):
     """A join whose head accepts the connection and says nothing is interrupted, as a person would."""
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
+    token = head.invite(ttl_s=60)
     home = head.home.root.parent / "joiner"
     with (
         socket.create_server(("127.0.0.1", head.port)) as silent,

@@ -9,7 +9,7 @@ import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import Single
 from structlog.testing import capture_logs
-from support.daemons.homes import Cluster, invite
+from support.daemons.homes import Cluster
 from support.streams import model
 from support.timing import MS, until
 
@@ -64,12 +64,12 @@ async def test_a_host_moves_while_the_head_is_down_and_finds_it_under_its_new_na
 
 
 async def test_a_refused_change_leaves_the_home_as_it_is(cluster, root):
-    home, token = (await cluster.join("host")).home, invite(cluster.head)
+    home, token = (await cluster.join("host")).home, cluster.head.invite()
     await cluster.served("host", (await cluster.publish(model(1))).version)
     stored = home.config.read_bytes()
     for arguments, code, reason in [
         ([token], Exit.IN_USE, "stop it first"),
-        ([invite(make_head(root / "other"))], Exit.REFUSED, "another cluster"),
+        ([make_head(root / "other").invite()], Exit.REFUSED, "another cluster"),
         ([token, f"--slot-dir={root}/elsewhere"], Exit.BAD_INPUT, "does not move them"),
         ([token, "--listen=0.0.0.0:7340"], Exit.BAD_INPUT, "give --advertise"),
         ([token, "--advertise=0.0.0.0:7340"], Exit.BAD_INPUT, "wildcard"),
@@ -83,7 +83,7 @@ async def test_a_refused_change_leaves_the_home_as_it_is(cluster, root):
 
 @pytest.mark.parametrize("command", [(*SERVE, "--join"), ("join", "--reconfigure")])
 async def test_a_new_host_waits_for_its_head(cluster, monkeypatch, command):
-    line, loop = (*command, invite(cluster.head), "--site=b", "--listen="), asyncio.get_running_loop()
+    line, loop = (*command, cluster.head.invite(), "--site=b", "--listen="), asyncio.get_running_loop()
     await cluster.stop("head")
     with capture_logs() as logs:
         assert "Connection refused" in (await cluster.command("new", *line)).stderr
@@ -109,7 +109,7 @@ async def test_a_router_takes_the_right_of_a_new_token_but_starts_without_the_he
         line = "route", "--reconfigure", "--peer-listen=", f"--haproxy-socket={root}/admin"
         return (await cluster.command("new", *line, "--stream", stream, "--join", token, *more)).exit_code
 
-    first, second, third = (invite(cluster.head, publish=each) for each in "abc")
+    first, second, third = (cluster.head.invite(publish=each) for each in "abc")
     assert [await route("a", first, "--site=x"), await route("b", first)] == [0, Exit.BAD_INPUT]
     assert await route("b", second) == 0
     await cluster.stop("head")

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from daemon.nodes import UTC_NOW, free_port, make_head
-from support.daemons.homes import Cluster, invite
+from support.daemons.homes import Cluster
 from support.streams import model
 
 from patchswarm.daemon.cli.cluster import joining
@@ -36,7 +36,7 @@ async def test_an_expired_host_rejoins_even_after_a_crash_between_its_two_files(
     async with Cluster(root) as cluster:
         before = await cluster.join("host")
         await cluster.served("host", (await cluster.publish(model(1))).version)
-        expired, home, token = await expire(cluster, "host"), before.home, invite(cluster.head)
+        expired, home, token = await expire(cluster, "host"), before.home, cluster.head.invite()
         assert "rejoined" in (await cluster.command("host", "join", token, "--site=host")).stdout
         (home.keys / identity.MEMBERSHIP).write_bytes(expired)
         line = "serve", "--join", token, "--stream=qwen", "--engine=vllm", f"--gateway-listen=127.0.0.1:{free_port()}"
@@ -58,10 +58,10 @@ async def test_a_refused_rejoin_changes_neither_the_home_nor_the_token(root, mon
         await head.driver.accept(ObjectKind.REVOCATION, revocation.revocation(head.identity, host.driver.node, None))
         keys = {path: path.read_bytes() for path in host.home.keys.iterdir()}
         for token, code, reason in [
-            (invite(head), Exit.REFUSED, "was revoked"),
-            (invite(make_head(root / "other")), Exit.REFUSED, "another cluster"),
-            (invite(head, publish="qwen"), Exit.REFUSED, "did not join to publish"),
-            (invite(head)[:-3], Exit.BAD_INPUT, "damaged"),
+            (head.invite(), Exit.REFUSED, "was revoked"),
+            (make_head(root / "other").invite(), Exit.REFUSED, "another cluster"),
+            (head.invite(publish="qwen"), Exit.REFUSED, "did not join to publish"),
+            (head.invite()[:-3], Exit.BAD_INPUT, "damaged"),
         ]:
             result = await cluster.command("host", "join", token, "--site=host")
             assert (result.exit_code, reason in result.stderr) == (code, True), result.stderr

@@ -4,6 +4,7 @@ import asyncio
 
 import msgspec
 import pytest
+from daemon.single import EACH_STEP
 
 pytest.importorskip("torch")
 
@@ -140,7 +141,7 @@ async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_thei
             running.append(asyncio.create_task(fleet.gateway.generate("/v1/completions", cache_salt="a")))
             await until(lambda: updater.gate.running)
 
-    async with fleet_of(vllm) as fleet:
+    async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.load_damaged(IN_STEP_2)
         updater, running, updating = fleet.gateway.updater, [], []
         paused = updater.switch._paused

@@ -99,7 +99,7 @@ async def test_a_node_that_joined_and_never_reached_anybody_gets_the_weights(roo
         await published(head, root, 0)
         await mirrored_up_to(head, 1)
         home = Home.at(root / "newcomer")
-        token = enrollment.invite(head_home, head.identity, head_config, ttl_s=60)
+        token = head.invite(ttl_s=60)
         joined = await enrollment.join(token, home, site="b", listen="", storage={"slot_dir": str(root / "slots")})
         await published(head, root, 1)
         await mirrored_up_to(head, 2)

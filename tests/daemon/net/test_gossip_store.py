@@ -3,19 +3,11 @@
 import asyncio
 import contextlib
 
-import pytest
 from support.timing import until
 
 from patchswarm.daemon.net.gossip_store import GossipStore
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
-from patchswarm.storage.catalog.database import Catalog
-
-
-@pytest.fixture
-def catalog(tmp_path):
-    with contextlib.closing(Catalog(tmp_path / "catalog.db")) as catalog:
-        yield catalog
 
 
 @contextlib.asynccontextmanager

@@ -53,10 +53,6 @@ def home(tmp_path):
     return Home.at(tmp_path / "joiner")
 
 
-def invite(head, *, ttl_s=HOUR_S, uses=1):
-    return enrollment.invite(head.home, head.identity, head.config, ttl_s=ttl_s, uses=uses)
-
-
 def serving(head, issuer=None, port=None):
     """The head's listener, answering joiners."""
     issuer = issuer or Issuer.of(head.home, head.identity, head.config)
@@ -97,7 +93,7 @@ async def refused(token, home, kind=RefusedError, **options):
 
 
 async def test_one_line_makes_a_host_a_member(head, home):
-    token = invite(head)
+    token = head.invite()
     assert "\n" not in token
     async with serving(head) as listener:
         joined = await enrollment.join(token, home, site="eu-west/b", listen="127.0.0.1:7777")
@@ -134,7 +130,7 @@ RECORD = ObjectKind.STREAM, sign(StreamRecord("qwen", 1, bytes(32)), Ed25519Priv
 async def test_what_the_head_tells_of_besides_is_kept_for_the_daemon_to_judge(head, home, told, kept):
     issuer = replace(Issuer.of(head.home, head.identity, head.config), introduce=lambda: told)
     async with serving(head, issuer):
-        await enrollment.join(invite(head), home, site="b")
+        await enrollment.join(head.invite(), home, site="b")
     catalog = Catalog(home.catalog)
     assert [(kind, data) for kind, _, data in catalog.objects()] == kept
     catalog.close()
@@ -150,7 +146,7 @@ async def test_a_head_that_stays_on_the_line_after_its_welcome_is_hung_up_on(hea
         await enrollment.serve_join(reader, writer, issuer)
 
     async with listening(head.identity, head.port, answer):
-        await enrollment.join(invite(head), home, site="b")
+        await enrollment.join(head.invite(), home, site="b")
         stays.set()
     assert home.is_initialised()
 
@@ -164,14 +160,14 @@ async def test_the_private_key_never_leaves_the_joiner(head, home):
             return super().answer(request, challenge)
 
     async with serving(head, Watching(head.identity, head.home.invites, ())):
-        await enrollment.join(invite(head), home, site="b")
+        await enrollment.join(head.invite(), home, site="b")
     assert len(seen) == 1
     assert Identity.load(home).node_key.private_bytes_raw() not in seen[0]
 
 
 async def test_a_wildcard_is_advertised_as_the_address_that_reaches_the_head(head, home):
     async with serving(head):
-        joined = await enrollment.join(invite(head), home, site="b", listen="0.0.0.0:7341")
+        joined = await enrollment.join(head.invite(), home, site="b", listen="0.0.0.0:7341")
     assert joined.config.node.addresses == ("127.0.0.1:7341",)
     home.config.write_text(home.config.read_text().replace("0.0.0.0:7341", "0.0.0.0:7342"))  # the port was in use
     assert Config.load(home).node.addresses == ("127.0.0.1:7342",)
@@ -179,28 +175,28 @@ async def test_a_wildcard_is_advertised_as_the_address_that_reaches_the_head(hea
 
 async def test_a_host_behind_nat_listens_nowhere(head, home):
     async with serving(head):
-        joined = await enrollment.join(invite(head), home, site="b", listen="")
+        joined = await enrollment.join(head.invite(), home, site="b", listen="")
     assert joined.config.node.listen == ""
     assert joined.config.node.addresses == ()
 
 
 async def test_an_advertised_address_is_kept_as_given(head, home):
     async with serving(head):
-        joined = await enrollment.join(invite(head), home, site="b", listen="0.0.0.0:1", advertise=("nat.example:9",))
+        joined = await enrollment.join(head.invite(), home, site="b", listen="0.0.0.0:1", advertise=("nat.example:9",))
     assert joined.config.node.addresses == ("nat.example:9",)
 
 
 async def test_the_first_reachable_address_of_a_token_is_used(tmp_path, home):
     dead, live = free_port(), free_port()
     head = make_head(tmp_path / "head", f"127.0.0.1:{live}")
-    token = msgspec.structs.replace(decode_token(invite(head)), addresses=(f"127.0.0.1:{dead}", f"127.0.0.1:{live}"))
+    token = msgspec.structs.replace(decode_token(head.invite()), addresses=(f"127.0.0.1:{dead}", f"127.0.0.1:{live}"))
     async with serving(head):
         joined = await enrollment.join(encode_token(token), home, site="b")
     assert joined.issuer == f"127.0.0.1:{live}"
 
 
 async def test_a_single_use_token_lets_one_node_in(head, home, tmp_path):
-    token = invite(head)
+    token = head.invite()
     async with serving(head):
         await enrollment.join(token, home, site="b")
         message = await refused(token, Home.at(tmp_path / "second"))
@@ -208,7 +204,7 @@ async def test_a_single_use_token_lets_one_node_in(head, home, tmp_path):
 
 
 async def test_a_counted_token_lets_so_many_in_at_once(head, tmp_path):
-    token = invite(head, uses=3)
+    token = head.invite(uses=3)
     async with serving(head):
         results = await asyncio.gather(
             *(enrollment.join(token, Home.at(tmp_path / f"n{n}"), site="b") for n in range(5)), return_exceptions=True
@@ -219,7 +215,7 @@ async def test_a_counted_token_lets_so_many_in_at_once(head, tmp_path):
 
 
 async def test_an_expired_token_is_refused(head, home):
-    token = invite(head)
+    token = head.invite()
     later = Issuer(head.identity, head.home.invites, (), now=lambda: dt.datetime.now(dt.UTC) + dt.timedelta(hours=2))
     async with serving(head, later):
         message = await refused(token, home)
@@ -228,7 +224,7 @@ async def test_an_expired_token_is_refused(head, home):
 
 
 async def test_a_withdrawn_token_is_refused(head, home):
-    token = invite(head)
+    token = head.invite()
     assert invites.withdraw(head.home.invites, decode_token(token).invite.hex())
     async with serving(head):
         assert "unknown or was withdrawn" in await refused(token, home)
@@ -237,7 +233,7 @@ async def test_a_withdrawn_token_is_refused(head, home):
 async def test_a_token_of_another_cluster_is_refused_before_anything_is_sent(head, home, tmp_path):
     foreign = make_head(tmp_path / "foreign", head.config.node.listen)
     async with serving(head) as listener:
-        message = await refused(invite(foreign), home)
+        message = await refused(foreign.invite(), home)
         assert "another cluster" in message
         assert await listener.accepted.get() == tls.Joiner()
         assert listener.accepted.empty()  # it never came back to enrol
@@ -246,20 +242,20 @@ async def test_a_token_of_another_cluster_is_refused_before_anything_is_sent(hea
 async def test_another_member_at_the_heads_address_never_sees_the_secret(head, home, tmp_path):
     other = Identity.load(make_member(head, tmp_path / "other"))
     async with eavesdropping(head, other) as heard:
-        assert re.search(r"node .*created", await refused(invite(head), home))
+        assert re.search(r"node .*created", await refused(head.invite(), home))
         assert [await heard.get(), await heard.get()] == [b"", b""]
 
 
 async def test_an_outsider_that_shows_the_true_ca_certificate_never_sees_the_secret(head, home, tmp_path):
     outsider = make_head(tmp_path / "outsider").identity
     async with eavesdropping(head, outsider) as heard:
-        assert re.search(r"certificate.*not valid.*cluster", await refused(invite(head), home))
+        assert re.search(r"certificate.*not valid.*cluster", await refused(head.invite(), home))
         assert await heard.get() == b""
         assert heard.empty()
 
 
 async def test_a_wrong_secret_is_told_no_more_than_an_unknown_invite(head, home):
-    token = decode_token(invite(head))
+    token = decode_token(head.invite())
     async with serving(head):
         wrong = await refused(encode_token(msgspec.structs.replace(token, secret=bytes(32))), home)
         unknown = await refused(encode_token(msgspec.structs.replace(token, invite=bytes(8))), home)
@@ -276,7 +272,7 @@ async def test_what_is_no_token_costs_no_connection(home, text):
 
 
 async def test_a_head_that_is_down_is_named(head, home):
-    message = await refused(invite(head), home, UnreachableError)
+    message = await refused(head.invite(), home, UnreachableError)
     assert message.startswith(f"{head.config.node.listen}: ")
     assert "--address" in message
 
@@ -289,7 +285,7 @@ async def test_a_head_that_speaks_something_else_is_named(head, home):
 
     server = await asyncio.start_server(parrot, "127.0.0.1", head.port)
     async with server:
-        assert "patchswarm head" in await refused(invite(head), home, UnreachableError)
+        assert "patchswarm head" in await refused(head.invite(), home, UnreachableError)
 
 
 @pytest.mark.virtual_clock
@@ -299,7 +295,7 @@ async def test_a_head_that_says_nothing_is_given_up_on(head, home):
         await reader.read()
 
     async with listening(head.identity, head.port, silence):
-        assert "no answer within" in await refused(invite(head), home, UnreachableError)
+        assert "no answer within" in await refused(head.invite(), home, UnreachableError)
 
 
 async def test_a_member_without_the_ca_key_enrols_nobody(head, home, tmp_path):
@@ -307,7 +303,7 @@ async def test_a_member_without_the_ca_key_enrols_nobody(head, home, tmp_path):
     with pytest.raises(RefusedError, match=r"cannot enroll.*'patchswarm invite'"):
         enrollment.invite(head.home, other, head.config, ttl_s=1)
     # nor by being asked: a token is bent so that it names this member
-    token = msgspec.structs.replace(decode_token(invite(head)), issuer=other.node_id)
+    token = msgspec.structs.replace(decode_token(head.invite()), issuer=other.node_id)
     async with serving(Head(head.home, head.config, other)):
         assert "cannot enroll" in await refused(encode_token(token), home)
     assert uses_left(head) == [1]
@@ -329,14 +325,14 @@ async def test_an_answer_lost_on_its_way_costs_no_second_use(head, home):
             writer.transport.abort()
 
     async with listening(head.identity, head.port, lose_the_first):
-        joined = await enrollment.join(invite(head), home, site="b")
+        joined = await enrollment.join(head.invite(), home, site="b")
     assert isinstance(answered[0], Welcome)
     assert uses_left(head) == [0]
     assert invites.listing(head.home.invites)[0].spent_by == (joined.node_id.hex(),)
 
 
 async def test_a_taken_home_or_a_wrong_option_costs_no_use(head, home):
-    token = invite(head)
+    token = head.invite()
     async with serving(head):
         with pytest.raises(HomeError, match="already a home"):
             await enrollment.join(token, head.home, site="b")
@@ -354,7 +350,7 @@ async def test_a_join_that_is_interrupted_leaves_nothing(head, home):
         await reader.read()
 
     async with listening(head.identity, head.port, stall):
-        task = asyncio.create_task(enrollment.join(invite(head), home, site="b"))
+        task = asyncio.create_task(enrollment.join(head.invite(), home, site="b"))
         await reached.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -365,7 +361,7 @@ async def test_a_join_that_is_interrupted_leaves_nothing(head, home):
 def test_a_head_that_nobody_can_dial_makes_no_token(tmp_path):
     head = make_head(tmp_path / "head", "0.0.0.0:7340")
     with pytest.raises(BadInputError, match=r'set node\.advertise = \["HOST:PORT"\]'):
-        invite(head)
+        head.invite()
     assert uses_left(head) == []
 
 
@@ -378,7 +374,7 @@ class Asking:
     def __init__(self, head):
         self.head = head
         self.key = Ed25519PrivateKey.generate()
-        self.token = decode_token(invite(head))
+        self.token = decode_token(head.invite())
         self.challenge = bytes(range(32))
 
     def request(self, *, signer=None, **bent):
@@ -479,7 +475,9 @@ async def stranger(head, send, *, end=True):
 async def test_garbage_gets_no_answer(head, send):
     async with serving(head):
         assert await stranger(head, send) in {b"", None}
-        await enrollment.join(invite(head), Home.at(head.home.root.parent / "next"), site="b")  # the head is still well
+        await enrollment.join(
+            head.invite(), Home.at(head.home.root.parent / "next"), site="b"
+        )  # the head is still well
 
 
 @pytest.mark.virtual_clock
@@ -510,7 +508,7 @@ async def test_every_join_connection_is_closed_by_the_issuer_itself(head):
 
 
 async def test_an_issuer_that_cannot_write_hangs_up_and_lives_on(head, home):
-    token = invite(head)
+    token = head.invite()
     (path,) = head.home.invites.iterdir()
     good = path.read_bytes()
     path.write_bytes(b"torn")
@@ -526,13 +524,13 @@ async def test_an_issuer_that_cannot_write_hangs_up_and_lives_on(head, home):
 async def test_a_head_out_of_time_points_at_the_clocks(tmp_path, home):
     head = make_head(tmp_path / "old", now=UTC_NOW - dt.timedelta(days=91))
     async with serving(head):
-        assert re.search(r"certificate.*expired.*clocks", await refused(invite(head), home))
+        assert re.search(r"certificate.*expired.*clocks", await refused(head.invite(), home))
 
 
 async def test_no_secret_is_logged(head, home, capsys):
     from patchswarm.daemon.telemetry import logs
 
-    token = invite(head)
+    token = head.invite()
     logs.configure("debug", "json")
     async with serving(head):
         await enrollment.join(token, home, site="b")
@@ -550,7 +548,7 @@ async def test_no_secret_is_logged(head, home, capsys):
 
 
 def test_an_invites_file_does_not_hold_its_secret(head):
-    secret = decode_token(invite(head)).secret
+    secret = decode_token(head.invite()).secret
     (path,) = head.home.invites.iterdir()
     assert secret.hex() not in path.read_text()
     assert digest(secret).hex() in path.read_text()
@@ -584,7 +582,7 @@ def test_long_dead_invites_are_swept_and_recent_ones_kept(tmp_path):
 
 @pytest.mark.parametrize("invite_id", ["", "..", "../victim", "0000"])
 def test_withdrawing_takes_no_path_for_an_id(head, invite_id):
-    invite(head)
+    head.invite()
     (head.home.root / "victim.json").write_text("mine")
     assert not invites.withdraw(head.home.invites, invite_id)
     assert uses_left(head) == [1]
@@ -592,7 +590,7 @@ def test_withdrawing_takes_no_path_for_an_id(head, invite_id):
 
 
 def test_a_damaged_invite_is_named(head):
-    invite(head)
+    head.invite()
     (path,) = head.home.invites.iterdir()
     path.write_text("{}")
     with pytest.raises(HomeError, match=rf"{path.name}: .*read.*invite"):

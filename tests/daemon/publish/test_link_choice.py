@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from daemon.single import member_of
+from daemon.single import EACH_STEP, member_of
 from support.storage.weight_formats import write_ranks
 from support.streams import read_tree
 from support.timing import until
@@ -62,7 +62,7 @@ async def test_the_choice_follows_the_peers_the_upload_limit_and_the_setting(hea
         head.node.reconfigure(msgspec.structs.replace(head.config, **sections))
 
     assert bands() == 4
-    async with member_of(head, root) as member:
+    async with member_of(head, root, **EACH_STEP) as member:
         await head.publish("s", write_ranks(root / "0", 0, [0]))
         await member.committed("s", 1)
         monkeypatch.setattr("patchswarm.daemon.net.link_rate.MEASURED_BYTES", GIB)
@@ -87,7 +87,7 @@ async def test_a_host_that_rebuilds_on_demand_gets_one_band_even_while_it_is_bri
             patch.setattr(gossip.members, "unix_s", now_s or gossip.members.unix_s)
             return head.node._context.codec_for("s", 1000, 0.001).bands
 
-    async with member_of(head, root) as member:
+    async with member_of(head, root, **EACH_STEP) as member:
         node = member.driver.node
         await until(lambda: node in gossip.nodes)
         assert (bands(), bands(on_demand=True)) == (4, 1)

@@ -18,7 +18,6 @@ from patchswarm import Client, Publisher
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.cluster import setup
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.publish import ram_tenants
 
 SIZE = 1 << 18
@@ -115,7 +114,7 @@ async def test_a_baseline_that_no_chain_restores_is_kept_as_the_only_copy(head, 
 async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.sharded.trainer_node._TIDY_S", 3600)  # it would delete the share of "b"
     async with head_of(root, baseline="slot_dir") as head:
-        token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1, publish="a")
+        token = head.invite(uses=1, publish="a")
         home = Home.at(root / "trainer")
         _, config = await asyncio.to_thread(setup.enroll, token, home, site="a", listen="", advertise=(), quiet=True)
         async with Single(home, config).running() as node:

@@ -44,7 +44,7 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
 
         head, cluster.homes["new"] = cluster.head, Home.at(root / "new")
         await asyncio.sleep(1.1)  # certificates count whole seconds
-        token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
+        token = head.invite(ttl_s=60)
         await enrollment.join(token, cluster.homes["new"], site="b", listen="")
         await cluster.start("new")
         await until(lambda: head.node._evidence._heard)
@@ -76,31 +76,30 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root):
 
 
 @pytest.mark.extended
-async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_the_next_version_heals(root):
-    async with Cluster(root) as cluster:
-        await cluster.join("lagging")
-        await cluster.join("current")
-        await cluster.publish(model(1))
-        await cluster.served("lagging", 1)
-        await cluster.stop("lagging")
-        file = await cluster.backup()
-        await cluster.publish(model(1, 1))
-        await cluster.served("current", 2)
-        await cluster.stop("current")
-        await cluster.restore(file)
-        await cluster.start("lagging")
-        await until(lambda: "may lag" in cluster.problems())
-        assert (await cluster.command("head", "publisher", "confirm")).exit_code == 0
-        assert (await cluster.publish(model(1, 2))).version == 2
+async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_the_next_version_heals(cluster):
+    await cluster.join("lagging")
+    await cluster.join("current")
+    await cluster.publish(model(1))
+    await cluster.served("lagging", 1)
+    await cluster.stop("lagging")
+    file = await cluster.backup()
+    await cluster.publish(model(1, 1))
+    await cluster.served("current", 2)
+    await cluster.stop("current")
+    await cluster.restore(file)
+    await cluster.start("lagging")
+    await until(lambda: "may lag" in cluster.problems())
+    assert (await cluster.command("head", "publisher", "confirm")).exit_code == 0
+    assert (await cluster.publish(model(1, 2))).version == 2
 
-        await cluster.start("current")
-        await until(lambda: all("signed 2 times" in cluster.problems(name) for name in ("head", "current")))
-        assert "the backup of 20" in cluster.problems()
-        assert "two heads" not in cluster.problems()
-        assert "old backup" in cluster.problems("current")
-        await cluster.publish(model(1, 3))
-        for name in cluster.nodes:
-            assert await cluster.served(name, 3) == model(1, 3)
+    await cluster.start("current")
+    await until(lambda: all("signed 2 times" in cluster.problems(name) for name in ("head", "current")))
+    assert "the backup of 20" in cluster.problems()
+    assert "two heads" not in cluster.problems()
+    assert "old backup" in cluster.problems("current")
+    await cluster.publish(model(1, 3))
+    for name in cluster.nodes:
+        assert await cluster.served(name, 3) == model(1, 3)
 
 
 async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(root, monkeypatch):
@@ -138,29 +137,28 @@ async def test_the_head_of_a_sharded_stream_downloads_no_copy(root):
 
 
 @pytest.mark.extended
-async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_it_missed(root, monkeypatch):
-    async with Cluster(root) as cluster:
-        await cluster.join("trainer")
-        await cluster.join("host")
-        far = await cluster.join("far")
-        await cluster.served("far", (await cluster.publish_sharded(model(1))).version)
-        await cluster.stop("far")
-        for step in (1, 2, 3):
-            await cluster.served("host", (await cluster.publish_sharded(model(1, step))).version)
-        await cluster.restore(await cluster.backup())
-        run, head = SwarmDriver._run_effect, cluster.head.config.node.listen
+async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_it_missed(cluster, monkeypatch):
+    await cluster.join("trainer")
+    await cluster.join("host")
+    far = await cluster.join("far")
+    await cluster.served("far", (await cluster.publish_sharded(model(1))).version)
+    await cluster.stop("far")
+    for step in (1, 2, 3):
+        await cluster.served("host", (await cluster.publish_sharded(model(1, step))).version)
+    await cluster.restore(await cluster.backup())
+    run, head = SwarmDriver._run_effect, cluster.head.config.node.listen
 
-        def isolate(driver, effect):
-            is_far = driver.node == far.driver.node
-            if not isinstance(effect, Dial) or (
-                effect.address == head if is_far else effect.address != far.config.node.listen
-            ):
-                run(driver, effect)
+    def isolate(driver, effect):
+        is_far = driver.node == far.driver.node
+        if not isinstance(effect, Dial) or (
+            effect.address == head if is_far else effect.address != far.config.node.listen
+        ):
+            run(driver, effect)
 
-        monkeypatch.setattr(SwarmDriver, "_run_effect", isolate)
-        far = await cluster.start("far")
-        assert await cluster.served("far", 4) == model(1, 3)
-        assert {each.version for each in far.driver.view.complete(STREAM) if each.kind is Route.STEP} >= {2, 3, 4}
+    monkeypatch.setattr(SwarmDriver, "_run_effect", isolate)
+    far = await cluster.start("far")
+    assert await cluster.served("far", 4) == model(1, 3)
+    assert {each.version for each in far.driver.view.complete(STREAM) if each.kind is Route.STEP} >= {2, 3, 4}
 
 
 @pytest.mark.extended_after(1)
@@ -212,38 +210,36 @@ async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_mani
 
 
 @pytest.mark.extended
-async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after_the_backup(root):
-    async with Cluster(root) as cluster:
-        await cluster.join("host")
-        await cluster.publish(model(1))
-        file = await cluster.backup()
-        assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
-        await cluster.freed("head")
-        for step in (1, 2):
-            await cluster.served("host", (await cluster.publish(model(1, step))).version)
+async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after_the_backup(cluster):
+    await cluster.join("host")
+    await cluster.publish(model(1))
+    file = await cluster.backup()
+    assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+    await cluster.freed("head")
+    for step in (1, 2):
+        await cluster.served("host", (await cluster.publish(model(1, step))).version)
 
-        await cluster.restore(file)
-        await asyncio.to_thread(cluster.client().rollback, STREAM, 2)
-        assert await cluster.served("host", 4) == model(1, 1)
-        await cluster.restore(file)
-        assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
-        await until(lambda: not cluster.of_stream("host"))
+    await cluster.restore(file)
+    await asyncio.to_thread(cluster.client().rollback, STREAM, 2)
+    assert await cluster.served("host", 4) == model(1, 1)
+    await cluster.restore(file)
+    assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+    await until(lambda: not cluster.of_stream("host"))
 
 
 @pytest.mark.extended
-async def test_an_ordinary_publish_is_a_step_after_a_sharded_one_and_after_its_rollback(root):
-    async with Cluster(root) as cluster:
-        await cluster.join("trainer")
-        host = await cluster.join("host")
-        head = cluster.head
-        for rolls_back in (False, True):
-            for step in range(2):
-                await cluster.served("host", version := (await cluster.publish_sharded(model(1, step))).version)
-            await until(lambda: not head.node.replicas[STREAM].slots.slots())
-            await until(lambda: head.driver.swarm.gossip.nodes[host.driver.node].heads)
-            if rolls_back:
-                await head.node.service.history.rollback(STREAM, version - 1, "")
-            version = (await cluster.publish(model(1, 2))).version
-            assert await cluster.served("host", version) == model(1, 2)
-            assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == version]
-            await until(lambda: head.node.service.status(STREAM).state == "current")
+async def test_an_ordinary_publish_is_a_step_after_a_sharded_one_and_after_its_rollback(cluster):
+    await cluster.join("trainer")
+    host = await cluster.join("host")
+    head = cluster.head
+    for rolls_back in (False, True):
+        for step in range(2):
+            await cluster.served("host", version := (await cluster.publish_sharded(model(1, step))).version)
+        await until(lambda: not head.node.replicas[STREAM].slots.slots())
+        await until(lambda: head.driver.swarm.gossip.nodes[host.driver.node].heads)
+        if rolls_back:
+            await head.node.service.history.rollback(STREAM, version - 1, "")
+        version = (await cluster.publish(model(1, 2))).version
+        assert await cluster.served("host", version) == model(1, 2)
+        assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == version]
+        await until(lambda: head.node.service.status(STREAM).state == "current")

@@ -22,7 +22,6 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.serve import main as serve_main
 from patchswarm.daemon.telemetry import logs
 from patchswarm.storage.files import Files
@@ -250,7 +249,7 @@ async def test_a_start_that_takes_too_long_names_the_limit_and_a_misspelled_stre
 
 async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, root, common):
     other = make_head(root / "other")
-    foreign = enrollment.invite(other.home, other.identity, other.config, ttl_s=600)
+    foreign = other.invite()
     for more, code, said in [
         ([], Exit.HOME, "has not joined"),
         (["--join", foreign], Exit.USAGE, "--site"),

@@ -20,7 +20,6 @@ from patchswarm.daemon.client.errors import UnknownStreamError, UnknownVersionEr
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.gateway.update.follower import Follower, Target
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import PUBLISHER_KEY
 from patchswarm.daemon.pki.publish_right import PublishRight
 from patchswarm.daemon.serve import main as serve_main
@@ -31,7 +30,7 @@ from patchswarm.daemon.telemetry import logs, timeline
 
 @pytest.fixture
 def token(head):
-    return enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1, publish="qwen")
+    return head.invite(uses=1, publish="qwen")
 
 
 async def joined(token, root):
@@ -83,7 +82,7 @@ async def test_serve_refuses_the_token_and_a_home_without_a_replica(head, token,
 async def test_serve_joins_again_if_a_cleaner_has_been_at_its_home(head, root, monkeypatch, lost):
     monkeypatch.setattr(serve_main, "run", Mock())
     monkeypatch.setattr(logs, "configure", Mock())
-    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=2)
+    token = head.invite(uses=2)
     home, config = await joined(token, root)
     async with Single(home, config).running():
         (home.root / lost).unlink()

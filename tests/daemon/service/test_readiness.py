@@ -5,7 +5,7 @@ import re
 import time
 
 import pytest
-from daemon.single import member_of
+from daemon.single import each_step, member_of
 from support.streams import model, write_tree
 from support.timing import MS, until
 
@@ -39,6 +39,7 @@ async def test_an_empty_stream_counts_only_when_named(head, member, root):
             await client.ready("Qwen/Qwen3-8B")
 
 
+@each_step
 async def test_a_probe_tolerates_the_lag_that_it_names(head, member, root, monkeypatch):
     for step in range(4):
         await head.publish("qwen", write_tree(root / str(step), model(1, step)))

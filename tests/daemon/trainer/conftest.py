@@ -20,6 +20,13 @@ def publisher(head, staging):
 
 
 @pytest.fixture
+def base(tmp_path):
+    from support.trainers.hf_models import save_base  # imports torch
+
+    return save_base(tmp_path / "base")
+
+
+@pytest.fixture
 def environment(head, staging):
     return os.environ | {
         "PATCHSWARM_SOCKET": str(head.socket),

@@ -18,11 +18,6 @@ QUERY = "model.layers.0.self_attn.q_proj.weight"
 
 
 @pytest.fixture
-def base(tmp_path):
-    return save_base(tmp_path / "base")
-
-
-@pytest.fixture
 def warnings():
     exporter = ModelExporter()
     return lambda model: " ".join(exporter.export(model).warnings)

@@ -23,11 +23,6 @@ from patchswarm.daemon.trainer.export.model_export import ModelExporter
 from patchswarm.daemon.trainer.export.side_files import matching_config
 
 
-@pytest.fixture
-def base(tmp_path):
-    return save_base(tmp_path / "base")
-
-
 def document(path):
     return json.loads(path.read_text())
 

@@ -6,7 +6,7 @@ import shutil
 import pytest
 from support.daemons.local_service import STREAM
 from support.daemons.trainer_head import tensors_of
-from support.trainers.hf_models import edit_weights, load, save_base, save_bf16, step, tokenizer, torch, transformers
+from support.trainers.hf_models import edit_weights, load, save_bf16, step, tokenizer, torch, transformers
 
 from patchswarm import Publisher
 from patchswarm.daemon.errors import BadInputError
@@ -14,11 +14,6 @@ from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError
 from patchswarm.daemon.trainer.quantization.block_fp8 import dequantize, quantize
 
 MTP = "mtp.layers.0.mlp.up_proj.weight"
-
-
-@pytest.fixture
-def base(tmp_path):
-    return save_base(tmp_path / "base")
 
 
 @pytest.fixture

@@ -10,16 +10,10 @@ import tarfile
 import numpy as np
 import pytest
 from support import checkpoints
-from support.daemons.homes import STREAM, Cluster
+from support.daemons.homes import STREAM
 from support.released import FIRST, SECOND, released_command
 from support.streams import model, read_tree
 from support.trainers.slime_fleet import Trainer
-
-
-@pytest.fixture
-async def cluster(root):
-    async with Cluster(root) as running:
-        yield running
 
 
 async def watched(cluster, *steps, ahead=0, **options):

@@ -2,16 +2,10 @@
 
 import pytest
 from msgspec import structs
-from support.protocol.swarm_world import World
 from support.protocol.versions import body, header
 
 from patchswarm.protocol.swarm.effects import RouteReady
 from patchswarm.protocol.wire.manifest import Route
-
-
-@pytest.fixture
-def world():
-    return World()
 
 
 def skip_to(world, head, start, target, chunks):

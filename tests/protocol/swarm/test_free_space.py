@@ -1,8 +1,5 @@
 """Space for the whole download is reserved before the first request. Without space, nothing is requested."""
 
-import pytest
-from support.protocol.swarm_world import World
-
 
 class Disk:
     """A disk of limited size that records the reservations made."""
@@ -19,11 +16,6 @@ class Disk:
         if fits:
             self.aside[stream] = size
         return fits
-
-
-@pytest.fixture
-def world():
-    return World()
 
 
 def watched(world, disk):

@@ -4,16 +4,10 @@ from dataclasses import replace
 
 import pytest
 from msgspec import structs
-from support.protocol.swarm_world import World
 
 from patchswarm.protocol.swarm import mirror_fallback
 
 STREAM = "qwen"
-
-
-@pytest.fixture
-def world():
-    return World()
 
 
 def taught(member, head, *versions):

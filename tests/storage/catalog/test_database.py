@@ -15,13 +15,6 @@ ITEMS = [(kind, digest(b"%d" % kind), b"data %d" % kind) for kind in ObjectKind]
 M1, M2 = digest(b"m1"), digest(b"m2")
 
 
-@pytest.fixture
-def catalog(tmp_path):
-    made = Catalog(tmp_path / "home" / "catalog.sqlite")
-    yield made
-    made.close()
-
-
 def reopened(catalog):
     catalog.close()
     return Catalog(catalog.path)

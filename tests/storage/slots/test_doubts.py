@@ -1,18 +1,7 @@
 """The doubts of a stream are bounded and durable, and none is lost."""
 
-import contextlib
-
-import pytest
-
-from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.slots.doubts import MAX_DOUBTS, DoubtLog
-
-
-@pytest.fixture
-def catalog(tmp_path):
-    with contextlib.closing(Catalog(tmp_path / "catalog.sqlite")) as opened:
-        yield opened
 
 
 def test_a_doubt_covers_its_range_for_readers_that_do_not_name_it(catalog):

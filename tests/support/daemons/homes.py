@@ -18,7 +18,6 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import WATCH
-from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.trainer.sharded.publisher import _choose_mode
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
@@ -181,7 +180,3 @@ class Cluster:
         node, gossip = self.nodes[name].node, self.head.driver.swarm.gossip
         await until(lambda: node.service.lifecycle._freed.get(STREAM) == gossip.deleted.get(STREAM))
         await until(lambda: not self.of_stream(name))
-
-
-def invite(head, **options):
-    return enrollment.invite(head.home, head.identity, head.config, ttl_s=600, **options)
