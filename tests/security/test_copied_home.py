@@ -31,7 +31,7 @@ async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so
             assert "from a copy of its home: neither publishes" in said(node)
             with pytest.raises(RefusedError, match="delete its home"):
                 await node.publish("qwen", next(checkpoints))
-        assert member.node.replicas["qwen"].current().version == 1
+        assert member.node.replicas["qwen"].newest().version == 1
 
 
 @pytest.mark.parametrize(("serial", "stands_by"), [(9002, True), (8000, False)])

@@ -150,7 +150,7 @@ async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, checkpoi
             again.driver.publish(kind, data)
         await again.committed("qwen", 2)
         await asyncio.sleep(0)
-        assert again.node.replicas["qwen"].current().version == 2
+        assert again.node.replicas["qwen"].newest().version == 2
         assert again.catalog.mark("qwen").version == 2
 
 

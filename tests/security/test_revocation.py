@@ -53,7 +53,7 @@ async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, che
     assert thief.driver.node not in head.driver.swarm.gossip.lively(), "no roster counts on it"
     await head.publish("qwen", next(checkpoints))
     await honest.committed("qwen", 2)
-    assert thief.node.replicas["qwen"].current().version == 1
+    assert thief.node.replicas["qwen"].newest().version == 1
     assert not linked(head, thief)
 
 

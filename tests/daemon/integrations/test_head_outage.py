@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from daemon.nodes import free_port
+from daemon.single import head_of
 from safetensors.numpy import save_file
 from support.daemons.trainer_head import tensors_of
 from support.timing import MS, until
@@ -46,11 +47,12 @@ def add(head, name, **options):
 
 
 @pytest.fixture
-def head(head, monkeypatch):
+async def head(root, monkeypatch):
     monkeypatch.setattr(outage, "PAUSE_S", 100 * MS)
     monkeypatch.setattr(outage, "_HOOK_RETRY_S", 60.0)
-    monkeypatch.setenv("PATCHSWARM_SOCKET", str(head.socket))
-    return head
+    async with head_of(root, min_interval_s=0.0) as running:
+        monkeypatch.setenv("PATCHSWARM_SOCKET", str(running.socket))
+        yield running
 
 
 def begin(function, *arguments, **options):

@@ -46,7 +46,7 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
     rate, reached_while_behind = 16 * MB, set()
     for number in range(2, 60):
         await head.publish(STREAM, checkpoint(tmp_path, number))
-        if (reached := member.node.replicas[STREAM].current().version) < number - 1:
+        if (reached := member.node.replicas[STREAM].newest().version) < number - 1:
             reached_while_behind.add(reached)
         else:  # slow the link down until it is slower than this machine's publishes
             rate = rate * 2 // 3

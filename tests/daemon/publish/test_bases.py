@@ -5,6 +5,7 @@ import os
 import shutil
 
 import pytest
+from daemon.single import EACH_STEP
 from support.daemons.homes import STREAM, Cluster
 from support.streams import model, write_tree
 from support.timing import MS, until
@@ -18,7 +19,7 @@ from patchswarm.storage.patch.replay import Replay
 @pytest.fixture
 async def cluster(root, request, monkeypatch):
     monkeypatch.setattr(snapshots, "_BASE_CHECK_S", 50 * MS)
-    async with Cluster(root, storage={"slots": getattr(request, "param", 1)}) as running:
+    async with Cluster(root, storage=getattr(request, "param", {})) as running:
         await asyncio.to_thread(running.client().publish, write_tree(root / "base", model(1)), stream=STREAM, base=True)
         yield running
 
@@ -32,7 +33,7 @@ async def rolled_back(cluster, version):
 
 
 @pytest.mark.extended_after(1)
-@pytest.mark.parametrize("cluster", [1, 2], indirect=True)
+@pytest.mark.parametrize("cluster", [{}, EACH_STEP], indirect=True)
 @pytest.mark.parametrize("lose", [shutil.rmtree, lambda base: write_tree(base, model(2))], ids=["deleted", "replaced"])
 async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
     lose(root / "base")

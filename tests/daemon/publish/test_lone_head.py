@@ -101,7 +101,6 @@ async def test_without_the_log_as_well_it_publishes_nothing_under_a_number_that_
         home, config = head.home, head.config
     lose(home)
     log_path(home.catalog).unlink()
-    shutil.rmtree(config.storage.slot_dir / STREAM / ".twin-1", ignore_errors=True)
     (config.storage.slot_dir / ".patchswarm-home").unlink()
     async with restarted(home, config) as again:
         again.node.replica(STREAM)

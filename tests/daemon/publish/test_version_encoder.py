@@ -96,7 +96,7 @@ async def test_a_registered_base_sends_nothing(head, root):
     await until(lambda: not held(head))
 
 
-@pytest.mark.parametrize("damaged", ["parent", "spare"])
+@pytest.mark.parametrize(("damaged", "chosen_storage"), [("parent", {}), ("parent", EACH_STEP), ("spare", EACH_STEP)])
 @pytest.mark.usefixtures("silent_damage")
 async def test_a_flipped_bit_on_the_head_is_published_exactly(head, root, damaged):
     async with member_of(head, root) as member:
@@ -107,7 +107,8 @@ async def test_a_flipped_bit_on_the_head_is_published_exactly(head, root, damage
         (slot,) = [slot for slot in slots if slot.twin is (damaged == "spare")]
         flip(slot.path / "model-00001.safetensors")
         made = await publish(head, root, 1)
-        there = await member.settled(STREAM, 2)
+        there = await member.committed(STREAM, 2)
+        await member.settled(STREAM, 2)
         assert read_tree(there.path) == read_tree(made.slot.path)
         assert member.node.replicas[STREAM].failures.last is None
 
@@ -130,6 +131,7 @@ class Gate:
         await until(self.reached.is_set)
 
 
+@each_step
 async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, root):
     async with member_of(head, root) as member:
         first = await publish(head, root, 0)

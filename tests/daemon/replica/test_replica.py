@@ -188,6 +188,7 @@ async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, mem
 @pytest.mark.virtual_clock
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("removed", ["*", "v*"])
+@each_step
 async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, root, removed):
     await travels(head, member, root, 0)
     for each in (head, member):

@@ -6,7 +6,7 @@ import threading
 from functools import partial
 
 import pytest
-from daemon.single import head_of, member_of
+from daemon.single import EACH_STEP, head_of, member_of
 from support.checkpoints import files_of, model, write
 from support.timing import PATIENCE_S, until
 
@@ -32,7 +32,7 @@ def held_up(slots, monkeypatch):
 
 
 async def test_a_requested_verification_reports_progress_only_while_it_runs(root, tmp_path, monkeypatch):
-    async with head_of(root, verify_every_s=3600) as head:
+    async with head_of(root, verify_every_s=3600, **EACH_STEP) as head:
         await head.publish(STREAM, write(tmp_path / "1", model()))
         slot, service = await head.settled(STREAM, 1), head.node.service
         assert service.status(STREAM).progress is None
@@ -89,7 +89,7 @@ async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root,
         async with member_of(head, root) as member:
             slot = await member.settled(STREAM, 1)
             checks = await member.node.service.verify(STREAM, repair=True)
-            assert [check.bad for check in checks] == [0, 0], "and all is mapped now"
+            assert [check.bad for check in checks] == [0], "and all is mapped now"
             harmed(slot, harm)
             assert await repaired(member, directory)
 

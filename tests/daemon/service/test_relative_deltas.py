@@ -258,7 +258,7 @@ async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypa
         await fleet.step()
         last, _, _ = await mapped(fleet, 1)
         await fleet.step()
-        patch = fleet.member.driver.view.patches[fleet.replica.pending.steps[-1].attempt]
+        patch = fleet.host.driver.view.patches[fleet.replica.pending.steps[-1].attempt]
         await until(lambda: not fleet.replica.steps.ahead.lacks(patch))
         monkeypatch.setattr(relative_steps, "decode_steps", None)
         check(fleet, (await mapped(fleet, 1))[0], 1, 2)  # a slower rank still finds it
