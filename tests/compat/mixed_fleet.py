@@ -6,7 +6,7 @@ import sys
 
 import aiohttp
 import numpy as np
-from daemon.conftest import WAIT_S, configure
+from daemon.conftest import WAIT_S
 from daemon.sharded.conftest import tensors
 from local_fleet import Node, clean_environment
 from support.checkpoints import model, stepped, write
@@ -16,14 +16,9 @@ CURRENT = (sys.executable, "-P", "-m", "patchswarm.daemon")
 
 
 def add(fleet, name, program, token=None, **settings):
-    node = fleet.nodes[name] = Node(fleet.root, name, f"region/{name}")
+    node = Node(fleet.root, name, f"region/{name}")
     node.use(program)
-    if name == "head":
-        node.init()
-    else:
-        node.join(token or fleet.head.invite())
-    configure(node, **settings)
-    return node
+    return fleet.enrol(node, token=token, config=settings)
 
 
 def switch(node, program):

@@ -7,7 +7,6 @@ import subprocess
 import msgspec
 import pytest
 from compat.mixed_fleet import CURRENT, add, switch
-from daemon.conftest import configure
 from golden.protocol_examples import EXAMPLES, LAYOUT
 from support.checkpoints import files_of
 from support.released import RELEASES, released_command, released_python
@@ -67,7 +66,7 @@ def test_an_upgraded_head_signs_sums_and_a_released_host_relays_them(fleet, tmp_
     (head := add(fleet, "head", released)).start()
     add(fleet, "relay", released).start()
     fleet.publish(folders[0], "qwen")
-    configure(head, stream={"qwen": {"bands": 1}})
+    head.configure({"stream.qwen": {"bands": 1}})
     switch(head, CURRENT)
     for folder in folders[1:]:
         fleet.publish(folder, "qwen")

@@ -2,7 +2,7 @@
 
 import pytest
 from compat.mixed_fleet import CURRENT, add, switch
-from daemon.conftest import WAIT_S, configure
+from daemon.conftest import WAIT_S
 from local_fleet import Node
 from support.daemons.on_demand import Run, add_host
 from support.released import FOURTH, RELEASES, THIRD, released_command
@@ -17,7 +17,8 @@ def test_a_release_without_that_mode_opens_a_home_with_pending_steps_and_never_g
     assert run.files(host).pending_steps == 3
     host.stop()
     fleet.head.stop()
-    configure(host, storage={"rebuild": None})
+    config = host.home / "config.toml"
+    config.write_text("".join(line for line in config.read_text().splitlines(True) if "rebuild" not in line))
     host.use(released_command(THIRD))
     host.start()
     assert host.client.wait("qwen", 0, WAIT_S).version == 4
@@ -51,7 +52,7 @@ def test_a_released_host_joins_through_an_on_demand_host_by_its_snapshot_and_pat
     late = fleet.nodes["late"] = Node(fleet.root, "late", "eu-west/b")
     late.use(released_command(release))
     late.join(fleet.head.invite())
-    configure(late, node={"seeds": [host.address]})
+    late.configure({"node": {"seeds": [host.address]}})
     fleet.head.stop()
     late.start()
     fleet.check(late, "qwen", 3, run.truth[3])

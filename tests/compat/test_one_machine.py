@@ -5,7 +5,6 @@ import subprocess
 
 import pytest
 from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch, until_status
-from daemon.conftest import configure
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.sharded.conftest import tensors
@@ -36,7 +35,7 @@ async def test_a_released_home_trainer_pull_and_gateway(site, root, tmp_path):
             return answer.headers.get("X-Weight-Version") == str(version)
 
         publish(next(steps))
-        configure(head, storage={"rebuild": "on_demand"})
+        head.configure({"storage": {"rebuild": "on_demand"}})
         switch(head, CURRENT)
         _, folder = leave_behind()
         pull = [*released_command(THIRD), "pull", "--stream", "qwen", "--out", root / "pulled", "--socket", socket]

@@ -73,7 +73,7 @@ def test_every_node_serves_every_version_throughout_a_rolling_upgrade(fleet, tmp
 def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
     steps = checkpoints(tmp_path)
     with Fleet(root) as fleet:
-        head = add(fleet, "head", CURRENT, storage={"slots": 1}, stream={"qwen": {"bands": 1}})
+        head = add(fleet, "head", CURRENT, storage={"slots": 1}, **{"stream.qwen": {"bands": 1}})
         head.start()
         hosts = [add(fleet, release, released_command(release)) for release in RELEASES]
         for host in hosts:

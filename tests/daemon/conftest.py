@@ -14,26 +14,11 @@ from support.checkpoints import files_of
 from support.daemons.homes import Cluster
 from support.timing import PATIENCE_S, wait_until
 
-from patchswarm.daemon.config import schema
-from patchswarm.daemon.config.home import Home
-
 WAIT_S = PATIENCE_S
-
-
-def configure(node, **sections):
-    """Change keys of these sections in a node's config.toml. None restores a default."""
-    schema.change(Home.at(node.home), sections)
 
 
 class Fleet(LocalFleet):
     """A fleet whose every version is compared on every node."""
-
-    def add(self, name, site, *, start=True, **sections):
-        """Enrol a rollout node, `configure` it, and start its daemon."""
-        configure(node := super().add(name, site, start=False), **sections)
-        if start:
-            node.start()
-        return node
 
     def publish(self, directory, stream, *arguments, on=None):
         """Publish on the head, wait until `on` (all running nodes) have it, compare every file; what `publish` said."""

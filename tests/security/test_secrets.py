@@ -4,7 +4,6 @@ import base64
 import stat
 from pathlib import Path
 
-from daemon.conftest import configure
 from daemon.nodes import make_head
 from local_fleet import LocalFleet, Node
 from support.checkpoints import model, write
@@ -65,7 +64,7 @@ def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_p
             node.daemon = ("env", *node.daemon)  # a real start: a forked process has its server's title
         head, member = fleet.nodes.values()
         head.init()
-        configure(head, log={"level": "debug"})
+        head.configure({"log": {"level": "debug"}})
         head.start()
         member.join(token := head.invite())
         member.start()

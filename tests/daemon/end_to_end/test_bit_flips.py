@@ -64,7 +64,7 @@ def test_verify_without_repair_tells_of_the_damage_and_the_daemon_mends_it(fleet
 
 def test_a_damaged_spare_does_not_become_a_version_when_all_is_verified_first(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
-    node = fleet.add("node", "eu-west/b", storage={"verify": "full"})
+    node = fleet.add("node", "eu-west/b", config={"storage": {"verify": "full"}})
     fleet.publish(write(tmp_path / "1", tensors), stream)
     for number in range(2, 4):
         flip(twin_of(node, stream, number - 1) / "model.safetensors", -1000)
@@ -115,7 +115,7 @@ def test_with_every_slot_leased_steps_gather_and_are_taken_in_one_go(fleet, stre
 
 def test_one_slot_changes_in_place(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
-    node = fleet.add("node", "eu-west/b", storage={"slots": 1})
+    node = fleet.add("node", "eu-west/b", config={"storage": {"slots": 1}})
     for number in range(1, 4):
         fleet.publish(write(tmp_path / str(number), tensors), stream)
         assert list(slots_of(node, stream)) == [f"v{number}"]

@@ -9,7 +9,7 @@ from support.timing import wait_until
 def test_a_joiner_without_the_base_takes_blocks_of_several_peers(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
     base = write(tmp_path / "base", tensors, side={"big.bin": random.bytes(24 << 20)})
-    fleet.add("holder", "eu-west/b", stream={stream: {"base": str(base)}})
+    fleet.add("holder", "eu-west/b", config={f"stream.{stream}": {"base": str(base)}})
     fleet.publish(base, stream, "--base")
     late = fleet.add("late", "eu-west/b")
     fleet.check(late, stream, 1, files_of(base))

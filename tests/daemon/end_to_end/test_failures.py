@@ -61,7 +61,7 @@ def test_a_node_that_goes_down_while_it_fetches_finishes_after_its_restart(own_f
 
 def test_a_node_killed_in_the_middle_of_a_fetch_goes_on_from_there(own_fleet, stream, tmp_path, random):
     fleet = own_fleet
-    node = fleet.add("node", "eu-west/b", limits={"download": "64Mbit/s"})
+    node = fleet.add("node", "eu-west/b", config={"limits": {"download": "64Mbit/s"}})
     directory = write(tmp_path / "1", model(), side={"big.bin": random.bytes(40 << 20)})
     full = fleet.head.publish(directory, stream)
     first = progress_of(node, stream, at_least_bytes=8 << 20)
@@ -89,7 +89,7 @@ def test_a_local_base_saves_the_first_transfer(own_fleet, stream, tmp_path, rand
     fleet = own_fleet
     tensors = model()
     base = write(tmp_path / "base", tensors)
-    node = fleet.add("node", "eu-west/b", stream={stream: {"base": str(base)}})
+    node = fleet.add("node", "eu-west/b", config={f"stream.{stream}": {"base": str(base)}})
     full = fleet.publish(base, stream)
     assert size_of(node.home / "chunks") < full["patch_bytes"] / 10
     fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
@@ -100,7 +100,7 @@ def test_bytes_registered_as_base_are_not_sent(own_fleet, stream, tmp_path, rand
     fleet = own_fleet
     tensors = model()
     base = write(tmp_path / "base", tensors)
-    fleet.add("node", "eu-west/b", stream={stream: {"base": str(base)}})
+    fleet.add("node", "eu-west/b", config={f"stream.{stream}": {"base": str(base)}})
     registered = fleet.publish(base, stream, "--base")
     assert registered["version"] == 1
     assert registered["patch_bytes"] == 0

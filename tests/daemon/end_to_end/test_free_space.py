@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from daemon.conftest import configure
 from daemon.single import short_path
 from local_fleet import COMMAND, CommandError, Node, clean_environment
 from support.checkpoints import files_of, model, stepped, tensor, write
@@ -66,7 +65,7 @@ def test_a_model_that_will_not_fit_is_told_before_anything_is_made(tmp_path):
 def test_a_full_slot_dir_keeps_the_old_version_served_and_goes_on_by_itself(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
     with tmpfs(tmp_path / "ram", 24) as ram:
-        node = fleet.add("node", "eu-west/b", storage={"slot_dir": str(ram)})
+        node = fleet.add("node", "eu-west/b", config={"storage": {"slot_dir": str(ram)}})
         first = write(tmp_path / "1", tensors)
         fleet.publish(first, stream)
         wait_until(lambda: any(path.name.startswith(".twin") for path in (ram / stream).iterdir()))
@@ -123,7 +122,7 @@ def test_a_version_that_no_slot_has_room_for_is_not_even_fetched(own_fleet, stre
     fleet = own_fleet
     node = fleet.add("node", "eu-west/b", start=False)
     with tmpfs(tmp_path / "ram", 24) as ram:
-        configure(node, storage={"slot_dir": str(ram)})
+        node.configure({"storage": {"slot_dir": str(ram)}})
         ballast = ram / "ballast"
         ballast.write_bytes(bytes(16 << 20))
         node.start()
@@ -138,7 +137,7 @@ def test_a_version_that_no_slot_has_room_for_is_not_even_fetched(own_fleet, stre
 
 def test_steps_on_a_slow_disk_gather_and_are_applied_in_one_go(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
-    node = fleet.add("node", "eu-west/b", storage={"min_interval_s": 8000 * MS})
+    node = fleet.add("node", "eu-west/b", config={"storage": {"min_interval_s": 8000 * MS}})
     for number in range(1, 5):
         directory = write(tmp_path / str(number), tensors)
         fleet.publish(directory, stream, on=[fleet.head] if number > 1 else None)
@@ -163,7 +162,7 @@ def test_an_emptied_slot_dir_is_said_and_filled_again(own_fleet, stream, tmp_pat
 def test_another_homes_slot_dir_is_refused_in_one_line(own_fleet, stream, tmp_path):
     fleet = own_fleet
     node = fleet.add("node", "eu-west/b", start=False)
-    configure(node, storage={"slot_dir": str(fleet.head.home / "slots")})
+    node.configure({"storage": {"slot_dir": str(fleet.head.home / "slots")}})
     with pytest.raises(CommandError, match=r"slots.*another home"):
         node.start()
 
@@ -191,7 +190,7 @@ def test_a_damaged_catalog_is_made_anew_and_nothing_is_lost(own_fleet, stream, t
 def test_a_full_home_still_gives_leases_and_deltas_and_names_the_cause(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
     node = fleet.add("node", "eu-west/b", start=False)
-    configure(node, storage={"slot_dir": str(tmp_path / "slots")})
+    node.configure({"storage": {"slot_dir": str(tmp_path / "slots")}})
     shutil.move(node.home, tmp_path / "home")
     with tmpfs(node.home, 48):
         shutil.copytree(tmp_path / "home", node.home, dirs_exist_ok=True)
@@ -238,8 +237,8 @@ def test_a_head_and_a_host_with_the_documented_disk_outlast_it(stream, tmp_path,
             stack.callback(node.kill)
         stack.callback(RamFolder(head.home / "slots" / stream).free)
         head.init()
-        configure(
-            head, storage={"baseline": baseline}, mirror={"url": f"file://{tmp_path}"} if baseline != "auto" else {}
+        head.configure(
+            {"storage": {"baseline": baseline}, "mirror": {"url": f"file://{tmp_path}"} if baseline != "auto" else {}}
         )
         head.start()
         for version in range(1, 31):

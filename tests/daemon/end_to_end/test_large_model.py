@@ -6,7 +6,6 @@ import shutil
 import numpy as np
 import pytest
 from blake3 import blake3
-from daemon.conftest import configure
 
 ELEMENTS = 2**31 + 12_345
 BYTES = 2 * ELEMENTS
@@ -40,8 +39,8 @@ def test_counts_and_offsets_over_32_bits_go_through_publish_transfer_and_rebuild
         pytest.skip(f"needs {5 * BYTES >> 30} GiB free")
     node = fleet.add("node", "eu-west/b", start=False)
     fleet.head.stop()
-    configure(fleet.head, storage={"slots": 1})  # which makes two on the head
-    configure(node, storage={"slots": 1})
+    fleet.head.configure({"storage": {"slots": 1}})  # which makes two on the head
+    node.configure({"storage": {"slots": 1}})
     fleet.head.start()
     node.start()
     directory = tmp_path / "trainer"

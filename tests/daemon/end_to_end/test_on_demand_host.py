@@ -6,7 +6,7 @@ import shutil
 import subprocess
 
 import pytest
-from daemon.conftest import WAIT_S, configure, fleet_of
+from daemon.conftest import WAIT_S, fleet_of
 from support.checkpoints import files_of, weights
 from support.daemons.on_demand import Run, add_host
 from support.timing import wait_until
@@ -107,7 +107,7 @@ def test_pending_steps_survive_a_kill_and_a_change_of_the_setting_without_the_ne
     run.step(host, count=2)
     assert run.files(host) is None
     host.stop()
-    configure(host, storage={"rebuild": "on_demand"})
+    host.configure({"storage": {"rebuild": "on_demand"}})
     host.start()
     run.step(host, count=4)
     assert (run.files(host).pending_steps, len(run.weights(host))) == (4, 1)
@@ -117,7 +117,7 @@ def test_pending_steps_survive_a_kill_and_a_change_of_the_setting_without_the_ne
     assert host.client.status(run.stream).current.version == 6
     run.check(host, 4, asked=4)
     host.kill()
-    configure(host, storage={"rebuild": "each_step"})
+    host.configure({"storage": {"rebuild": "each_step"}})
     host.start()
     run.check(host, 6)
 
@@ -128,7 +128,7 @@ def test_a_joiner_copies_an_old_slot_and_its_pending_steps_without_a_rebuild(own
     host = add_host(fleet, "host")
     run.step(host, count=4)  # the host then keeps no snapshot
     late = fleet.add("late", "eu-west/b", start=False)
-    configure(late, node={"seeds": [host.address]})
+    late.configure({"node": {"seeds": [host.address]}})
     fleet.head.stop()
     late.start()
     assert late.client.wait(run.stream, 4, WAIT_S)

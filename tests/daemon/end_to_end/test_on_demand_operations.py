@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from daemon.conftest import WAIT_S, configure
+from daemon.conftest import WAIT_S
 from local_fleet import CommandError
 from support.checkpoints import files_of, model, write
 from support.daemons.on_demand import Run, add_host
@@ -44,10 +44,10 @@ def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp
     wait_until(lambda: said(head, "mirrored"))
     host = run.fleet.add("host", "eu-west/b", start=False)
     set_mirror(host, url)
-    configure(host, storage={"rebuild": "on_demand", "slots": 1, "retain_versions": 1})
-    configure(host, node={"listen": ""})
+    host.configure({"storage": {"rebuild": "on_demand", "slots": 1, "retain_versions": 1}})
+    host.configure({"node": {"listen": ""}})
     head.stop()
-    configure(head, node={"listen": ""})
+    head.configure({"node": {"listen": ""}})
     head.start()
     wait_until(lambda: said(head, "mirrored")[-1]["version"] == 2)
     host.start()
@@ -102,7 +102,7 @@ def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_
     head, heir = run.fleet.head, add_host(run.fleet, "heir")
     run.step(heir, count=4)
     head.stop()
-    configure(head, limits={"upload": "20kB/s"})
+    head.configure({"limits": {"upload": "20kB/s"}})
     head.start()
     head.publish(write(tmp_path / "unrelated", model(seed=9)), run.stream, "--base")
     wait_until(lambda: heir.client.status(run.stream).progress)
@@ -131,11 +131,11 @@ def test_pending_steps_count_as_a_copy_and_the_last_one_is_guarded(run, tmp_path
     refuses("leave")
     last.stop()
     refuses("leave")
-    configure(last, streams={"follow": ["other"]})
+    last.configure({"streams": {"follow": ["other"]}})
     last.start()
     refuses("stream", "free", run.stream)
     last.stop()
-    configure(last, streams={"follow": None})
+    last.configure({"streams": {"follow": ["*"]}})
     last.start()
     run.check(last, 4)
     last.client.pull(run.stream, tmp_path / "pinned", 3)

@@ -1,7 +1,6 @@
 """Skips and full transitions are made in the background, so that late joiners get in cheaply."""
 
 import pytest
-from daemon.conftest import configure
 from support.checkpoints import files_of, model, stepped, write
 from support.logs import said
 from support.timing import wait_until
@@ -11,7 +10,7 @@ pytestmark = pytest.mark.extended
 
 def configured(node, stream, **keys):
     """Set keys of a stream's table, and restart the node."""
-    configure(node, stream={stream: keys})
+    node.configure({f"stream.{stream}": keys})
     if node.running:
         node.stop()
     node.start()

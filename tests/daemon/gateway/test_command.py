@@ -9,7 +9,6 @@ import threading
 
 import pytest
 from click.testing import CliRunner
-from daemon.conftest import configure
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.host import checkpoint
 from local_fleet import COMMAND, clean_environment, free_port
@@ -105,7 +104,9 @@ def test_the_command_brings_the_engine_to_what_is_published(node, engine, tmp_pa
 def test_the_daemon_serves_the_gateway_that_its_configuration_names(node, engine, tmp_path):
     port = free_port()
     node.stop()
-    configure(node, gateway={"listen": f"127.0.0.1:{port}", "engine_url": engine.url, "stream": STREAM, "grace_s": 0.1})
+    node.configure(
+        {"gateway": {"listen": f"127.0.0.1:{port}", "engine_url": engine.url, "stream": STREAM, "grace_s": 0.1}}
+    )
     node.start()
     node.publish(checkpoint(tmp_path / "1", 1), STREAM)
     wait_until(lambda: ask(port, "/health")[0] == 200)

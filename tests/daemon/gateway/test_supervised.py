@@ -67,7 +67,7 @@ async def host(head, member, root, vllm):
 
 
 @pytest.mark.extended_after(1)
-@pytest.mark.parametrize("chosen_storage", [{}, EACH_STEP | {"slots": 1}, EACH_STEP])
+@pytest.mark.parametrize("chosen_storage", [EACH_STEP | {"slots": 1}, EACH_STEP])
 async def test_versions_that_arrive_during_the_start_follow_as_deltas(host):
     await host.publish(1)
     await host.start(weights(1))

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 from benchmarks.step.footprint import files_in
-from daemon.conftest import WAIT_S, configure
+from daemon.conftest import WAIT_S
 from daemon.sharded.conftest import tensors
 from local_fleet import Node, clean_environment
 from support.logs import said
@@ -112,7 +112,7 @@ def test_every_version_arrives_across_a_requeue_a_restart_and_a_rollback(run):
 def test_a_mirror_that_is_set_after_the_job_is_filled_from_a_host(run, has):
     host, trainer = run.fleet.add("host", "far", start=False), run.trainer("trainer")
     if has != "chunks":
-        configure(host, storage={"retain_versions": 1})
+        host.configure({"storage": {"retain_versions": 1}})
     host.start()
     for version in 1, 2, 3:
         trainer.client.publish(run.step(), stream="s")

@@ -7,7 +7,6 @@ import sys
 
 import pytest
 import xxhash
-from daemon.conftest import configure
 from daemon.serve.hosts import BAD, cluster_of, generated, starts
 from local_fleet import LocalFleet, free_port
 from local_fleet.served_host import Served
@@ -82,7 +81,7 @@ class Run:
 
     def host(self):
         self.hosts.append(node := self.fleet.add(f"h{len(self.hosts)}", "b", start=False))
-        configure(node, storage={"rebuild": "on_demand", "slots": 1})
+        node.configure({"storage": {"rebuild": "on_demand", "slots": 1}})
         node.start()
         assert node.client.wait("qwen", len(self.tokens), PATIENCE_S)
         return node

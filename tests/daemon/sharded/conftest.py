@@ -7,9 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
-from daemon.conftest import Fleet, configure
+from daemon.conftest import Fleet
 from daemon.single import short_path
-from local_fleet import Node
 from safetensors import deserialize
 from support.storage.sums import plain_sum
 from support.timing import PATIENCE_S, wait_until
@@ -32,13 +31,13 @@ class ShardedRun(Fleet):
         while self.nodes:
             shutil.rmtree(self.nodes.popitem()[1].home)
         settings["storage"] = {"retain_versions": 2}
-        self.nodes["head"] = Node(self.root, "head", "trainers")
-        self.head.init()
-        configure(self.head, stream={"snapshots": {"full_every": 2}}, **settings)
-        self.head.start()
-        settings["stream"] = {"colocated": {"keep_replica": True}}
+        self.add("head", "trainers", config=settings | {"stream.snapshots": {"full_every": 2}})
+        settings["stream.colocated"] = {"keep_replica": True}
         with ThreadPoolExecutor(2) as pool:
-            self.trainers = [self.head, *pool.map(lambda n: self.add(f"trainer{n}", "trainers", **settings), "123")]
+            self.trainers = [
+                self.head,
+                *pool.map(lambda n: self.add(f"trainer{n}", "trainers", config=settings), "123"),
+            ]
         self.host = self.add("host", "rollouts")
         wait_until(lambda: self.connected() == 4)
 

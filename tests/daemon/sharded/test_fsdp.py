@@ -610,7 +610,7 @@ def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, fou
     assert sorted(patch.version for patch in patches(cluster.head, stream) if patch.kind == "full") == [1, 3]
     cluster.host.stop()  # from here on, no peer has a whole copy
 
-    late = cluster.add("late", "far", streams={"follow": [stream]}, storage={"slots": 1})
+    late = cluster.add("late", "far", config={"streams": {"follow": [stream]}, "storage": {"slots": 1}})
     cluster.check_result(results[-1], late)
     assert sorted((each.version, each.kind) for each in patches(late, stream) if each.here) == [
         (3, "full"),
@@ -631,7 +631,7 @@ def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, fou
         return any(all(each in line for each in ('"mirrored"', '"snapshots"', '"version":4')) for line in lines)
 
     wait_until(is_mirrored)
-    alone = cluster.add("alone", "far", mirror=mirror, streams={"follow": [stream]}, start=False)
+    alone = cluster.add("alone", "far", config={"mirror": mirror, "streams": {"follow": [stream]}}, start=False)
     for node in cluster.trainers:
         node.kill()
     alone.start()

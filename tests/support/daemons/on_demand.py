@@ -5,7 +5,9 @@ from support.timing import PATIENCE_S
 
 
 def add_host(fleet, name, **storage):
-    return fleet.add(name, "eu-west/b", storage={"rebuild": "on_demand", "slots": 1, "retain_versions": 1} | storage)
+    return fleet.add(
+        name, "eu-west/b", config={"storage": {"rebuild": "on_demand", "slots": 1, "retain_versions": 1} | storage}
+    )
 
 
 class Run(Training):

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from daemon.conftest import configure
 from local_fleet import free_port
 from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs, running
 
@@ -140,4 +139,4 @@ class _Relay(_Quiet):
 
 
 def set_mirror(node, url):
-    configure(node, mirror={"url": url, "poll_s": 0.2})
+    node.configure({"mirror": {"url": url, "poll_s": 0.2}})
