@@ -30,8 +30,7 @@ class Fleet(LocalFleet):
 
     def check(self, node, stream, version, truth):
         """Wait until `node` has the version, and compare its files."""
-        current = node.client.wait(stream, version, WAIT_S)
-        assert current is not None, f"{node.name} has no version {version} of {stream}: {node.log.read_text()[-3000:]}"
+        node.reach(stream, version, WAIT_S)
         with node.client.lease(stream, version) as lease:
             assert files_of(lease.path) == truth, node.name
 

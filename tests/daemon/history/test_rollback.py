@@ -104,13 +104,12 @@ async def test_a_snapshot_stays_as_long_as_a_retained_version_needs_it(root, run
             await call(head, "rollback", min({2, 3, 4} - in_slots))
 
 
-async def test_a_stream_that_began_with_a_base_rolls_back_from_it(root, run, tmp_path):
-    async with head_of(root) as head:
-        await head.publish("qwen", run.step().rename(tmp_path / "base"), register_only=True)
-        await run.publish(head, 4)
-        await run.check(head, 1)
-        await call(head, "rollback", 2)
-        assert files_of((await head.committed("qwen", 6)).path) == run.truth[2]
+async def test_a_stream_that_began_with_a_base_rolls_back_from_it(head, run, tmp_path):
+    await head.publish("qwen", run.step().rename(tmp_path / "base"), register_only=True)
+    await run.publish(head, 4)
+    await run.check(head, 1)
+    await call(head, "rollback", 2)
+    assert files_of((await head.committed("qwen", 6)).path) == run.truth[2]
 
 
 async def test_a_pin_outlasts_retention_the_gossip_window_and_a_restart(root, run, monkeypatch):
@@ -173,18 +172,17 @@ async def test_a_pin_whose_record_is_damaged_blocks_no_other_version_and_can_be_
 
 
 @pytest.mark.virtual_clock
-async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_again(root, run):
-    async with head_of(root) as head:
-        await run.publish(head, 2)
-        for folder in head.home.chunks.glob("??"):
-            shutil.rmtree(folder)
-        await until(lambda: not snapshots(head))
-        await run.publish(head, 1)
-        await until(lambda: snapshots(head))
-        await run.publish(head, 2)
-        await call(head, "rollback", 4)
-        assert files_of((await head.committed("qwen", 6)).path) == run.truth[4]
-        assert len(snapshots(head)) == 1
+async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_again(head, run):
+    await run.publish(head, 2)
+    for folder in head.home.chunks.glob("??"):
+        shutil.rmtree(folder)
+    await until(lambda: not snapshots(head))
+    await run.publish(head, 1)
+    await until(lambda: snapshots(head))
+    await run.publish(head, 2)
+    await call(head, "rollback", 4)
+    assert files_of((await head.committed("qwen", 6)).path) == run.truth[4]
+    assert len(snapshots(head)) == 1
 
 
 async def test_retention_survives_records_that_expire_while_it_deletes(head, run, monkeypatch):

@@ -56,13 +56,12 @@ async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_
 
 
 @pytest.mark.virtual_clock
-async def test_a_node_without_transfers_stops_at_once(root):
-    async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
-        heard = note_messages(head)
-        with takes(0, peers.LEAVE_S / 4):
-            await member.stop()
-        await until(lambda: Bye("stopping") in heard and not head.driver.peers.by_number)
+async def test_a_node_without_transfers_stops_at_once(head, member):
+    await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
+    heard = note_messages(head)
+    with takes(0, peers.LEAVE_S / 4):
+        await member.stop()
+    await until(lambda: Bye("stopping") in heard and not head.driver.peers.by_number)
 
 
 @pytest.mark.virtual_clock

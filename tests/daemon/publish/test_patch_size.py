@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-from daemon.single import member_of
 from safetensors.numpy import save_file
 from support.storage.weight_formats import weights, write_gguf, write_one, write_ranks, write_torch
 from support.streams import read_tree
@@ -28,14 +27,13 @@ RUNS = {
 
 @pytest.mark.extended_after(3)
 @pytest.mark.parametrize("run", RUNS)
-async def test_one_percent_of_changed_values_costs_under_one_percent(head, root, run):
-    async with member_of(head, root) as member:
-        for step in range(3):
-            folder = RUNS[run](root / str(step), step)
-            made = await head.publish("s", folder)
-            assert read_tree((await member.committed("s", step + 1)).path) == read_tree(folder)
-            assert not step or made.patch_bytes < 0.01 * made.full_bytes
-            assert not made.warnings
+async def test_one_percent_of_changed_values_costs_under_one_percent(head, member, root, run):
+    for step in range(3):
+        folder = RUNS[run](root / str(step), step)
+        made = await head.publish("s", folder)
+        assert read_tree((await member.committed("s", step + 1)).path) == read_tree(folder)
+        assert not step or made.patch_bytes < 0.01 * made.full_bytes
+        assert not made.warnings
 
 
 @pytest.mark.parametrize(

@@ -49,27 +49,22 @@ def way_from(head, base, made):
 
 
 @pytest.mark.extended
-async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(root):
-    async with head_of(root) as head:
-        directory = write_tree(root / "trainer" / "0", model(1, 0))
-        registered = await head.publish(STREAM, directory, register_only=True)
-        for steps in range(1, 3 * WINDOW):
-            made = await published(head, root, steps)
-            await until(partial(way_from, head, registered.slot.manifest, made))
-        await until(lambda: not head.driver.swarm.gossip.expired(STREAM))
-        assert registered.slot.manifest not in head.driver.swarm.gossip.manifests, (
-            "the base's own manifest is forgotten"
-        )
-        async with member_of(head, root, sections={"stream": {STREAM: Stream(base=directory)}}) as late:
-            slot = await late.committed(STREAM, made.slot.version)
-            assert read_tree(slot.path) == model(1, 3 * WINDOW - 1)
-            kinds = {
-                each.transition.kind
-                for each in late.driver.swarm.downloader.inventory.patches.values()
-                if each.have.data
-            }
-            assert Route.SKIP in kinds
-            assert Route.FULL not in kinds
+async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(head, root):
+    directory = write_tree(root / "trainer" / "0", model(1, 0))
+    registered = await head.publish(STREAM, directory, register_only=True)
+    for steps in range(1, 3 * WINDOW):
+        made = await published(head, root, steps)
+        await until(partial(way_from, head, registered.slot.manifest, made))
+    await until(lambda: not head.driver.swarm.gossip.expired(STREAM))
+    assert registered.slot.manifest not in head.driver.swarm.gossip.manifests, "the base's own manifest is forgotten"
+    async with member_of(head, root, sections={"stream": {STREAM: Stream(base=directory)}}) as late:
+        slot = await late.committed(STREAM, made.slot.version)
+        assert read_tree(slot.path) == model(1, 3 * WINDOW - 1)
+        kinds = {
+            each.transition.kind for each in late.driver.swarm.downloader.inventory.patches.values() if each.have.data
+        }
+        assert Route.SKIP in kinds
+        assert Route.FULL not in kinds
 
 
 async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is_made_all_the_same(root, monkeypatch):
@@ -176,16 +171,15 @@ async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged
     assert passes == [(False, 0, 0), (True, 0, 0), (True, 0, 1)]
 
 
-async def test_a_host_keeps_its_base_while_records_are_on_their_way(root, monkeypatch):
-    async with head_of(root) as head:
-        directory = write_tree(root / "trainer" / "0", model(1, 0))
-        await head.publish(STREAM, directory, register_only=True)
-        view = head.driver.view
-        base = LocalBase(STREAM, directory, view, head.store, 1)
-        with monkeypatch.context() as early:
-            early.setattr(view.records, "routes", lambda _: [])
-            early.setattr(view.records, "lacks_records", lambda _: True)
-            comparing = asyncio.create_task(base.compare())
-            await asyncio.sleep(0)
-        assert await comparing
-        assert base.source is not None
+async def test_a_host_keeps_its_base_while_records_are_on_their_way(head, root, monkeypatch):
+    directory = write_tree(root / "trainer" / "0", model(1, 0))
+    await head.publish(STREAM, directory, register_only=True)
+    view = head.driver.view
+    base = LocalBase(STREAM, directory, view, head.store, 1)
+    with monkeypatch.context() as early:
+        early.setattr(view.records, "routes", lambda _: [])
+        early.setattr(view.records, "lacks_records", lambda _: True)
+        comparing = asyncio.create_task(base.compare())
+        await asyncio.sleep(0)
+    assert await comparing
+    assert base.source is not None

@@ -98,19 +98,18 @@ async def test_a_registered_base_sends_nothing(head, root):
 
 @pytest.mark.parametrize(("damaged", "chosen_storage"), [("parent", {}), ("parent", EACH_STEP), ("spare", EACH_STEP)])
 @pytest.mark.usefixtures("silent_damage")
-async def test_a_flipped_bit_on_the_head_is_published_exactly(head, root, damaged):
-    async with member_of(head, root) as member:
-        await publish(head, root, 0)
-        await member.committed(STREAM, 1)
-        await head.settled(STREAM)
-        slots = head.node.replicas[STREAM].slots.slots()
-        (slot,) = [slot for slot in slots if slot.twin is (damaged == "spare")]
-        flip(slot.path / "model-00001.safetensors")
-        made = await publish(head, root, 1)
-        there = await member.committed(STREAM, 2)
-        await member.settled(STREAM, 2)
-        assert read_tree(there.path) == read_tree(made.slot.path)
-        assert member.node.replicas[STREAM].failures.last is None
+async def test_a_flipped_bit_on_the_head_is_published_exactly(head, member, root, damaged):
+    await publish(head, root, 0)
+    await member.committed(STREAM, 1)
+    await head.settled(STREAM)
+    slots = head.node.replicas[STREAM].slots.slots()
+    (slot,) = [slot for slot in slots if slot.twin is (damaged == "spare")]
+    flip(slot.path / "model-00001.safetensors")
+    made = await publish(head, root, 1)
+    there = await member.committed(STREAM, 2)
+    await member.settled(STREAM, 2)
+    assert read_tree(there.path) == read_tree(made.slot.path)
+    assert member.node.replicas[STREAM].failures.last is None
 
 
 # -- what came to nothing ------------------------------------------------------------------------------------
@@ -132,13 +131,12 @@ class Gate:
 
 
 @each_step
-async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, root):
-    async with member_of(head, root) as member:
-        first = await publish(head, root, 0)
-        await head.settled(STREAM)
-        os.truncate(first.slot.path / "model-00001.safetensors", 5000)
-        await publish(head, root, 1)
-        assert read_tree((await member.committed(STREAM, 2)).path) == model(1, 1)
+async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, member, root):
+    first = await publish(head, root, 0)
+    await head.settled(STREAM)
+    os.truncate(first.slot.path / "model-00001.safetensors", 5000)
+    await publish(head, root, 1)
+    assert read_tree((await member.committed(STREAM, 2)).path) == model(1, 1)
 
 
 @each_step
@@ -231,19 +229,18 @@ async def test_a_daemon_that_is_stopped_in_mid_publish_leaves_none_of_its_chunks
 
 @pytest.mark.parametrize("times", [1, 3])
 async def test_what_is_being_committed_when_the_publish_is_cancelled_stays_however_often_that_is(
-    head, root, monkeypatch, times
+    member, head, root, monkeypatch, times
 ):
-    async with member_of(head, root) as member:
-        await publish(head, root, 0)
-        await head.settled(STREAM)
-        await member.committed(STREAM, 1)
-        with monkeypatch.context() as patch:
-            await cancelled(head, root, gated(patch, head.node.replicas[STREAM].slots, "commit_building"), times=times)
-        assert head.node.replicas[STREAM].current().version == 2
-        assert known(head) == {(1, 1), (1, 2)}
-        slot = await member.committed(STREAM, 2)
-        assert read_tree(slot.path) == model(1, 1), "its chunks are still there"
-        assert (await publish(head, root, 2)).slot.version == 3
+    await publish(head, root, 0)
+    await head.settled(STREAM)
+    await member.committed(STREAM, 1)
+    with monkeypatch.context() as patch:
+        await cancelled(head, root, gated(patch, head.node.replicas[STREAM].slots, "commit_building"), times=times)
+    assert head.node.replicas[STREAM].current().version == 2
+    assert known(head) == {(1, 1), (1, 2)}
+    slot = await member.committed(STREAM, 2)
+    assert read_tree(slot.path) == model(1, 1), "its chunks are still there"
+    assert (await publish(head, root, 2)).slot.version == 3
 
 
 @pytest.mark.parametrize("error", [NoSpaceError("the disk is full"), SlotsBusyError("somebody reads")])
@@ -285,40 +282,36 @@ async def test_a_store_that_fails_in_mid_publish_leaves_nothing(head, root, monk
     await nothing_left(head, root, before)
 
 
-async def test_peers_drop_what_they_have_of_a_publish_that_failed_with_the_next_one(head, root, monkeypatch):
-    async with member_of(head, root) as member:
-        await publish(head, root, 0)
-        await member.committed(STREAM, 1)
-        gate = Gate()
+async def test_peers_drop_what_they_have_of_a_publish_that_failed_with_the_next_one(head, member, root, monkeypatch):
+    await publish(head, root, 0)
+    await member.committed(STREAM, 1)
+    gate = Gate()
 
-        def full(*_arguments, **_options):
-            gate.wait()
-            raise NoSpaceError("the disk is full")
+    def full(*_arguments, **_options):
+        gate.wait()
+        raise NoSpaceError("the disk is full")
 
-        await head.settled(STREAM)
-        monkeypatch.setattr(head.node.replicas[STREAM].slots, "commit_building", full)
-        directory, _ = trained(root, 1)
-        task = asyncio.create_task(head.publish(STREAM, directory))
-        await gate.until_reached()
-        open_series = [
-            each for each in head.driver.swarm.downloader.inventory.patches.values() if each.transition is None
-        ]
-        failed = {name for each in open_series for name, _ in each.chunks.values()}
-        assert failed
-        await until(lambda: all(member.store.has(name) for name in failed))
-        gate.open.set()
-        with pytest.raises(NoSpaceError):
-            await task
-        monkeypatch.undo()
-        await publish(head, root, 2)
-        await member.committed(STREAM, 2)
-        await until(lambda: not any(member.store.has(name) for name in failed))
+    await head.settled(STREAM)
+    monkeypatch.setattr(head.node.replicas[STREAM].slots, "commit_building", full)
+    directory, _ = trained(root, 1)
+    task = asyncio.create_task(head.publish(STREAM, directory))
+    await gate.until_reached()
+    open_series = [each for each in head.driver.swarm.downloader.inventory.patches.values() if each.transition is None]
+    failed = {name for each in open_series for name, _ in each.chunks.values()}
+    assert failed
+    await until(lambda: all(member.store.has(name) for name in failed))
+    gate.open.set()
+    with pytest.raises(NoSpaceError):
+        await task
+    monkeypatch.undo()
+    await publish(head, root, 2)
+    await member.committed(STREAM, 2)
+    await until(lambda: not any(member.store.has(name) for name in failed))
 
 
-async def test_only_the_head_publishes(head, root):
-    async with member_of(head, root) as member:
-        with pytest.raises(RefusedError, match="publish on the head"):
-            await member.publish(STREAM, trained(root, 0)[0])
+async def test_only_the_head_publishes(head, member, root):
+    with pytest.raises(RefusedError, match="publish on the head"):
+        await member.publish(STREAM, trained(root, 0)[0])
 
 
 async def test_a_stream_that_the_head_does_not_follow_is_refused(root):
@@ -354,19 +347,18 @@ async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_
 @pytest.mark.extended_after(2)
 @pytest.mark.parametrize("what", ["*/*", "*", "root"])
 @pytest.mark.parametrize("where", ["head", "member"])
-async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head, root, where, what):
-    async with member_of(head, root) as member:
-        for step in range(2):
-            await publish(head, root, step)
-        for node in head, member:
-            await node.settled(STREAM, 2)
-        chunks = (head if where == "head" else member).store.root
-        for path in [chunks] if what == "root" else list(chunks.glob(what)):
-            shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
-        for step in range(2, 5):
-            made = await publish(head, root, step)
-            assert made.patch_bytes < made.full_bytes / 10
-            assert read_tree((await member.committed(STREAM, step + 1)).path) == model(1, step)
+async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head, member, root, where, what):
+    for step in range(2):
+        await publish(head, root, step)
+    for node in head, member:
+        await node.settled(STREAM, 2)
+    chunks = (head if where == "head" else member).store.root
+    for path in [chunks] if what == "root" else list(chunks.glob(what)):
+        shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+    for step in range(2, 5):
+        made = await publish(head, root, step)
+        assert made.patch_bytes < made.full_bytes / 10
+        assert read_tree((await member.committed(STREAM, step + 1)).path) == model(1, step)
 
 
 @pytest.mark.virtual_clock

@@ -147,24 +147,25 @@ async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
 
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize("is_behind", [False, True])
-async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(root, is_behind):
-    async with head_of(root) as head:
-        async with member_of(head, root, **EACH_STEP | {"slots": 1}) as host:
-            pair = Pair(head, host, root)
-            await pair.step(2)
-        shutil.rmtree(host.store.root)
-        pair.tensors = stepped(pair.tensors, pair.random, 0.001)
-        directory = write(root / "trainer" / "3", pair.tensors, shards=2)
-        if is_behind:
+async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(
+    head, root, is_behind
+):
+    async with member_of(head, root, **EACH_STEP | {"slots": 1}) as host:
+        pair = Pair(head, host, root)
+        await pair.step(2)
+    shutil.rmtree(host.store.root)
+    pair.tensors = stepped(pair.tensors, pair.random, 0.001)
+    directory = write(root / "trainer" / "3", pair.tensors, shards=2)
+    if is_behind:
+        await head.publish(STREAM, directory)
+    async with host.again(storage={"rebuild": "on_demand"}) as host:
+        await until(lambda: STREAM in host.node.replicas)
+        if not is_behind:
+            await until(lambda: host.driver.view.with_metadata(STREAM))
             await head.publish(STREAM, directory)
-        async with host.again(storage={"rebuild": "on_demand"}) as host:
-            await until(lambda: STREAM in host.node.replicas)
-            if not is_behind:
-                await until(lambda: host.driver.view.with_metadata(STREAM))
-                await head.publish(STREAM, directory)
-            assert await host.node.service.wait(STREAM, 3, PATIENCE_S)
-            files = host.node.service.status(STREAM).files
-            assert (files.version, files.pending_steps, files.rebuild_reason) == (2, 1, "")
+        assert await host.node.service.wait(STREAM, 3, PATIENCE_S)
+        files = host.node.service.status(STREAM).files
+        assert (files.version, files.pending_steps, files.rebuild_reason) == (2, 1, "")
 
 
 async def test_a_full_disk_keeps_the_pending_chunks(pair):

@@ -318,12 +318,11 @@ def known(single):
     return {name for _, name, _ in single.driver.swarm.gossip.durable()}
 
 
-async def test_serials_rise_across_restarts(root):
-    async with head_of(root) as head:
-        first = OwnRecord(head.identity, head.catalog, "a", ())
-        second = OwnRecord(head.identity, head.catalog, "a", ())
-        assert second._serial > first._serial + 1000
-        assert second.incarnation != first.incarnation
+async def test_serials_rise_across_restarts(head):
+    first = OwnRecord(head.identity, head.catalog, "a", ())
+    second = OwnRecord(head.identity, head.catalog, "a", ())
+    assert second._serial > first._serial + 1000
+    assert second.incarnation != first.incarnation
 
 
 async def test_the_commit_time_is_reported_or_unknown_but_never_invented(head, member, root):

@@ -35,19 +35,18 @@ async def test_a_restarted_head_deletes_what_a_killed_publish_left_and_nothing_e
         assert whole <= set(again.store.names())
 
 
-async def test_an_up_to_date_member_deletes_orphans_and_keeps_complete_patches(root):
-    async with head_of(root) as head:
-        await head.publish_step(0)
-        async with member_of(head, root) as member:
-            await member.committed(STREAM, 1)
-        orphans = left_behind(member.home)
-        await head.publish_step(1)
-        async with member.again() as again:
-            await again.committed(STREAM, 2)
-            await until(lambda: not orphans & set(again.store.names()))
-            patch = [each for each in again.driver.swarm.downloader.inventory.patches.values() if each.complete()]
-            assert len(patch) == 2
-            assert all(again.store.has(name) for each in patch for name, _ in (*each.meta, *each.chunks.values()))
+async def test_an_up_to_date_member_deletes_orphans_and_keeps_complete_patches(head, root):
+    await head.publish_step(0)
+    async with member_of(head, root) as member:
+        await member.committed(STREAM, 1)
+    orphans = left_behind(member.home)
+    await head.publish_step(1)
+    async with member.again() as again:
+        await again.committed(STREAM, 2)
+        await until(lambda: not orphans & set(again.store.names()))
+        patch = [each for each in again.driver.swarm.downloader.inventory.patches.values() if each.complete()]
+        assert len(patch) == 2
+        assert all(again.store.has(name) for each in patch for name, _ in (*each.meta, *each.chunks.values()))
 
 
 async def test_a_node_that_knows_of_no_stream_yet_keeps_what_it_has_for_a_while(root, monkeypatch):
