@@ -299,11 +299,14 @@ class ShareRecovery:
         finally:
             self._give_up(draft.missing())
 
+    async def _until_closed_or_late(self) -> None:
+        await within(self.patience_s, self._closed.wait())
+
     async def _read_late(self, batch: PlacedBatch) -> Bytes | None:
         async with self._fetching:
             began_s, old = time.monotonic(), None
             if self.patience_s > 0:
-                old = await first(self._fetch(batch), within(self.patience_s, self._closed.wait()))
+                old = await first(self._fetch(batch), self._until_closed_or_late())
             self.patience_s -= time.monotonic() - began_s
             if old is None and (self._draft is None or self._draft.places.has(batch)):
                 self._give_up([batch])
