@@ -83,6 +83,7 @@ from ..replica.upkeep.scrubber import Scrubber
 from ..runtime import allocator
 from ..runtime.compiler import Budget, all_variants
 from ..service import served_streams
+from ..service.durability import DurabilityCollector
 from ..service.fleet_service import FleetService
 from ..service.holds import StreamHolds, is_held
 from ..service.node_service import NodeService
@@ -93,7 +94,6 @@ from ..service.tensors.remote_trainers import RemoteTrainers
 from ..service.tensors.server import TensorServer
 from ..service.tensors.sharded_session import ShardedSessions
 from ..sharded.trainer_node import TrainerNode
-from ..telemetry.durability import DurabilityCollector
 from ..telemetry.fleet_metrics import FleetCollector
 from ..telemetry.metrics import Metrics
 from ..telemetry.recorder import TimelineRecorder

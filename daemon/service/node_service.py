@@ -70,10 +70,10 @@ from ..replica.schedule import BUSY_RETRY_S
 from ..replica.upkeep.scrubber import Scrubber
 from ..runtime.threads import Reserved, finish, within
 from ..telemetry.alerts import Alerts
-from ..telemetry.durability import durability
 from ..telemetry.metrics import Metrics
 from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
+from .durability import durability
 from .excerpts import Excerpts
 from .holds import StreamHolds
 from .patch_info import PatchInspector
