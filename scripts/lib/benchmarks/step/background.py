@@ -29,6 +29,7 @@ TARGETS: dict[str, tuple[float | None, str]] = {
     "one bare copy per GiB": (None, " s"),
     "daemon CPU per GiB": (None, " s"),
 }
+RATIOS = {"trainer CPU per GiB": 0.4}
 
 
 def run(setup: Setup, steps: int) -> Figures:

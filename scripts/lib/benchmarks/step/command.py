@@ -54,7 +54,7 @@ from .terabyte import measurement
 from .trainer_side import measurement as trainer_side
 
 CASES = ("one-machine", "background", "join")
-"""Rows with a module of their own, which has `run` and `TARGETS`."""
+"""Rows with a module of their own, which has `run`, `TARGETS` and perhaps `RATIOS`, the targets under `--against`."""
 ROWS = (
     "step",
     "on_read",
@@ -208,6 +208,8 @@ class Report:
             theirs = self.document[f"{row}, against"] = module.run(replace(setup, python=other), self._side_steps)
         for name, (limit, unit) in module.TARGETS.items():
             self._line(f"{row}: {name}", figures[name], limit, unit, f"against {theirs[name]:.3f}" if theirs else "")
+        for name, limit in getattr(module, "RATIOS", {}).items() if theirs else ():
+            self._line(f"{row}: {name}, over the other checkout", figures[name] / theirs[name], limit, "x")
 
     def terabyte(self, layers: int) -> None:
         """Run a host and a rank with steps of a synthetic model."""

@@ -23,6 +23,7 @@ TARGETS: dict[str, tuple[float | None, str]] = {
     "written per step, with a host": (0.02, " models"),
     "daemon per step, with a host": (None, _CPU),
 }
+RATIOS = {"daemon per step, alone": 0.4, "daemon per step, with a host": 0.4}
 
 
 def run(setup: Setup, steps: int) -> Figures:
