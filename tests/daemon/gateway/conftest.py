@@ -46,6 +46,11 @@ async def vllm():
         yield engine
 
 
+@pytest.fixture(params=["sglang", "vllm"])
+def engine(request, sglang, vllm):
+    return {"sglang": sglang, "vllm": vllm}[request.param]
+
+
 @pytest.fixture
 async def open_gateway(local):
     """Opens gateways beside the daemon; they end with the test."""
@@ -60,12 +65,22 @@ async def open_gateway(local):
 
 
 @pytest.fixture
-async def gateway(open_gateway, node, sglang):
+def open_serving(open_gateway, node):
+    """Commits version 1, opens a gateway, and waits until it serves that version."""
+
+    async def open_one(engine, **settings):
+        await node.commit(1)
+        running = await open_gateway(engine, **settings)
+        await running.at(1)
+        return running
+
+    return open_one
+
+
+@pytest.fixture
+async def gateway(open_serving, sglang):
     """An SGLang engine at version 1, and its gateway."""
-    await node.commit(1)
-    running = await open_gateway(sglang)
-    await running.at(1)
-    return running
+    return await open_serving(sglang)
 
 
 @pytest.fixture

@@ -8,10 +8,8 @@ from patchswarm.daemon.gateway.access import TOKEN_VARIABLE, Access
 TOKEN = "a-token-of-sixteen-characters"
 
 
-async def test_every_route_but_health_needs_the_token(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, access=Access(token=TOKEN), wait_on_update_calls=True)
-    await gateway.at(1)
+async def test_every_route_but_health_needs_the_token(open_serving, sglang):
+    gateway = await open_serving(sglang, access=Access(token=TOKEN), wait_on_update_calls=True)
     assert (await gateway.ask("/health")).status == 200
     for path, body in ("/generate", {"text": "hi"}), ("/patchswarm/status", None), ("/pause", {}):
         for headers in ({}, {"Authorization": "Bearer wröng"}):
@@ -20,10 +18,8 @@ async def test_every_route_but_health_needs_the_token(open_gateway, node, sglang
             assert (await gateway.ask(path, body, headers=headers)).status == 200
 
 
-async def test_an_unmet_constraint_can_be_retryable_and_a_router_shares_out_the_wait(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, access=Access(not_ready_status=429))
-    await gateway.at(1)
+async def test_an_unmet_constraint_can_be_retryable_and_a_router_shares_out_the_wait(open_serving, sglang):
+    gateway = await open_serving(sglang, access=Access(not_ready_status=429))
     answer = await gateway.generate(weight_version={"min_version": 2, "wait_s": 0})
     assert (answer.status, answer.json()["type"]) == (429, "WeightVersionNotReady")
     body = {"text": "hi", "weight_version": {"min_version": 2, "wait_s": 200}}

@@ -9,11 +9,6 @@ from safetensors.numpy import save_file
 from support.timing import PATIENCE_S
 
 
-@pytest.fixture(params=["sglang", "vllm"])
-def engine(request):
-    return request.getfixturevalue(request.param)
-
-
 @pytest.fixture
 async def gateway(open_gateway, node, engine):
     await node.commit(1)

@@ -63,11 +63,8 @@ async def engine(request):
 
 
 @pytest.fixture
-async def gateway(open_gateway, node, engine):
-    await node.commit(1)
-    running = await open_gateway(engine)
-    await running.at(1)
-    return running
+async def gateway(open_serving, engine):
+    return await open_serving(engine)
 
 
 async def hold_request(gateway, engine):

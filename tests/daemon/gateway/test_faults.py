@@ -71,10 +71,8 @@ async def test_the_requests_in_an_engine_that_never_resumes_end_with_an_error(ga
 
 
 @simulated
-async def test_an_engine_that_hangs_in_a_load_is_given_up_after_the_time_limit(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, load_timeout_s=10)
-    await gateway.at(1)
+async def test_an_engine_that_hangs_in_a_load_is_given_up_after_the_time_limit(open_serving, node, sglang):
+    gateway = await open_serving(sglang, load_timeout_s=10)
     sglang.faults[LOAD] = ["hang"]
     await node.commit(2)
     await asyncio.sleep(2 * 10)
@@ -147,11 +145,9 @@ async def test_an_engine_that_breaks_off_in_mid_stream_ends_it_with_an_error(gat
 @simulated
 @pytest.mark.parametrize("stream", [False, True])
 async def test_an_engine_that_hangs_in_an_answer_is_given_up_when_it_has_been_silent_for_too_long(
-    open_gateway, node, sglang, stream
+    open_serving, sglang, stream
 ):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, read_timeout_s=60)
-    await gateway.at(1)
+    gateway = await open_serving(sglang, read_timeout_s=60)
     await sglang.allow(1)
     with takes(60):
         answer = await gateway.generate(rid="r", stream=stream)

@@ -1,6 +1,7 @@
 """Abort, pause and resume through a gateway. tests/engines/test_trainers.py repeats the main cases on real engines."""
 
 import asyncio
+from functools import partial
 
 import pytest
 from daemon.gateway.simulated import simulated
@@ -12,16 +13,9 @@ KEY = "the-engines-admin-key"
 
 
 @pytest.fixture
-async def trainers(open_gateway, node):
+def trainers(open_serving):
     """Open a gateway that serves a trainer's calls, with its engine at version 1."""
-
-    async def open_one(engine, **settings):
-        await node.commit(1)
-        gateway = await open_gateway(engine, wait_on_update_calls=True, **settings)
-        await gateway.at(1)
-        return gateway
-
-    return open_one
+    return partial(open_serving, wait_on_update_calls=True)
 
 
 async def running(gateway, engine, **body):
@@ -45,11 +39,9 @@ def outcome(answer):
     return answer.json()["output_ids"], answer.json()["meta_info"]["finish_reason"]["type"]
 
 
-async def test_an_abort_gets_the_admin_key_and_no_other_call_does(open_gateway, node, sglang):
+async def test_an_abort_gets_the_admin_key_and_no_other_call_does(open_serving, sglang):
     sglang.key = KEY
-    await node.commit(1)
-    gateway = await open_gateway(sglang, engine_keys=(KEY,))
-    await gateway.at(1)
+    gateway = await open_serving(sglang, engine_keys=(KEY,))
     mine, other = await running(gateway, sglang, rid="mine"), await waiting(gateway, rid="other")
     await sglang.until(lambda: "other" in sglang.running)
     assert (await gateway.ask("/abort_request", {"rid": "mine", "finished_reason": {}})).status == 200

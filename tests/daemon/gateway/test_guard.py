@@ -156,12 +156,10 @@ async def test_an_update_call_waits_for_an_engine_that_cannot_check_its_key_yet(
 
 
 @pytest.fixture
-async def guest(open_gateway, node, sglang):
+async def guest(open_serving, node, sglang):
     """The guest port of a gateway whose daemon lists the head."""
     node.controllers = replace(node.controllers, controllers=[head_entry()])
-    await node.commit(1)
-    gateway = await open_gateway(sglang, wait_on_update_calls=True)
-    await gateway.at(1)
+    gateway = await open_serving(sglang, wait_on_update_calls=True)
     await until(lambda: node.registered)
     return guest_of(gateway, node)
 
@@ -303,13 +301,11 @@ async def test_an_abort_finds_a_request_by_the_id_that_its_caller_chose(guest, n
     assert reasons == ["abort", "length"]
 
 
-async def test_a_preflight_needs_no_key_and_has_no_effect(open_gateway, node, engine):
+async def test_a_preflight_needs_no_key_and_has_no_effect(open_serving, engine):
     """A browser sends no credentials with OPTIONS, and neither engine asks for them."""
     engine.key = KEY
     engine.needs_key = lambda path: path == "/v1/models"
-    await node.commit(1)
-    gateway = await open_gateway(engine, engine_keys=(KEY,))
-    await gateway.at(1)
+    gateway = await open_serving(engine, engine_keys=(KEY,))
     calls = len(engine.calls)
     assert (await gateway.ask("/v1/completions", method="OPTIONS")).status == 405  # the stand-in's own answer
     assert (await gateway.ask("/v1/completions", BODY, method="OPTIONS")).status == 401

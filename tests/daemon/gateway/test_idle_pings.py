@@ -18,10 +18,8 @@ PING_S = STALL_S / 10
 
 
 @pytest.fixture
-async def gateway(open_gateway, node, vllm):
-    await node.commit(1)
-    running = await open_gateway(vllm)
-    await running.at(1)
+async def gateway(open_serving, vllm):
+    running = await open_serving(vllm)
     await asyncio.sleep(5 * PING_S)
     vllm.calls.clear()
     return running

@@ -40,10 +40,8 @@ def end_slow_load(engine):
 
 @simulated
 @pytest.mark.parametrize("doing", ["polling", "holding the lock", "draining"])
-async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, node, engine, doing):
-    await node.commit(1)
-    gateway = await open_gateway(engine)
-    await gateway.at(1)
+async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_serving, node, engine, doing):
+    gateway = await open_serving(engine)
     await engine.allow(0)
     running = asyncio.create_task(gateway.generate(COMPLETE, weight_version={"exact_version": 1}))
     await engine.until(lambda: engine.running)
@@ -71,20 +69,16 @@ async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_gateway, 
 
 
 @simulated
-async def test_an_engine_that_dies_while_the_lock_is_held_is_noticed(open_gateway, node, engine):
-    await node.commit(1)
-    gateway = await open_gateway(engine, stall_timeout_s=1.0)
-    await gateway.at(1)
+async def test_an_engine_that_dies_while_the_lock_is_held_is_noticed(open_serving, engine):
+    gateway = await open_serving(engine, stall_timeout_s=1.0)
     async with gateway.updater.context.engine_lock:
         await engine.stop()
         await gateway.until(lambda status: "no answer" in str(status.faults))
 
 
 @simulated
-async def test_a_load_beyond_its_limit_is_sent_once_keeps_its_lease_and_raises_the_limit(open_gateway, node, engine):
-    await node.commit(1)
-    gateway = await open_gateway(engine, load_timeout_s=10)
-    await gateway.at(1)
+async def test_a_load_beyond_its_limit_is_sent_once_keeps_its_lease_and_raises_the_limit(open_serving, node, engine):
+    gateway = await open_serving(engine, load_timeout_s=10)
     limits = gateway.updater.limits
     await begin_slow_load(node, engine)
     with takes(10, 11):
@@ -102,10 +96,8 @@ async def test_a_load_beyond_its_limit_is_sent_once_keeps_its_lease_and_raises_t
 
 
 @simulated
-async def test_a_load_within_the_limit_of_a_slow_start_is_no_fault(open_gateway, node, engine):
-    await node.commit(1)
-    gateway = await open_gateway(engine, load_timeout_s=10)
-    await gateway.at(1)
+async def test_a_load_within_the_limit_of_a_slow_start_is_no_fault(open_serving, node, engine):
+    gateway = await open_serving(engine, load_timeout_s=10)
     limits = gateway.updater.limits
     limits.measured(1800)
     assert limits.load_s == 5400
@@ -119,10 +111,8 @@ async def test_a_load_within_the_limit_of_a_slow_start_is_no_fault(open_gateway,
 
 
 @simulated
-async def test_a_router_gets_its_request_back_from_a_long_load(open_gateway, node, engine):
-    await node.commit(1)
-    gateway = await open_gateway(engine, load_timeout_s=60)
-    await gateway.at(1)
+async def test_a_router_gets_its_request_back_from_a_long_load(open_serving, node, engine):
+    gateway = await open_serving(engine, load_timeout_s=60)
     await begin_slow_load(node, engine)
     with takes(60 / 3):
         answer = await gateway.ask(COMPLETE, {}, headers={ATTEMPTS_HEADER: "4"})
@@ -169,10 +159,8 @@ async def test_a_driver_without_a_gateway_gives_up_after_its_limit(vllm):
             await driver.running()
 
 
-async def test_no_call_stays_open_or_begins_once_the_engine_is_being_stopped(open_gateway, node, vllm):
-    await node.commit(1)
-    gateway = await open_gateway(vllm)
-    await gateway.at(1)
+async def test_no_call_stays_open_or_begins_once_the_engine_is_being_stopped(open_serving, vllm):
+    gateway = await open_serving(vllm)
     updater = gateway.updater
     async with updater.context.engine_lock:
         vllm.workers_free.clear()

@@ -18,14 +18,12 @@ NO_TOKENS = {"text": "hi", "sampling_params": {"max_new_tokens": 0}}
 
 
 @pytest.fixture
-async def draining(open_gateway, node, sglang):
+async def draining(open_serving, node, sglang):
     """Opens a gateway whose update to version 2 waits for a request that needs version 1."""
     tasks = []
 
     async def start(**settings):
-        await node.commit(1)
-        gateway = await open_gateway(sglang, **settings)
-        await gateway.at(1)
+        gateway = await open_serving(sglang, **settings)
         await sglang.allow(0)
         tasks.append(asyncio.create_task(gateway.generate(rid="long", weight_version={"max_version": 1})))
         await sglang.until(lambda: "long" in sglang.running)
@@ -96,10 +94,8 @@ async def test_a_short_wait_does_not_refuse_a_satisfied_request_during_the_load(
     assert (await asked).json()["output_ids"] == [2] * 4
 
 
-async def test_a_read_timeout_does_not_mark_the_engine_down(open_gateway, node, sglang, monkeypatch):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, read_timeout_s=50 * MS)
-    await gateway.at(1)
+async def test_a_read_timeout_does_not_mark_the_engine_down(open_serving, sglang, monkeypatch):
+    gateway = await open_serving(sglang, read_timeout_s=50 * MS)
     doubts = []
     monkeypatch.setattr(gateway.updater.monitor, "mistrust", doubts.append)
     await sglang.allow(0)
@@ -120,11 +116,9 @@ async def test_running_out_of_files_does_not_mark_the_engine_down(gateway, monke
     assert ((await gateway.generate()).json()["error"]["type"], doubts) == ("TooManyRequests", [])
 
 
-async def test_a_client_that_does_not_read_cannot_hold_up_an_update(open_gateway, node, sglang, monkeypatch):
+async def test_a_client_that_does_not_read_cannot_hold_up_an_update(open_serving, node, sglang, monkeypatch):
     monkeypatch.setattr(request, "_LAST_EVENT_S", 50 * MS)
-    await node.commit(1)
-    gateway = await open_gateway(sglang, drain_s=0)
-    await gateway.at(1)
+    gateway = await open_serving(sglang, drain_s=0)
     body = {"text": "hi", "stream": True, "rid": "r" * 100_000, "weight_version": {"max_version": 1}}
     data = json.dumps(body | {"sampling_params": {"max_new_tokens": 300}}).encode()  # every event repeats the ID
     with socket.create_connection(("127.0.0.1", int(gateway.url.rpartition(":")[2]))) as client:

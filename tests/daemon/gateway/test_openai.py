@@ -33,10 +33,8 @@ async def server():
         yield engine
 
 
-async def test_it_is_told_of_new_weights_when_no_request_runs(open_gateway, node, server):
-    await node.commit(1)
-    gateway = await open_gateway(server, reload_path="/weights")
-    await gateway.at(1)
+async def test_it_is_told_of_new_weights_when_no_request_runs(open_serving, node, server):
+    gateway = await open_serving(server, reload_path="/weights")
     await node.commit(2)
     await gateway.at(2)
     assert server.calls[-1] == (
@@ -68,10 +66,8 @@ async def test_without_such_a_path_requests_pass_and_versions_are_refused(open_g
     assert "cannot be updated" in answer.json()["message"]
 
 
-async def test_a_restarted_server_is_loaded_again(open_gateway, node, server):
-    await node.commit(1)
-    gateway = await open_gateway(server, reload_path="/weights")
-    await gateway.at(1)
+async def test_a_restarted_server_is_loaded_again(open_serving, server):
+    gateway = await open_serving(server, reload_path="/weights")
     await server.stop()
     await gateway.until(lambda s: "no answer" in str(s.reasons))
     await server.start()

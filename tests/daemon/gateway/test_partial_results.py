@@ -1,6 +1,7 @@
 """A preempted request returns the tokens that it has, if its client can continue it."""
 
 import asyncio
+from functools import partial
 
 import pytest
 from support.timing import MS, PATIENCE_S
@@ -18,20 +19,9 @@ def _patient_aborts(monkeypatch):
         monkeypatch.setattr(f"patchswarm.daemon.gateway.{name}", PATIENCE_S)
 
 
-@pytest.fixture(params=["sglang", "vllm"])
-def engine(request, sglang, vllm):
-    return {"sglang": sglang, "vllm": vllm}[request.param]
-
-
 @pytest.fixture
-async def opened(open_gateway, node, engine):
-    async def open_one(**settings):
-        await node.commit(1)
-        gateway = await open_gateway(engine, **settings)
-        await gateway.at(1)
-        return gateway
-
-    return open_one
+def opened(open_serving, engine):
+    return partial(open_serving, engine)
 
 
 async def start(gateway, engine, headers=None, **fields):
@@ -69,10 +59,8 @@ async def test_a_stop_returns_the_tokens_to_those_who_want_them(opened, engine, 
     assert outcome(await refusing) == "GatewayStopping"
 
 
-async def test_a_stop_with_many_requests_takes_no_call_for_each(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, grace_s=0)
-    await gateway.at(1)
+async def test_a_stop_with_many_requests_takes_no_call_for_each(open_serving, sglang):
+    gateway = await open_serving(sglang, grace_s=0)
     running = [await start(gateway, sglang, PARTIAL) for _ in range(40)]
     await gateway.stop()
     assert {outcome(await each) for each in running} == {("abort", 1)}
@@ -80,11 +68,9 @@ async def test_a_stop_with_many_requests_takes_no_call_for_each(open_gateway, no
 
 
 @pytest.mark.parametrize("alone", [False, True])
-async def test_an_abort_reaches_each_of_vllms_api_servers(open_gateway, node, vllm, alone):
+async def test_an_abort_reaches_each_of_vllms_api_servers(open_serving, vllm, alone):
     vllm.replicas = vllm.api_servers = 8
-    await node.commit(1)
-    gateway = await open_gateway(vllm)
-    await gateway.at(1)
+    gateway = await open_serving(vllm)
     own = await start(gateway, vllm, PARTIAL | {TAG_HEADER: tag_of("secret")})
     other = None if alone else await start(gateway, vllm)
     await gateway.ask("/health", headers={SECRET_HEADER: "secret"})
@@ -122,11 +108,9 @@ async def test_a_router_that_stops_gets_its_own_tokens_and_ends_nobody_elses_req
     assert outcome(await other) == ("length", 1)
 
 
-async def test_an_id_that_another_request_has_too_is_not_aborted(open_gateway, node, vllm, monkeypatch):
+async def test_an_id_that_another_request_has_too_is_not_aborted(open_serving, vllm, monkeypatch):
     monkeypatch.setattr(admission, "PARTIAL_S", 50 * MS)
-    await node.commit(1)
-    gateway = await open_gateway(vllm)
-    await gateway.at(1)
+    gateway = await open_serving(vllm)
     victim = await start(gateway, vllm, {"X-Request-Id": "7"})
     headers = PARTIAL | {"X-Request-Id": "7", TAG_HEADER: tag_of("secret")}
     copy = asyncio.create_task(gateway.ask("/v1/completions", {"prompt": "hi"}, headers=headers))

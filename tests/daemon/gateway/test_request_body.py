@@ -23,10 +23,8 @@ async def test_a_constraint_is_honoured_on_any_route_and_method(gateway):
     assert (await gateway.ask("/echo/new", CURRENT | {"a": 1})).json() == {"a": 1}
 
 
-async def test_a_constraint_that_cannot_be_honoured_is_refused(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, adapters={"poet": "poems"})
-    await gateway.at(1)
+async def test_a_constraint_that_cannot_be_honoured_is_refused(open_serving, sglang):
+    gateway = await open_serving(sglang, adapters={"poet": "poems"})
     for options in [
         {"path": "/generate?weight_version=99", "body": {}},
         {"path": "/generate", "body": {"exact_version": 99}},

@@ -15,11 +15,6 @@ from patchswarm.daemon.gateway.sessions import RankPins
 PICTURE = [{"role": "user", "content": [{"image_url": {"url": "data:,"}}]}]
 
 
-@pytest.fixture(params=["sglang", "vllm"])
-def engine(request):
-    return request.getfixturevalue(request.param)
-
-
 @pytest.fixture
 def serve(open_gateway, node):
     """Start a gateway at version 1, with `turn` and `update` for short tests."""

@@ -217,10 +217,8 @@ async def test_in_place_a_version_change_in_mid_answer_is_visible(gateway, node,
 
 
 @simulated
-async def test_who_holds_a_version_back_for_too_long_is_cut(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang)
-    await gateway.at(1)
+async def test_who_holds_a_version_back_for_too_long_is_cut(open_serving, node, sglang):
+    gateway = await open_serving(sglang)
     await sglang.allow(0)
     whole = asyncio.create_task(gateway.generate(rid="whole", weight_version={"exact_version": 1}))
     streamed = asyncio.create_task(gateway.generate(rid="streamed", stream=True, weight_version={"exact_version": 1}))
@@ -255,10 +253,8 @@ async def test_a_new_epoch_counts_anew_and_is_newer_all_the_same(gateway, node):
 
 
 @simulated
-async def test_server_info_and_health_tell_how_far_behind_the_node_is(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, staleness=Staleness(versions=2, seconds=60))
-    await gateway.at(1)
+async def test_server_info_and_health_tell_how_far_behind_the_node_is(open_serving, node, sglang):
+    gateway = await open_serving(sglang, staleness=Staleness(versions=2, seconds=60))
     assert (await gateway.ask("/health")).json() == {"ready": True, "reasons": []}
     await node.announce(3)
     await gateway.until(lambda s: s.streams[0].lag == 2)

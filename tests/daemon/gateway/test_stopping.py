@@ -15,11 +15,6 @@ from patchswarm.daemon.api.server import LocalConfig, serve_local
 from patchswarm.daemon.client.errors import LeaseGoneError
 
 
-@pytest.fixture(params=["sglang", "vllm"])
-def engine(request, sglang, vllm):
-    return {"sglang": sglang, "vllm": vllm}[request.param]
-
-
 def complete(gateway, **body):
     return asyncio.create_task(gateway.ask("/v1/completions", {"prompt": "hi", "max_tokens": 4, **body}))
 
@@ -41,10 +36,8 @@ async def test_running_requests_finish_and_new_ones_go_elsewhere(gateway, node, 
     assert (await running[1]).events()[-1] == "[DONE]"
 
 
-async def test_after_the_grace_period_requests_get_an_error_and_are_aborted(open_gateway, node, engine):
-    await node.commit(1)
-    gateway = await open_gateway(engine, grace_s=10 * MS)
-    await gateway.at(1)
+async def test_after_the_grace_period_requests_get_an_error_and_are_aborted(open_serving, engine):
+    gateway = await open_serving(engine, grace_s=10 * MS)
     await engine.allow(0)
     whole = complete(gateway)
     async with gateway.session.post(f"{gateway.url}/v1/completions", json={"prompt": "hi", "stream": True}) as stream:

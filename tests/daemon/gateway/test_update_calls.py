@@ -99,10 +99,8 @@ async def test_a_call_that_cannot_be_met_says_why(open_gateway, vllm, body, stat
 
 
 @simulated
-async def test_a_call_that_times_out_says_what_keeps_the_engine_behind(open_gateway, node, vllm):
-    await node.commit(1)
-    gateway = await open_gateway(vllm, wait_on_update_calls=True, load_timeout_s=5)
-    await gateway.at(1)
+async def test_a_call_that_times_out_says_what_keeps_the_engine_behind(open_serving, vllm):
+    gateway = await open_serving(vllm, wait_on_update_calls=True, load_timeout_s=5)
 
     async def message():
         return (await gateway.ask("/update_weights", {"weight_dir": "step_2"})).json()["error"]["message"]

@@ -7,11 +7,8 @@ from daemon.gateway.simulated import simulated
 
 
 @pytest.fixture
-async def gateway(open_gateway, node, vllm):
-    await node.commit(1)
-    running = await open_gateway(vllm)
-    await running.at(1)
-    return running
+async def gateway(open_serving, vllm):
+    return await open_serving(vllm)
 
 
 @simulated
@@ -73,10 +70,8 @@ async def test_a_client_that_goes_away_closes_the_connection_to_the_engine(gatew
     await vllm.until(lambda: vllm.broken_off == 1 and not vllm.running)
 
 
-async def test_quiesced_the_engine_itself_waits_for_its_last_request(open_gateway, node, vllm):
-    await node.commit(1)
-    gateway = await open_gateway(vllm, quiesce=True)
-    await gateway.at(1)
+async def test_quiesced_the_engine_itself_waits_for_its_last_request(open_serving, node, vllm):
+    gateway = await open_serving(vllm, quiesce=True)
     await node.commit(2)
     await gateway.at(2)
     assert [query for path, query in vllm.calls if path == "/pause"] == [{"mode": "wait"}, {"mode": "wait"}]
