@@ -1,7 +1,7 @@
 """Leases of an engine that is spread over several hosts: all of them have the version, or nobody loads it."""
 
 import pytest
-from daemon.single import member_of
+from daemon.single import each_step, member_of
 from support.streams import model, read_tree, write_tree
 from support.timing import until
 
@@ -17,6 +17,7 @@ def knows(single, other, version):
     return record is not None and any(each.version == version for each in record.heads)
 
 
+@each_step
 async def test_a_group_moves_together_or_not_at_all(head, root):
     async with member_of(head, root, "one") as one, member_of(head, root, "two") as two:
         await head.publish(STREAM, write_tree(root / "trainer" / "1", model(1, 0)))

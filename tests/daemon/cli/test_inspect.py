@@ -8,6 +8,7 @@ import sys
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from daemon.single import EACH_STEP, head_of, member_of
 from support.checkpoints import model, stepped, tensor, write
 from support.timing import until
 
@@ -15,8 +16,6 @@ from patchswarm.daemon.cli import app
 from patchswarm.daemon.client import client as client_module
 from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.errors import Exit
-
-from ..single import head_of, member_of
 
 STREAM = "qwen"
 
@@ -241,7 +240,7 @@ async def command(*arguments, code=Exit.OK):
 
 @pytest.mark.extended
 async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(root, tmp_path):
-    async with head_of(root) as head, member_of(head, root) as member:
+    async with head_of(root, **EACH_STEP) as head, member_of(head, root) as member:
         tensors = [model(1)]
         tensors.append(stepped(tensors[0], np.random.default_rng(2)))
         directories = [write(tmp_path / f"{number}", each, shards=2) for number, each in enumerate(tensors)]

@@ -119,7 +119,7 @@ async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(r
             await until(overwritten.is_set)
             assert head.node.replicas["s"].slots.is_updating_in_place
             async with member_of(head, root) as host:
-                assert files_of((await host.committed("s", 1)).path) == source.truth[source.version]
+                assert files_of((await host.committed("s", 1)).path) == source.truth[1]
         finally:
             resume.set()
             await publishing

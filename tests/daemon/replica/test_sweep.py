@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from daemon.replica.hosts import left_behind
-from daemon.single import Single, head_of, member_of
+from daemon.single import EACH_STEP, Single, head_of, member_of
 from support.timing import MS, until
 
 from patchswarm.daemon.net.driver import SwarmDriver
@@ -113,7 +113,7 @@ async def test_a_sweep_spares_a_trainers_part_of_a_publish_whose_outcome_it_has_
 
 
 async def test_metadata_without_data_is_deleted_with_the_steps_of_its_age(root):
-    async with head_of(root) as head, member_of(head, root, retain_versions=2) as host:
+    async with head_of(root, **EACH_STEP) as head, member_of(head, root, retain_versions=2) as host:
         for steps in range(5):
             await host.settled(STREAM, (await head.publish_step(steps)).slot.version)
             if steps == 1:
