@@ -8,7 +8,7 @@ from .targets import MISSED
 
 
 class Parser(argparse.ArgumentParser):
-    """The options of `scripts/NAME`, which include `--json`."""
+    """The options of the script called `name`, which include `--json`."""
 
     def __init__(self, name: str, description: str | None) -> None:
         super().__init__(f"scripts/{name}", None, description, formatter_class=argparse.RawDescriptionHelpFormatter)
