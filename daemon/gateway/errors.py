@@ -42,6 +42,14 @@ class GatewayError(DaemonError):
         return {} if self.retry_after_s is None else {"Retry-After": str(self.retry_after_s)}
 
 
+class RetryableError(GatewayError):
+    """Base class of the refusals that routers retry on another gateway."""
+
+    remedy = "try again"
+    status = 503
+    retry_after_s = 1
+
+
 class InvalidConstraintError(GatewayError):
     """`weight_version` or one of its headers is malformed."""
 
@@ -85,12 +93,10 @@ class ControlForbiddenError(GatewayError):
     status = 403
 
 
-class WrongGatewayError(GatewayError):
-    """A router meant the request for another stream or cluster. Routers retry 503 elsewhere."""
+class WrongGatewayError(RetryableError):
+    """A router meant the request for another stream or cluster."""
 
     remedy = "send the request again"
-    status = 503
-    retry_after_s = 1
 
 
 class WeightVersionNotReadyError(GatewayError):
@@ -124,12 +130,10 @@ class WeightVersionNotReadyError(GatewayError):
         return {} if self._passed else super().headers
 
 
-class EngineUnavailableError(GatewayError):
+class EngineUnavailableError(RetryableError):
     """The engine does not answer, or its weights are not known."""
 
     remedy = "see the engine's log, and try again"
-    status = 503
-    retry_after_s = 1
 
 
 class EngineFailedError(EngineUnavailableError):
@@ -146,12 +150,10 @@ class EngineFailedError(EngineUnavailableError):
         return super().headers | {RAN_HEADER: "true"}
 
 
-class EngineSettingsError(GatewayError):
-    """The engine is not known to have the settings that the stream declares. Routers retry 503 elsewhere."""
+class EngineSettingsError(RetryableError):
+    """The engine is not known to have the settings that the stream declares."""
 
     remedy = "restart the engine with the declared settings, or use another host"
-    status = 503
-    retry_after_s = 1
 
     def __init__(
         self, message: str, *, remedy: str | None = None, patience_s: float = 0.0, is_final: bool = False
@@ -163,28 +165,20 @@ class EngineSettingsError(GatewayError):
         """Whether it lasts until somebody changes the engine's flags or the declaration."""
 
 
-class WeightVersionMovedError(GatewayError):
+class WeightVersionMovedError(RetryableError):
     """The request was cancelled by a weight update."""
 
-    remedy = "try again"
-    status = 503
-    retry_after_s = 1
 
-
-class UpdatePendingError(GatewayError):
+class UpdatePendingError(RetryableError):
     """An update waits for running requests to end, and held this one for as long as it could wait."""
 
     remedy = "try again, or use another gateway"
-    status = 503
-    retry_after_s = 1
 
 
-class HostHeldError(GatewayError):
-    """A router sent a held gateway a request that does not name its version. Routers retry 503 elsewhere."""
+class HostHeldError(RetryableError):
+    """A router sent a held gateway a request that does not name its version."""
 
     remedy = "ask for it with exact_version, or use another gateway"
-    status = 503
-    retry_after_s = 1
 
 
 class HoldRefusedError(GatewayError):
@@ -193,20 +187,16 @@ class HoldRefusedError(GatewayError):
     status = 409
 
 
-class GatewayStoppingError(GatewayError):
+class GatewayStoppingError(RetryableError):
     """The gateway was told to stop."""
 
     remedy = "send the request to another gateway"
-    status = 503
-    retry_after_s = 1
 
 
-class TooManyRequestsError(GatewayError):
+class TooManyRequestsError(RetryableError):
     """The gateway has run out of file descriptors."""
 
     remedy = "try again, and raise the gateway's hard limit on open files"
-    status = 503
-    retry_after_s = 1
 
 
 class EngineTimeoutError(GatewayError):

@@ -133,7 +133,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         state, first = gate.state, gate.state.foremost
         streams = [stream_info(follower, mover, staleness) for follower in mover.followers]
         shared = [state.blocked, *(why for each in streams if not each.adapter for why in each.reasons)]
-        stopping, holding = _STOPPING if gate.stopping else "", _holding(gate, mover)
+        turn = mover.turns.turn() if state.model.name and state.model.hold is None else None
+        stopping, holding = _STOPPING if gate.stopping else "", _holding(gate, mover, turn)
         reasons = _distinct(*shared, *(why for each in streams for why in each.reasons), holding, stopping)
         reasons = _distinct(*(each.settings_problem for each in streams), *reasons)
         streams = [
@@ -162,7 +163,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             awaits_files=any(each.awaits_files for each in updates),
             note=mover.delay(),
             restarting=gate.restarting and not gate.stopping,
-            turn=mover.turn(),
+            turn=turn,
             layout=state.profile.layout,
             check=mover.loader.shared_check.result,
             settings={each.stream: mover.settings.report(each.stream) for each in streams},
@@ -191,8 +192,8 @@ def _distinct(*reasons: str) -> list[str]:
     return list(dict.fromkeys(filter(None, reasons)))
 
 
-def _holding(gate: AdmissionGate, mover: Updater) -> str:
-    if (turn := mover.turn()) and turn.reload is Reload.ASIDE:
+def _holding(gate: AdmissionGate, mover: Updater, turn: Turn | None) -> str:
+    if turn and turn.reload is Reload.ASIDE:
         return "the engine reloads in its turn"
     for each in gate.updates.values():
         drains_long = each.drain is Drain.ALL and time.monotonic() > each.began_s + _HOLDING_S

@@ -128,10 +128,12 @@ class EngineProfile:
         self._replies, self._unproven = replies, ""
         self.layout_due |= any(reply.calibrated for reply in replies)
 
-    def reloaded(self, replies: Sequence[Reply]) -> None:
-        """Record the replies after a full reload."""
-        self.note(replies)
-        self.may_skip_files, self.sliced = False, True
+    @contextmanager
+    def reloading(self) -> Iterator[None]:
+        """Record the block's full reload of the model."""
+        self.may_skip_files = False
+        yield
+        self.sliced = True
 
     @contextmanager
     def committing(self, plan: LoadPlan) -> Iterator[None]:

@@ -27,7 +27,7 @@ from ..core import events
 from ..core.state import RUNNING, Pause
 from ..drivers.base import Engine, EngineError
 from ..drivers.routes import PAUSES, RESUMES, RouteKind
-from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
+from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError, RetryableError
 from ..response_stamp import assemble, members
 from ..update.pause import PauseControl
 from .control_right import ControlRight
@@ -50,12 +50,10 @@ class RequestAbortedError(GatewayError):
     status = 499
 
 
-class PauseNotFollowedError(GatewayError):
+class PauseNotFollowedError(RetryableError):
     """A request comes from a paused router, whose record the gateway cannot check."""
 
     remedy = "try again, and check that this host's daemon runs"
-    status = 503
-    retry_after_s = 1
 
 
 class CallSupersededError(GatewayError):

@@ -19,7 +19,6 @@ from ...engines import coverage, tensor_names
 from ...engines.plugin_protocol import (
     ClearDoubt,
     Commit,
-    Compare,
     CompareSums,
     Continue,
     Describe,
@@ -228,11 +227,12 @@ class Loader:
 
     async def reload(self, load: Load, *, reset: bool) -> None:
         """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""
-        await self._engine.load(load, full=reset)
-        await self._engine.confirm(load)
-        if not (load.adapter or self.profile.plugin_problem):
-            loaded = Loaded(load.path, load.applied.manifest, self.profile.sliced, keep=load.on_demand)
-            self.profile.reloaded(await self._engine.call_plugin(loaded))
+        with contextlib.nullcontext() if load.adapter else self.profile.reloading():
+            await self._engine.load(load, full=reset)
+            await self._engine.confirm(load)
+            if not (load.adapter or self.profile.plugin_problem):
+                loaded = Loaded(load.path, load.applied.manifest, self.profile.sliced, keep=load.on_demand)
+                self.profile.note(await self._engine.call_plugin(loaded))
 
     async def calibrate(self) -> None:
         """Let the workers finish comparing the engine with the version that it has loaded, while it generates."""
@@ -257,10 +257,6 @@ class Loader:
         if not all(found):
             raise EngineAnswerError("the engine's plugin is too old to report checksums")
         return found
-
-    async def compare(self, path: str, name: str) -> list[Reply]:
-        """Do the next slice of `verify`, in the pass with this name."""
-        return await self._engine.call_plugin(Compare(path, name, provisional=True))
 
     async def clear_doubt(
         self, stream: str, applied: Applied, tensors: tuple[str, ...] | None, stall_s: float

@@ -23,7 +23,6 @@ from typing import Final
 import structlog
 
 from ...client.errors import LocalError, UnknownVersionError
-from ...client.fleet import Turn
 from ...client.schemas import VersionInfo
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
@@ -123,10 +122,6 @@ class Updater:
         """Return what keeps the model from its next version, or ""."""
         return "; ".join(filter(None, (note() for note in self.notes)))
 
-    def turn(self) -> Turn | None:
-        """Return the engine's state in the fleet's turns, if it takes part."""
-        return self.turns.turn() if self.state.model.name and self.state.model.hold is None else None
-
     def refusal(self, follower: Follower) -> str:
         """Return why the version that a stream should load was refused, or ""."""
         return planning.refusal(self.state, self.state.streams[follower.target.stream])
@@ -216,7 +211,7 @@ class Updater:
         """Do the checks that are due. Return older files if an engine without weights should catch up from them."""
         state, order, files = self.state, identity(version).order, None
         if self.monitor.may_adopt:
-            await self.monitor.adopt()  # the engine may have the weights already
+            await self.monitor.look(adopt=True)  # the engine may have the weights already
             if state.model.applied or state.unavailable:
                 raise PutOffError
         await self.doubt_check.check_old_files()

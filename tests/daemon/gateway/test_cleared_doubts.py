@@ -132,9 +132,9 @@ async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_thei
     async def cache_version():
         return (await fleet.gateway.generate("/v1/completions", cache_salt="a")).headers["X-Weight-Version-Cache"]
 
-    async def poll_and_doubt():
+    async def poll_and_doubt(**options):
         """Let a doubt and then a request arrive while the update has the engine lock, but the gate is still open."""
-        await poll()
+        await poll(**options)
         if asyncio.current_task() in updating and not running:
             fleet.replica.slots.doubts.add((0, 0), (1, 2), "wrong bytes", Damage(("experts",), ()))
             await until(lambda: updater.gate.state.doubters)

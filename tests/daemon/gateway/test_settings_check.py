@@ -179,7 +179,7 @@ async def test_an_engine_that_serves_restarts_for_settings_in_its_turn(open_gate
         partial(SupervisedUpdater.may_restart_with, updater, "--flag"),
         bool(declared and not adapters),
     )
-    other = replace(updater.turn(), id="other", phase=Phase.RESTARTING, failed="another")
+    other = replace(updater.turns.turn(), id="other", phase=Phase.RESTARTING, failed="another")
 
     async def turns():
         return FleetTurns(nodes={"ab": [other]}, lag_s=0.0)
@@ -188,11 +188,11 @@ async def test_an_engine_that_serves_restarts_for_settings_in_its_turn(open_gate
     for _ in range(3):
         assert await may_restart() == is_idle
         await asyncio.sleep(3)
-    assert (updater.turn().phase, report(node).refused_through) == (Phase.WAITING, None)
+    assert (updater.turns.turn().phase, report(node).refused_through) == (Phase.WAITING, None)
     other = replace(other, phase=Phase.RUNNING)
     assert await may_restart()
     updater.gate.dispatch(events.diagnosed(Fault.DOWN, "it restarts"))
-    assert updater.turn().phase is Phase.RESTARTING
+    assert updater.turns.turn().phase is Phase.RESTARTING
     updater.gate.dispatch(events.diagnosed(Fault.DOWN))
     updater.settings.note = "the start failed"
-    assert (await may_restart(), updater.turn().phase is Phase.WAITING) == (is_idle, is_idle)
+    assert (await may_restart(), updater.turns.turn().phase is Phase.WAITING) == (is_idle, is_idle)

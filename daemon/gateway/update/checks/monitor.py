@@ -80,17 +80,11 @@ class EngineMonitor:
         model = self._state.model
         return bool(self._engine.loads and model.name and not (model.applied or model.lost))
 
-    async def look(self) -> None:
-        """Poll the engine. Once an attempt to load it has begun, only the update task adopts it."""
-        if self.may_adopt and not self._state.model.target:
-            return await self.adopt()
-        async with self._context.engine_lock:
-            return await self.poll()
-
-    async def adopt(self) -> None:
-        """Poll the engine, and label it if it already holds a version."""
-        async with self._context.model_lock, self._context.engine_lock:
-            await self.poll(adopt=True)
+    async def look(self, *, adopt: bool = False) -> None:
+        """Poll the engine, and label it if it already holds a version. Once an attempt has begun, only with `adopt`."""
+        adopt |= self.may_adopt and not self._state.model.target
+        async with self._context.model_lock if adopt else contextlib.nullcontext(), self._context.engine_lock:
+            await self.poll(adopt=adopt)
 
     async def poll(self, *, adopt: bool = False) -> None:
         """Under the engine lock, ask the engine what it holds, and send any pause or resume that is owed."""

@@ -23,7 +23,7 @@ import msgspec
 from ....client.aio_client import AsyncLease
 from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
-from ....engines.plugin_protocol import Reply
+from ....engines.plugin_protocol import Compare, Reply
 from ...core import events
 from ...drivers.base import NO_PLUGIN, EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
@@ -72,7 +72,9 @@ class EngineVerifier:
                 if self._uses_sums(follower):
                     await self._slices(follower, None)
                     continue
-                self._check_plugin()
+                if not self._is_sliced():
+                    too_old = "the engine's plugin is too old to compare in slices"
+                    raise _NotNowError(too_old if self._gate.state.workers else NO_PLUGIN)
                 async with self._group.holding(self._served(follower)) as lease:
                     await self._slices(follower, lease)
             except _FAILURES as error:
@@ -152,7 +154,7 @@ class EngineVerifier:
             return version.version, await self._all_slices(partial(self._compare_files, lease))
 
     async def _compare_files(self, lease: AsyncLease, name: str) -> list[Reply]:
-        replies = await self._loader.compare(self._group.path_of(lease), name)
+        replies = await self._context.engine.call_plugin(Compare(self._group.path_of(lease), name, provisional=True))
         version = msgspec.convert(lease.info, VersionInfo, from_attributes=True)
         return await self._doubt_check.second_opinion(version, replies)
 
@@ -264,8 +266,3 @@ class EngineVerifier:
 
     def _is_sliced(self) -> bool:
         return bool(self._gate.state.workers) and all(worker.compares for worker in self._gate.state.workers)
-
-    def _check_plugin(self) -> None:
-        if not self._is_sliced():
-            too_old = "the engine's plugin is too old to compare in slices"
-            raise _NotNowError(too_old if self._gate.state.workers else NO_PLUGIN)
