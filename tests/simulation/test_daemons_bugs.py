@@ -100,11 +100,14 @@ def train_counts_a_step_without_its_base(patch):
 
 
 def a_rollback_starts_from_a_version_that_nobody_has(patch):
-    class Hopeful(Holdings):
-        def newest(self):
-            return Recipe(self.gossip.head_digest(self.stream), b"", (), frozenset())
+    newest = Holdings.newest
 
-    patch.setattr(rollback, "Holdings", Hopeful)
+    def hopeful(self):
+        if sys._getframe(1).f_globals is not vars(rollback):  # every other caller gets the right answer
+            return newest(self)
+        return Recipe(self.gossip.head_digest(self.stream), b"", (), frozenset())
+
+    patch.setattr(Holdings, "newest", hopeful)
     return lambda run, steps: depends_on_hosts(run) and in_order(steps[:9], do.pin, do.lose_all_but_head, do.roll_back)
 
 
