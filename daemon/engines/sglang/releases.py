@@ -26,7 +26,7 @@ _REPLICATED_Q: Final = "dcp-replicate-q-proj"
 
 
 def _uses_aiter(environment: Mapping[str, str]) -> bool:
-    return environment.get("SGLANG_USE_AITER", "").lower() not in {"", "0", "false", "n", "no"}
+    return environment.get("SGLANG_USE_AITER", "").lower() in {"1", "true", "y", "yes", "on"}  # as SGLang's EnvBool
 
 
 def updatable_options(release: str, given: Collection[str], environment: Mapping[str, str]) -> list[str]:

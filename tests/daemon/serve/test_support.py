@@ -79,6 +79,12 @@ def test_sglang_does_not_replicate_weights_for_decode_context_parallelism(tmp_pa
         installed(tmp_path, "sglang", "1.0.1", arguments=[option, "--dcp-replicate-q-proj"])
 
 
+@pytest.mark.parametrize(("value", "is_on"), [("On", True), ("yes", True), ("0", False), ("off", False)])
+def test_aiter_is_on_for_the_values_that_turn_it_on_in_sglang(tmp_path, monkeypatch, value, is_on):
+    monkeypatch.setenv("SGLANG_USE_AITER", value)
+    assert ("--no-enable-dsa-fused-indexer" in installed(tmp_path, "sglang", "1.0.1").allowing(60).arguments) == is_on
+
+
 def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(tmp_path, monkeypatch):
     monkeypatch.setenv("SGLANG_USE_AITER", "1")
     monkeypatch.setenv("SGLANG_OPT_DEEPGEMM_HC_PRENORM", "1")
