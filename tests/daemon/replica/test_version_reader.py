@@ -3,6 +3,7 @@
 import asyncio
 from itertools import islice
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -178,6 +179,15 @@ async def test_the_head_downloads_a_block_once_for_all_nodes_that_ask(fleet):
     relay, name, before = fleet.head.driver.peers.blocks.read, fleet.names[1], received(fleet.head, "wan")
     assert [*await asyncio.gather(relay(name, 0), relay(name, 0)), await relay(name, 0)] == [DATA[1]] * 3
     assert received(fleet.head, "wan") - before == SIZE
+
+
+async def test_a_late_read_that_a_close_ends_gives_no_bytes(monkeypatch):
+    monkeypatch.setattr(ShareRecovery, "_fetch", lambda *_: asyncio.Event().wait())
+    recovery = ShareRecovery(Mock(), Mock(), Mock(), Mock(), None)
+    reading = asyncio.create_task(asyncio.to_thread(recovery.read, Mock(size=1)))
+    await until(recovery._fetching.locked)
+    await recovery.close()
+    assert await reading is None
 
 
 async def test_a_rank_stops_waiting_for_a_recovery_that_a_newer_publish_has_replaced(fleet, monkeypatch):
