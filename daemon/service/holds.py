@@ -215,9 +215,8 @@ class StreamHolds:
             await within(_LOOK_S, changed.wait())
             changed = self._replica.versions.changes()
             async with self._lock:
-                if not self._driver.view.uncounted(
-                    self._stream
-                ):  # after a start, stored steps would seem to be missing
+                # After a start, stored steps would seem to be missing.
+                if not self._driver.view.uncounted(self._stream):
                     await self._tend()
             await self._sync_slots()
 

@@ -159,9 +159,8 @@ class TrainerNode:
 
     def _made_by(self, attempt: bytes) -> bytes | None:
         """Return the manifest digest of the version that a publish made."""
-        return next(
-            (name for name, each in reversed([*self._gossip.manifests.items()]) if each.attempt == attempt), None
-        )
+        manifests = self._gossip.manifests
+        return next((name for name in reversed([*manifests]) if manifests[name].attempt == attempt), None)
 
     def lost_chunks(self, stream: str, parent: bytes = b"") -> bool:
         """Return whether this node has lost chunks that it made and that a new host would need.
