@@ -245,7 +245,7 @@ def test_step(run, monkeypatch, rank_server, rows):
     monkeypatch.setattr(step, "OTHER_SHARES", (0.01,))
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)
     monkeypatch.setattr(measurement, "LAYER", Moe(1, experts=2, hidden=256, inner=128))
-    # The runs of bench_models and bench_sharded cover these two measurements.
+    # The runs of `bench models` and `bench sharded` cover these two measurements.
     monkeypatch.setattr(step.trainer_side, "of_ranks", lambda _: {"plan": 0.0, "columns": 0.0})
     arguments, titles = STEP_RUNS[rows]
     assert titles <= run("benchmarks.step.command", f"--only {rows} --steps 1 {arguments}").keys()

@@ -16,22 +16,8 @@ def test_engines_say_what_the_trainers_weights_say(tmp_path):
     for name in ("torch", "transformers", "openai"):
         pytest.importorskip(name, reason=f"{name} is not installed: scripts/suites/e2e_engine brings it")
     report = tmp_path / "report.json"
-    done = subprocess.run(
-        [
-            "env",
-            f"PYTHONPATH={LIBRARY}",
-            sys.executable,
-            "-Pm",
-            "tiny_engine.e2e_engine",
-            "--steps",
-            "2",
-            "--json",
-            report,
-        ],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    program = "env", f"PYTHONPATH={LIBRARY}", sys.executable, "-P", "-m", "tiny_engine.e2e_engine"
+    done = subprocess.run([*program, "--steps", "2", "--json", report], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     compared = json.loads(report.read_text())["compared"]
     assert {(each["where"], each["route"]) for each in compared} >= {("in place", "generate"), ("us-east", "chat")}

@@ -245,8 +245,7 @@ def compare(encoders: dict[str, Encoder], old: Path, new: Path, work: Path) -> d
 def run_arc(quick: bool, report: dict[str, Any], targets: list[Target]) -> None:
     """Add the comparison to `report` and `targets`."""
     importlib.import_module("fireworks_delta_compression")  # fail before the training, and keep it out of the times
-    with scratch() as folder:
-        work = folder
+    with scratch() as work:
         peaks: list[Any] = []
         for old, new in pairwise(train(work, 1 if quick else 3, peaks)):
             cases = compare(ALL, old / "BF16", new / "BF16", work)

@@ -26,9 +26,11 @@ def proc_bytes(pid: int, file: str, *names: str) -> int:
 def children(pid: int) -> list[int]:
     """Return the IDs of a process's children."""
     found: list[int] = []
-    for file in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
-            found += map(int, file.read_text().split())
+    unless_ended = contextlib.suppress(FileNotFoundError, ProcessLookupError)
+    with unless_ended:
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with unless_ended:
+                found += map(int, (thread / "children").read_text().split())
     return found
 
 

@@ -1,6 +1,16 @@
 """Load real daemons, gateways and HAProxy, while hosts are preempted or while a seeded schedule of faults plays.
 
 Needs HAProxy. With --seed, a trainer works while every process and connection fails in turn.
+
+checks:
+  label     every token's version lies within the response's label and the request's constraint
+  memory    without --seed: each lasting process's growth from the run's second quarter to its last
+  pause     a request sent after its confirmation gets no token until the trainer resumes;
+            if every host confirmed a pause that aborts, neither does an earlier request
+  update    a request that starts after its confirmation gets no token of an older version
+  recovery  after each round, every host answers, the trainer takes a step, and all earlier requests end
+
+Clients never retry. With --seed, failed requests have no target.
 """
 
 from __future__ import annotations

@@ -1,6 +1,18 @@
 """Play a week of a fleet in small, and compare what its events cost with the least that they need.
 
-docs/internals/benchmarks.md defines the events and the figures. Sizes are printed in model sizes.
+scripts/lib/benchmarks/week/events.py describes the events. Sizes are multiples of the model's size.
+The first three versions do not count.
+
+figures:
+  across           the kernel's count of bytes on the links between sites, with TCP, TLS and gossip
+  least across     the changes' entropy for each rollout site, and one block for a flip on the lone host
+  written          write_bytes of the hosts' daemons, with the catalog, the log and deleted files
+  least written    that entropy for each host, one model for a join, and one block for a flip
+  reloads          the engines' full loads, less one for each start in the schedule
+  forced rewrites  rebuilds of a host's files for any reason but the length of the pending chain
+
+An answer is wrong if the hash of the engine's weights is not the trainer's for the answer's label.
+An event's bytes "beyond ordinary steps" are those above what its steps would cost in quiet times.
 Needs iproute2, user namespaces, and room on a disk for 30 times the model.
 """
 

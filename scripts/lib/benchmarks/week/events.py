@@ -50,18 +50,21 @@ class Scene:
 
 
 def _swap(scene: Scene) -> Iterator[int]:
+    """Restart the trainer with two ranks swapped."""
     *others, second, last = scene.fleet.trainer.nodes
     scene.requeue([*others, last, second])
     yield 4
 
 
 def _replace(scene: Scene) -> Iterator[int]:
+    """Restart the trainer with a new node in place of an old one."""
     scene.requeue(scene.fleet.trainer.nodes[:-1], 1)
     scene.resume()
     yield 3
 
 
 def _resize(scene: Scene) -> Iterator[int]:
+    """Restart the trainer on two nodes, and later on three."""
     for new in (0, 1):
         scene.requeue(scene.fleet.trainer.nodes[:2], new)
         scene.resume()
@@ -69,12 +72,14 @@ def _resize(scene: Scene) -> Iterator[int]:
 
 
 def _requeue(scene: Scene) -> Iterator[int]:
+    """Restart the trainer on three new nodes."""
     scene.requeue([], 3)
     scene.resume()
     yield 3
 
 
 def _resume(scene: Scene) -> Iterator[int]:
+    """Restart the trainer with one new node, from the weights of five steps before."""
     trainer, saved = scene.fleet.trainer, scene.fleet.trainer.version
     yield 5
     scene.requeue(trainer.nodes[:-1], 1)
@@ -84,6 +89,7 @@ def _resume(scene: Scene) -> Iterator[int]:
 
 
 def _rollback(scene: Scene) -> Iterator[int]:
+    """Roll the head back by five steps, and restart the trainer from there."""
     fleet, good = scene.fleet, scene.fleet.trainer.version
     yield 5
     fleet.trainer.roll_back(fleet.head, good)
@@ -93,6 +99,7 @@ def _rollback(scene: Scene) -> Iterator[int]:
 
 
 def _restore(scene: Scene) -> Iterator[int]:
+    """Delete the head's home, and restore it from a backup that is five steps old."""
     head, backup = scene.fleet.head, scene.fleet.root / "head.tar.gz"
     head.command("backup", backup)
     yield 5
@@ -105,17 +112,20 @@ def _restore(scene: Scene) -> Iterator[int]:
 
 
 def _metrics(scene: Scene) -> Iterator[int]:
+    """Let a metrics.json in the checkpoint grow for six steps."""
     for _ in range(6):
         scene.fleet.trainer.log_metrics()
         yield 1
 
 
 def _split(scene: Scene) -> Iterator[int]:
+    """Publish the tensors in another order and in another number of files."""
     scene.fleet.trainer.files = 5 - scene.fleet.trainer.files
     yield 4
 
 
 def _outage(scene: Scene) -> Iterator[int]:
+    """Drop a host's connections and all its packets for OUTAGE_STEPS steps."""
     scene.fleet.absent.add(scene.host)
     scene.host.machine.cut_off()
     yield OUTAGE_STEPS
@@ -124,7 +134,7 @@ def _outage(scene: Scene) -> Iterator[int]:
 
 
 def _join(scene: Scene) -> Iterator[int]:
-    """The new host takes the place of the site's oldest one when the episode has ended."""
+    """Add a host over slow links while steps go on. It replaces the site's oldest host after the episode."""
     fleet, size_bytes = scene.fleet, scene.fleet.trainer.size_bytes
     fleet.absent.add(host := fleet.add_host(PAIR))
     host.machine.limit(size_bytes // _COPY_S)
@@ -139,6 +149,7 @@ def _join(scene: Scene) -> Iterator[int]:
 
 
 def _restart(scene: Scene, loading_steps: int = 2) -> Iterator[int]:
+    """Kill an engine, and let its next load last for `loading_steps` steps."""
     fleet, engine = scene.fleet, scene.host.engines[0]
     fleet.absent.add(scene.host)
     fleet.needed["starts"] += 1
@@ -150,6 +161,7 @@ def _restart(scene: Scene, loading_steps: int = 2) -> Iterator[int]:
 
 
 def _second(scene: Scene) -> Iterator[int]:
+    """Start a second engine on a host while the first one loads and steps arrive."""
     first = _restart(scene)
     yield next(first)
     second = scene.fleet.serve(scene.host)
@@ -164,11 +176,12 @@ def _second(scene: Scene) -> Iterator[int]:
 
 
 def _slow(scene: Scene) -> Iterator[int]:
+    """Kill an engine, and let its next load last for SLOW_STEPS steps."""
     yield from _restart(scene, SLOW_STEPS)
 
 
 def _flip(scene: Scene) -> Iterator[int]:
-    """`verify` stands for the hourly check. A host that is alone at its site needs the block from another."""
+    """Flip a bit in a host's files, and run `verify` a step later in place of the hourly check."""
     host, before = scene.host, scene.host.costs()
 
     def flip() -> bool:
@@ -182,6 +195,7 @@ def _flip(scene: Scene) -> Iterator[int]:
         return bool(checks) and not any(each.bad or each.problem for each in checks)
 
     until(flip, f"the files of {host.name} are idle")
+    # A host that is alone at its site needs the block from another site.
     scene.fleet.needed.update(written=BLOCK_BYTES, across=BLOCK_BYTES * (host.site == ALONE))
     yield 1
     until(is_whole, f"{host.name} is repaired")
