@@ -5,6 +5,7 @@ Files and TLS are real, and so are the times of files. The scheduler cannot wait
 The test runs in a fork, because the simulator puts nothing back. `--jitter` seeds another order of the threads.
 """
 
+import asyncio
 import faulthandler
 import gc
 import os
@@ -19,6 +20,7 @@ from functools import lru_cache
 from random import Random
 
 import pytest
+from _pytest import unraisableexception
 from _pytest.runner import runtestprotocol
 
 LIMIT_S = 3600
@@ -39,6 +41,22 @@ def pytest_runtest_protocol(item, nextitem):
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item):
+    """Report what a marked test has left unclosed. No later collection would find it, because the fork ends."""
+
+    async def shut_down(loop, real=asyncio.BaseEventLoop.shutdown_asyncgens):
+        await asyncio.sleep(50 * DELAY_S)  # a TLS connection needs a round trip to close
+        await real(loop)
+
+    if is_marked := item.get_closest_marker("virtual_clock"):
+        asyncio.BaseEventLoop.shutdown_asyncgens = shut_down
+    yield
+    if is_marked:
+        gc.collect()
+        unraisableexception.collect_unraisable(item.config)
 
 
 @lru_cache(1)
@@ -82,7 +100,7 @@ def _run(item, writing):
 
     try:
         gc.freeze()
-        _install(f"{item.config.getoption('--jitter')} {item.nodeid}", give_up)
+        _install(f"{item.config.getoption('--jitter', None)} {item.nodeid}", give_up)
         reports = runtestprotocol(item, log=False, nextitem=item.parent)  # the parent ends the wider fixtures
         with os.fdopen(writing, "wb") as pipe:
             pickle.dump(
