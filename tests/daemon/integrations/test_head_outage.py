@@ -145,8 +145,8 @@ async def test_a_restart_neither_ends_a_barrier_nor_uses_up_its_timeout(head):
 
 
 async def test_only_a_host_that_keeps_up_holds_a_publish(head, monkeypatch, caplog):
-    monkeypatch.setattr(retry, "COPY_S", 0.1)
-    monkeypatch.setattr(retry, "_QUIET_S", 0.1)
+    monkeypatch.setattr(retry, "COPY_S", 100 * MS)
+    monkeypatch.setattr(retry, "_QUIET_S", 100 * MS)
     publisher, peers = await begin(hooked, head), head.driver.peers
     await step(publisher, 1)
     await add(head, "host")
@@ -154,7 +154,7 @@ async def test_only_a_host_that_keeps_up_holds_a_publish(head, monkeypatch, capl
     run = peers.run_effect
     peers.run_effect = lambda effect: type(effect).__name__ == "Serve" or run(effect)
     assert [await step(each, n) for n, each in enumerate((publisher, await begin(hooked, head)), 2)] == [2, 3]
-    assert re.findall(r"waiting up to 0.1 s for version (\d) of s to reach a host", caplog.text) == ["2"]
+    assert re.findall(rf"waiting up to {100 * MS:g} s for version (\d) of s to reach a host", caplog.text) == ["2"]
 
 
 async def test_a_rank_keeps_its_claim_to_publish_while_its_daemon_restarts(head):
