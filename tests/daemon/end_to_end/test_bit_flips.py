@@ -38,6 +38,16 @@ def test_verify_tells_of_each_slot_that_its_blocks_are_right(fleet, stream, tmp_
     assert "VERSION" in fleet.nodes["west"].command("verify", "--stream", stream).stdout
 
 
+def test_a_flipped_bit_in_the_heads_slot_does_not_reach_anyone(fleet, stream, tmp_path, random):
+    tensors = model()
+    fleet.publish(write(tmp_path / "1", tensors), stream)
+    for number in range(2, 6):
+        tensors = stepped(tensors, random)
+        for path in slots_of(fleet.head, stream).values():
+            flip(path / "model.safetensors", -(1000 * number))
+        fleet.publish(write(tmp_path / str(number), tensors), stream)
+
+
 def test_a_flipped_bit_in_a_replicas_slot_is_mended_from_its_twin(fleet, stream, tmp_path, random):
     node, tensors = fleet.nodes["west"], model()
     directory = write(tmp_path / "1", tensors)

@@ -85,6 +85,22 @@ def progress_of(node, stream, at_least_bytes):
     return wait_until(progress)
 
 
+def test_a_head_killed_after_a_publish_goes_on_from_there(own_fleet, stream, tmp_path, random):
+    fleet = own_fleet
+    fleet.add("node", "eu-west/b")
+    tensors = model()
+    for number in range(1, 5):
+        directory = write(tmp_path / str(number), tensors)
+        result = fleet.head.publish(directory, stream)
+        fleet.head.kill()
+        fleet.head.start()
+        assert result["version"] == number
+        for node in fleet.running():
+            fleet.check(node, stream, number, files_of(directory))
+        tensors = stepped(tensors, random)
+    assert [version.version for version in fleet.head.client.versions(stream)] == [4, 3, 2, 1]
+
+
 def test_a_local_base_saves_the_first_transfer(own_fleet, stream, tmp_path, random):
     fleet = own_fleet
     tensors = model()

@@ -122,6 +122,19 @@ def test_pending_steps_survive_a_kill_and_a_change_of_the_setting_without_the_ne
     run.check(host, 6)
 
 
+def test_lost_pending_chunks_are_fetched_again(own_run):
+    run, host = own_run, add_host(own_run.fleet, "host")
+    run.step(host)
+    before = set(host.home.glob("chunks/*/*"))
+    run.step(host, count=2)
+    host.kill()
+    for number, path in enumerate(set(host.home.glob("chunks/*/*")) - before):
+        path.unlink() if number % 2 else path.write_bytes(bytes(path.stat().st_size))
+    host.start()
+    assert host.client.status(run.stream).current.version == 3
+    run.check(host, 3)
+
+
 @pytest.mark.extended
 def test_a_joiner_copies_an_old_slot_and_its_pending_steps_without_a_rebuild(own_run):
     run, fleet = own_run, own_run.fleet

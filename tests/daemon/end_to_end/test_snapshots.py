@@ -61,3 +61,13 @@ def test_a_full_transition_is_made_as_often_as_asked(own_fleet, stream, tmp_path
     late = fleet.add("late", "eu-west/b")
     fleet.check(late, stream, 4, files_of(directory))
     fleet.publish(write(tmp_path / "5", tensors), stream)
+
+
+def test_the_ways_in_outlive_the_retention_of_everything_else(own_fleet, stream, tmp_path, random):
+    fleet = own_fleet
+    fleet.head.configure({"storage": {"retain_versions": 1}})
+    configured(fleet.head, stream, anchor_every=2)
+    directory, _ = published(fleet, stream, tmp_path, random, range(1, 7), model())
+    wait_until(lambda: said(fleet.head, "old chunks deleted"))
+    late = fleet.add("late", "eu-west/b")
+    fleet.check(late, stream, 6, files_of(directory))

@@ -155,6 +155,17 @@ async def test_a_version_that_the_engine_refuses_ends_no_other_adapters_request(
     assert (await two.request).json()["weight_version"] == "21"
 
 
+async def test_an_adapter_that_waits_for_a_long_request_delays_no_other_stream(two, node, engine):
+    await node.commit(22, stream="critic")
+    await two.until(lambda s: s.state == "pausing")
+    await node.commit(12, stream="poet")
+    await node.commit(2)
+    await two.until(lambda s: [each.applied.version for each in s.streams] == [2, 21, 12])
+    await engine.allow(None)
+    assert (await two.request).json()["weight_version_end"] == 21
+    await two.until(lambda s: s.streams[1].applied.version == 22)
+
+
 @simulated
 async def test_an_adapters_retry_leaves_the_embeddings_of_a_running_request(open_gateway, node, vllm):
     await node.commit(1)

@@ -42,6 +42,16 @@ async def test_a_load_that_never_succeeds_leaves_the_node_not_ready_and_nobody_s
     assert not sglang.generated
 
 
+@simulated
+async def test_after_a_load_that_failed_for_good_the_next_one_may_succeed(gateway, node, sglang):
+    sglang.faults[LOAD] = ["refuse"] * 3
+    await node.commit(2)
+    status = await gateway.at(2)
+    assert status.ready
+    assert status.last_error is None
+    assert (await gateway.generate()).json()["output_ids"][0] == 2
+
+
 async def test_a_full_load_ends_what_was_in_the_engine_with_an_error_not_with_half_an_answer(gateway, node, sglang):
     await sglang.allow(0)
     whole = asyncio.create_task(gateway.generate(rid="whole"))
@@ -172,6 +182,23 @@ async def test_an_engine_that_does_not_pause_keeps_its_old_weights_and_serves_on
 
 
 @simulated
+async def test_a_lease_lost_during_the_load_means_that_the_weights_are_unknown(gateway, node, sglang):
+    sglang.faults["/model_info"] = []
+    load = sglang.update_weights_from_disk
+
+    async def lose(request):
+        node.end_leases()
+        return await load(request)
+
+    await sglang.stop()
+    sglang.update_weights_from_disk = lose
+    await sglang.start()
+    await gateway.until(lambda s: "gone" in str(s.last_error))
+    assert (await gateway.generate()).status == 503
+    assert gateway.status.applied is None
+
+
+@simulated
 async def test_a_version_that_is_withdrawn_before_it_was_proven_is_not_served_on(gateway, node):
     await node.commit(2, proven=False)
     await gateway.at(2)
@@ -211,6 +238,22 @@ async def test_an_engine_that_answers_garbage_when_asked_what_it_holds_is_not_tr
     assert (await gateway.generate()).status == 503
     sglang.faults.clear()
     await gateway.until(lambda s: s.ready)
+
+
+async def test_a_trainers_resume_succeeds_only_once_the_engine_runs(open_gateway, node, sglang):
+    await node.commit(1)
+    gateway = await open_gateway(sglang, wait_on_update_calls=True)
+    await gateway.at(1)
+    await sglang.allow(0)
+    request = asyncio.create_task(gateway.generate())
+    await sglang.until(lambda: sglang.running)
+    await gateway.ask("/pause_generation", {"mode": "in_place"})
+    sglang.faults["/continue_generation"] = ["refuse"] * 100_000
+    assert [(await gateway.ask("/continue_generation", {})).status for _ in range(2)] == [503, 503]
+    sglang.faults.clear()
+    assert ((await gateway.ask("/continue_generation", {})).status, sglang.paused) == (200, False)
+    await sglang.allow(None)
+    assert (await request).status == 200
 
 
 @simulated

@@ -36,6 +36,15 @@ async def draining(open_serving, node, sglang):
     assert [(await task).json()["output_ids"] for task in tasks] == [[1] * 4]
 
 
+@pytest.mark.parametrize("constraint", [{}, {"min_version": 1, "wait_s": 0}, {"any_of": [1, 2]}, {"max_version": 2}])
+async def test_requests_that_both_versions_satisfy_go_on(draining, constraint, monkeypatch):
+    monkeypatch.setattr(status, "_HOLDING_S", 0)
+    gateway = await draining()
+    answer = await gateway.generate(**NO_TOKENS, weight_version=constraint)
+    assert (answer.status, answer.headers["X-Weight-Version"], gateway.status.state) == (200, "1", "pausing")
+    assert (await gateway.ask("/health")).status == 200
+
+
 async def test_a_request_for_the_next_version_is_told_what_delays_it(draining):
     gateway = await draining()
     answer = await gateway.generate(weight_version={"min_version": 2, "wait_s": 0})

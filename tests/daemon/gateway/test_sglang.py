@@ -134,6 +134,17 @@ async def test_a_version_that_has_passed_is_refused_at_once_and_for_good(gateway
     assert "superseded" in answer.json()["message"]
 
 
+@simulated
+async def test_a_request_for_a_version_that_the_newest_would_pass_by_gets_it_first(gateway, node):
+    await node.announce(4)
+    asked = asyncio.create_task(gateway.generate(weight_version={"any_of": [2, 3]}))
+    await gateway.until(lambda s: s.state == "fetching")
+    await asyncio.gather(node.commit(2), node.commit(4))
+    answer = (await asked).json()
+    assert answer["meta_info"]["weight_version_start"] == 2
+    await gateway.at(4)
+
+
 @pytest.mark.parametrize(
     ("constraint", "kind"),
     [

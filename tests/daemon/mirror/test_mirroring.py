@@ -251,6 +251,21 @@ async def test_a_member_that_is_shut_out_cannot_open_what_is_written_afterwards(
 # -- writing -------------------------------------------------------------------------------------------------
 
 
+async def test_what_retention_removed_leaves_the_mirror_and_a_way_in_stays(root, place, monkeypatch):
+    monkeypatch.setattr(writer, "GRACE_S", 0.0)
+    head_home, head_config = a_head(root, place, retain_versions=2)
+    async with Single(head_home, head_config).running() as head:
+        for steps in range(6):
+            version = await published(head, root, steps)
+        await mirrored_up_to(head, version)
+        complete = head.driver.view.complete
+        await until(lambda: {bytes.fromhex(path.name) for path in place.chunks} == chunks_of(head, complete(STREAM)))
+        member = a_member(root, head_home, head_config, place)
+        async with Single(*member).running() as linked:
+            await knows_the_mirror(linked)
+    assert await starts_from_nothing(root, member, 5)
+
+
 def chunks_of(head, transitions):
     series = head.driver.swarm.downloader.inventory.patches
     mine = [series[each.attempt] for each in transitions]

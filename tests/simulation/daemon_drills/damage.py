@@ -18,7 +18,7 @@ def a_damaged_slot_is_withdrawn_doubted_and_repaired(s, on_demand):
     engine, reader = Engine(s, host, 2, on_demand), Reader(s, host)
     s.damage(host, slot_files(host))
     assert all(each.bad == 2 for each in s.call(host, "verify", STREAM))
-    assert not reader.renew()
+    assert reader.has_ended("was voided")
     assert s.read(host) == 2, host.failure
     s.reboot(host)
     trusting = Engine(s, host, 2, on_demand)

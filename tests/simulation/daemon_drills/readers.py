@@ -40,7 +40,7 @@ def leases_outlast_restarts_and_their_files_outlast_them(s, on_demand):
     for _ in range(2):
         s.expect(host, s.publish(), 5)
     expired.check(is_held=False)
-    assert not expired.renew()
+    assert expired.has_ended("expired")
 
     fill_disk(host)
     unsaved = Reader(s, host)

@@ -261,6 +261,10 @@ class Reader:
     def renew(self, ttl_s=600):
         return self._machine.ask(lambda client: client._ask(calls.renew(self.info, ttl_s)))
 
+    def has_ended(self, why):
+        """Return whether the daemon refuses both to renew and to release the lease, and says why."""
+        return not self.renew() and why in self._stage.refusal(self._machine, "_ask", calls.release(self.info))
+
     def release(self):
         self.check()
         self._stage.call(self._machine, "_ask", calls.release(self.info))
