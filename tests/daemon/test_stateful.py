@@ -174,7 +174,7 @@ class Run:
                 await cluster.freed(name)
         elif "host" in cluster.nodes:
             host, latest = cluster.nodes["host"], cluster.head.driver.swarm.gossip.head_digest(STREAM)
-            await until(lambda: STREAM in host.node.replicas and host.node.replicas[STREAM].slots.find(latest))
+            await until(lambda: (of := host.node.replicas.get(STREAM)) and (v := of.newest()) and v.manifest == latest)
             assert await cluster.served("host", self.last_number) == self.versions[-1].files
             self.host_has = self.versions[-1]
         for name in cluster.nodes:
