@@ -323,6 +323,7 @@ class AdmissionGate:
             yield
         finally:
             self.dispatch(events.held(token, None))
+            self.changed()
 
     # -- moving ---------------------------------------------------------------------------------------------
 

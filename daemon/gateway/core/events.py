@@ -65,7 +65,8 @@ def handle(state: GatewayState, event: Event, now_s: float) -> Effects:
 
 
 def _offer(state: GatewayState) -> object:
-    return state.holds_requests, [(each.applied, each.lost, each.hold) for each in state.streams.values()]
+    # Other holds must wake no request as they begin, or each abort would restart the time limits of all that wait.
+    return "trainer" in state.holds, [(each.applied, each.lost, each.hold) for each in state.streams.values()]
 
 
 def _snapshot(state: GatewayState) -> object:

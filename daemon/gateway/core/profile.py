@@ -145,7 +145,7 @@ class EngineProfile:
 
     @contextmanager
     def finishing(self) -> Iterator[None]:
-        """Do the same for the rest of a calibration."""
+        """Record the rest of a calibration, which counts as failed unless the block ends normally."""
         self.sliced = False
         yield
         self.sliced = True

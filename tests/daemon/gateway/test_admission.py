@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from daemon.gateway.simulated import simulated
 
 from patchswarm.daemon.gateway.admission import AdmissionGate, Drain
 from patchswarm.daemon.gateway.constraint import ANY, Constraint
@@ -166,6 +167,16 @@ async def test_a_blocked_gate_refuses_at_once_those_who_wait_too(gate):
         await gate.enter("qwen", ANY, patient)
     gate.block("")
     gate.leave(await gate.enter("qwen", ANY, patient))
+
+
+@simulated
+async def test_repeated_aborts_do_not_extend_the_wait_for_a_version(gate):
+    visitor = Visitor(gate, Constraint(min_version=2))
+    for _ in range(3):
+        await asyncio.sleep(25)
+        with gate.held():
+            await asyncio.sleep(1)
+    assert isinstance(visitor.task.exception(), TimeoutError)
 
 
 async def test_forgotten_weights_satisfy_nobody(gate):
