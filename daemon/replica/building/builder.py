@@ -112,7 +112,7 @@ class EarlyBuild:
         self._threads = threads
         self._started: _Started | None = None
         self._refused: bytes = b""
-        self._hash_for = hash_for
+        self.hash_for = hash_for
         self._hashes = hashes
 
     @property
@@ -140,7 +140,7 @@ class EarlyBuild:
             if self._started is None:
                 writer = self._slots.begin(read_layout(self._store, of), source)
                 self._started = _Started(of.attempt, writer, self._hashes(source))
-                writer.hash_with(self._hash_for(of))
+                writer.hash_with(self.hash_for(of))
             _, writer, hashing, applied = self._started
             new = list(new)
             chunks, threads = chunk_openers(self._store, of, new), 1 if len(new) <= AT_A_TIME else self._threads
