@@ -211,8 +211,8 @@ class Replica:
             self.schedule.wake()
 
     def head_moved(self) -> None:
-        """Check whether the new latest version is the local base itself, for which no chain would be reported."""
-        if self.base.source is not None:
+        """Look at the local base again. It may be the new latest version, for which no chain would be reported."""
+        if self.versions.compares_base:
             self.schedule.wake()
 
     def chunk_stored(self) -> None:

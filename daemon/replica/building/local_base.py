@@ -66,19 +66,21 @@ class LocalBase:
 
         Raises ChunkMissingError or ChunkCorruptError if the store has lost metadata, which must be fetched again.
         """
-        path = self._path
+        path, view, stream = self._path, self._view, self._stream
         if path is None or self.source is not None:
             return True
         for _ in range(_RECORDS_POLLS):
-            for transition in self._view.with_metadata(self._stream):
-                if transition.attempt not in self._tried and await self._is_same(path, transition):
-                    return True
-            if self._view.metadata_pending(self._stream):
+            # More metadata may arrive while the base is being hashed.
+            while untried := [each for each in view.with_metadata(stream) if each.attempt not in self._tried]:
+                for transition in untried:
+                    if await self._is_same(path, transition):
+                        return True
+            if view.records.head(stream) is None or view.metadata_pending(stream):
                 return False
-            if not (self._view.is_receiving_history(self._stream) or self._view.records.lacks_records(self._stream)):
+            if self._tried and not (view.is_receiving_history(stream) or view.records.lacks_records(stream)):
                 break
             await asyncio.sleep(_POLL_S)
-        self.partial = await asyncio.to_thread(self._match_blocks, path, self._view.with_metadata(self._stream))
+        self.partial = await asyncio.to_thread(self._match_blocks, path, view.with_metadata(stream))
         self._path = None
         return True
 

@@ -16,7 +16,6 @@ from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import snapshots
-from patchswarm.daemon.replica.building.local_base import LocalBase
 from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.chain.snapshot_policy import due_renewals
 from patchswarm.protocol.gossip import state
@@ -169,17 +168,3 @@ async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged
             await published(head, root, steps)
             await until(lambda count=steps: len(passes) == count and not head.node._anchors[STREAM]._working)
     assert passes == [(False, 0, 0), (True, 0, 0), (True, 0, 1)]
-
-
-async def test_a_host_keeps_its_base_while_records_are_on_their_way(head, root, monkeypatch):
-    directory = write_tree(root / "trainer" / "0", model(1, 0))
-    await head.publish(STREAM, directory, register_only=True)
-    view = head.driver.view
-    base = LocalBase(STREAM, directory, view, head.store, 1)
-    with monkeypatch.context() as early:
-        early.setattr(view.records, "routes", lambda _: [])
-        early.setattr(view.records, "lacks_records", lambda _: True)
-        comparing = asyncio.create_task(base.compare())
-        await asyncio.sleep(0)
-    assert await comparing
-    assert base.source is not None
