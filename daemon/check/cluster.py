@@ -70,7 +70,7 @@ class Cluster:
                 yield
 
     async def publish(self, steps: int) -> int:
-        """Publish the model after so many steps, and return the version."""
+        """Publish the model after `steps` synthetic steps, and return the version."""
         cancelled = threading.Event()
 
         def progress(done: PublishProgress) -> None:

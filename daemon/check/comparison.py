@@ -15,10 +15,10 @@ Generation = Sequence[tuple[str, float]]
 
 REPEATS: Final = 3
 _MARGIN: Final = 3.0
-"""Logprobs may differ by so many times the most that fresh engines differ from themselves."""
+"""The tolerance for logprobs, as a multiple of `Comparison.noise`."""
 _CLEAR: Final = 2.0
 _TIE: Final = 1e-6
-"""What another token counts as if its logprob is the same."""
+"""The distance between two different tokens that have the same logprob."""
 _MAX_NAMED: Final = 20
 
 
@@ -29,22 +29,22 @@ class Observation:
     rounds: Sequence[Sequence[Generation]]
     """Repetitions of the same requests, `REPEATS` on one replica after another."""
     checksums: Mapping[str, tuple[str, ...]]
-    """The ranks' checksums of each tensor. They are empty if requests change it."""
+    """The ranks' checksums by tensor. The entry is empty for a tensor that requests change."""
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     """How an updated engine differs from a fresh one. The distances are mean differences of logprobs."""
 
     tensors: int
-    """How many were compared."""
+    """How many tensors were compared."""
     skipped: int
-    """How many change with requests or starts, or exist in only one of the engines."""
+    """How many tensors were not compared, because they vary with requests or starts, or exist in only one engine."""
     differing: int
     examples: list[str]
     distance: float
     tolerance: float
     noise: float
-    """The most that fresh engines differ from themselves."""
+    """The largest distance between runs of fresh engines on the same weights."""
     effect: float
     """The distance between the weights before and after the update."""
 
@@ -98,7 +98,10 @@ def _distances(observed: Observation, others: Sequence[Observation]) -> list[flo
 
 
 def _distance(first: Sequence[Generation], second: Sequence[Generation]) -> float:
-    """Count each generation up to its first other token. The context is equal there, so a near tie costs little."""
+    """Return the mean logprob difference, up to and including each generation's first differing token.
+
+    The context is still equal at that token, so a near tie adds little.
+    """
     differences = []
     for ours, theirs in zip(first, second, strict=True):
         for (token, logprob), (other_token, other_logprob) in zip(ours, theirs, strict=False):

@@ -41,7 +41,7 @@ _CLIENTS: Final = 3
 _FAILURE_S: Final = 5.0
 """How long a failed update is watched. The gateway repeats one that had a passing cause after a second."""
 _LIMIT_STARTS: Final = 4
-"""A version may take so many times --start-timeout. Its files come first, and a load may last three starts."""
+"""A version's time limit, in multiples of --start-timeout. Its files come first, and a load may take three."""
 _TAIL_BYTES: Final = 1 << 18
 
 

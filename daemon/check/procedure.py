@@ -19,7 +19,7 @@ from .host import CheckFailedError, Host, NoVerdictError
 from .report import Report
 
 _ORDINARY_STEPS: Final = 3
-"""So many steps must follow the last delta check, whose reload would hide what a delta does wrong."""
+"""How many steps must follow the last delta check, whose reload would hide a delta's errors."""
 _MAX_STEPS: Final = 12
 _REPEATABLE: Final = {"vllm": "VLLM_BATCH_INVARIANT=1", "sglang": "--enable-deterministic-inference"}
 
@@ -111,7 +111,7 @@ class Procedure:
 
 
 def _require_no_fallback(report: Report) -> None:
-    """An engine that has taken one delta must take all, unless the delta check has left it nothing to patch."""
+    """Fail if an engine took a delta but reloaded another step in full, unless it has nothing left to patch."""
     if any(step.method == "delta" for step in report.steps) and report.layout and report.layout.patched_bytes:
         for number, step in enumerate(report.steps, 1):
             if step.method == "full":
@@ -119,7 +119,7 @@ def _require_no_fallback(report: Report) -> None:
 
 
 def _require_no_repair(host: Host) -> None:
-    """The gateway repairs most faults by itself, after which the engine would match a fresh start."""
+    """Fail if the gateway has repaired a fault. The engine would then match a fresh start, which hides the fault."""
     status = host.status
     if status.verification and status.verification.mismatches:
         raise CheckFailedError(f"tensor {status.verification.last_mismatch!r} in the engine differed from its version")

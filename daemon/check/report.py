@@ -35,7 +35,7 @@ class Report(msgspec.Struct, kw_only=True):
     """The architecture and the quantization, from config.json."""
     starts: int = 0
     requests: int = 0
-    """How many were answered while the steps were applied."""
+    """How many requests were answered while the steps were applied."""
     layout: LayoutInfo | None = None
     steps: list[MoveInfo] = []
     reload: MoveInfo | None = None

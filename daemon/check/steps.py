@@ -20,13 +20,13 @@ from ..trainer.transport.channel import Channel
 from ..trainer.transport.messages import Done, Progress, Publish
 
 PERIOD: Final = 499
-"""A step changes one in so many elements. It is a prime, so the changes fall into all rows, columns and shards."""
+"""A step changes one in this many elements. It is a prime, so the changes fall into all rows, columns and shards."""
 _SHIFT: Final = 191
 _MAX_WIDTH: Final = 8
 
 
 class _Change(NamedTuple):
-    """Which bit of an element is flipped. A float has the sizes of its fields too."""
+    """The `bit` that a step flips in an element of `width` bytes. The exponent and mantissa sizes are for floats."""
 
     width: int
     bit: int

@@ -78,7 +78,7 @@ def open_model(model: Path, links: Path) -> Source:
 
 
 def require_space(folder: Path, model_bytes: int, slots: int) -> int:
-    """Return the bytes that so many slots need. Raises BadInputError unless they are free in `folder`."""
+    """Return the bytes that a check with `slots` slots needs. Raises BadInputError unless they are free in `folder`."""
     need, free = int(slots * _SLOT_SHARE * model_bytes) + _FIXED_BYTES, shutil.disk_usage(folder).free
     if need > free:
         raise BadInputError(

@@ -46,7 +46,7 @@ class ActualSettings:
     """Whether the engine has a route for its settings, which keeps failing."""
 
     def beside(self, declaration: Declaration) -> dict[str, Value]:
-        """Return the values, with the declared one in place of each that is equivalent to it."""
+        """Return the engine's values, substituting the declared value wherever the two are equivalent."""
         return {**self.values, **dict(declaration.settings.given().items() & self.equivalents)}
 
     def contradiction(self, declaration: Declaration) -> str:

@@ -90,7 +90,7 @@ class AsyncConnection:
         self._session: aiohttp.ClientSession | None = None
 
     async def open(self) -> None:
-        """Get ready; connects with the first request."""
+        """Create the HTTP session. It connects at the first request."""
         path = self._address.path
         connector = aiohttp.TCPConnector(limit=0) if path is None else aiohttp.UnixConnector(str(path), limit=0)
         self._session = aiohttp.ClientSession(connector=connector, headers=self._address.headers)
@@ -101,7 +101,7 @@ class AsyncConnection:
             await self._session.close()
 
     async def ask(self, ask: ApiCall[T]) -> T:
-        """One exchange, its answer read as what it should be. Raises what `exchange` raises."""
+        """Send one request and return its decoded response. Raises what `exchange` raises."""
         if ask.rebuilds:
             return await self._ask_through_rebuild(ask)
         async with self.exchange(ask) as response:
@@ -121,7 +121,7 @@ class AsyncConnection:
 
     @asynccontextmanager
     async def exchange(self, ask: ApiCall[Any]) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send one request; the context gives its answer, the body unread. As `DaemonAddress.exchange`."""
+        """Send one request and yield the response with its body unread, as `DaemonAddress.exchange` does."""
         if self._session is None or self._session.closed:
             raise BadInputError("the client is not open: use it inside 'async with AsyncClient() as client'")
         given = {name: str(value) for name, value in ask.query.items() if value is not None}
@@ -269,7 +269,7 @@ class AsyncClient:
     async def wait(
         self, stream: str, at_least: int = 0, timeout_s: float | None = None, *, epoch: int | None = None
     ) -> VersionInfo | None:
-        """The current version as soon as it is `at_least` that, or None after `timeout_s` (None: never give up)."""
+        """Wait for version `at_least` or later, and return the current one, or None on a timeout. See `Client.wait`."""
         return await self._wait(calls.WaitCall(stream, at_least, timeout_s, epoch))
 
     async def find(self, stream: str, label: str, timeout_s: float = 0.0) -> VersionInfo | None:
@@ -454,7 +454,7 @@ class AsyncClient:
             return await self._connection.ask(calls.sums(stream, version))
 
     async def verify(self, stream: str, *, repair: bool = False) -> list[SlotCheck]:
-        """Have every slot of a stream held against its digest table, and wrong blocks mended with `repair`."""
+        """Check every slot of a stream against its signed hashes. With `repair`, wait for repairs to finish."""
         return (await self._connection.ask(calls.verify(stream, repair=repair))).slots
 
     async def fleet(self, stream: str) -> FleetStatus:
@@ -488,7 +488,7 @@ class AsyncClient:
         return await self._connection.ask(router_call(name, router))
 
     async def _backlog(self, stream: str, start: int | None = None) -> Backlog | None:
-        """Return what lies between the files and the current version, or None if the daemon cannot say."""
+        """Return how far the node's files lag behind its current version, or None if the daemon cannot say."""
         try:
             return await self._connection.ask(calls.backlog(stream, start))
         except (UnknownRouteError, UnknownVersionError):

@@ -55,14 +55,14 @@ from .schemas import (
 from .text import check_text
 
 LONG_POLL_S: Final = 60.0
-"""Longest single wait; longer ones are asked again, so that a dead connection is noticed."""
+"""The longest single poll. A longer wait is split into several, so that a dead connection is noticed."""
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class ApiCall(Generic[T]):
-    """One request, and what its answer is read as."""
+    """One request, and the type that its response is decoded to."""
 
     method: str
     path: str
@@ -114,7 +114,7 @@ def streams() -> ApiCall[StreamList]:
 
 
 def status(stream: str) -> ApiCall[StreamStatus]:
-    """One stream."""
+    """Get a stream's status."""
     return ApiCall("GET", stream_path(stream), StreamStatus)
 
 
@@ -134,7 +134,7 @@ def lives(stream: str) -> ApiCall[LifeList]:
 
 
 def tensors(stream: str, number: int | None) -> ApiCall[TensorList]:
-    """Where the tensors of a version stand, of the current one without a number."""
+    """List the tensors of a version with their locations. None means the current version."""
     version = "current" if number is None else number
     return ApiCall("GET", stream_path(stream, "versions", version, "tensors"), TensorList, rebuilds=stream)
 
@@ -151,7 +151,7 @@ def _ids(doubts: Doubts) -> str | None:
 def delta(
     stream: str, start: int, end: int | None, after_doubts: Doubts = (), *, relative: bool = False
 ) -> ApiCall[bytes]:
-    """What changes from one version to another, the current one for None; making it takes a while."""
+    """Get the delta from `start` to `end` (None: the current version). Building it is slow, so there is no timeout."""
     query = {"from": start, "to": end, "after_doubts": _ids(after_doubts), **_relative(relative=relative)}
     return ApiCall("GET", stream_path(stream, "delta"), bytes, query, wait_s=None)
 
@@ -209,18 +209,18 @@ def excerpt(stream: str, manifest: str, names: Collection[str]) -> ApiCall[bytes
 
 
 def backlog(stream: str, start: int | None) -> ApiCall[Backlog]:
-    """What lies between the files, or a pending version, and the current version."""
+    """Get the backlog from the node's files, or from the pending version `start`, to the current version."""
     return ApiCall("GET", stream_path(stream, "backlog"), Backlog, {"from": start})
 
 
 def lease(stream: str, number: int | None, ttl_s: float, group: Sequence[str]) -> ApiCall[LeaseInfo]:
-    """A hold on a version that every node of the group has committed."""
+    """Lease a version that every node of `group` has committed."""
     request = LeaseRequest(version=number, ttl_s=ttl_s, group=list(group))
     return ApiCall("POST", stream_path(stream, "leases"), LeaseInfo, body=request, rebuilds=stream)
 
 
 def renew(held: LeaseInfo, ttl_s: float) -> ApiCall[LeaseInfo]:
-    """A longer hold."""
+    """Renew a lease."""
     return ApiCall("PUT", stream_path(held.stream, "leases", held.lease), LeaseInfo, body=RenewRequest(ttl_s=ttl_s))
 
 
@@ -231,12 +231,12 @@ def attach(held: LeaseInfo, ttl_s: float) -> ApiCall[dict[str, Any]]:
 
 
 def release(held: LeaseInfo) -> ApiCall[dict[str, Any]]:
-    """The end of a hold."""
+    """Release a lease."""
     return ApiCall("DELETE", stream_path(held.stream, "leases", held.lease), dict)
 
 
 def verify(stream: str, *, repair: bool) -> ApiCall[VerifyReport]:
-    """Every slot held against its digest table."""
+    """Check every slot of a stream against its signed hashes."""
     return ApiCall("POST", stream_path(stream, "verify"), VerifyReport, body=VerifyRequest(repair=repair), wait_s=None)
 
 
@@ -286,7 +286,7 @@ def ready(
 
 
 def unready(error: NotReadyError) -> Readiness:
-    """What an answer means that says no to `ready`."""
+    """Convert the error of a `ready` call to a negative `Readiness` with its reasons."""
     return Readiness(ready=False, reasons=[str(reason) for reason in error.context.get("reasons", [])])
 
 
@@ -305,7 +305,7 @@ class WaitCall:
         self._deadline_s = None if timeout_s is None else time.monotonic() + timeout_s
 
     def turn(self) -> ApiCall[VersionInfo]:
-        """The next turn."""
+        """Return the next long poll."""
         left_s = LONG_POLL_S
         if self._deadline_s is not None:
             left_s = max(0.0, min(LONG_POLL_S, self._deadline_s - time.monotonic()))
@@ -318,7 +318,7 @@ class WaitCall:
 
 
 class PublishCall:
-    """A publish: its request, and its answer line by line. `result` is there once the line that has it was read."""
+    """A publish request and the parser of its streamed response. `result` is available after the last line is read."""
 
     def __init__(
         self,
@@ -362,7 +362,7 @@ class PublishCall:
             self.ask, self.is_due = self._plain, True
 
     def read(self, text: bytes) -> bool:
-        """Take a line; whether it is the last. Raises LocalError for one that says what went wrong."""
+        """Parse one response line, and return whether it is the last. Raises LocalError if it reports a problem."""
         line = decode(text, PublishLine)
         if line.problem is not None:
             raise LocalError.of(line.problem)
@@ -373,7 +373,7 @@ class PublishCall:
 
     @property
     def result(self) -> PublishResult:
-        """What was published. Raises ConnectionLostError when the daemon never said."""
+        """The result of the publish. Raises ConnectionLostError if the response ended without one."""
         if self._result is None:
             raise ConnectionLostError(
                 "the daemon disconnected during the publish",

@@ -117,9 +117,9 @@ class Client:
         return self._wait(calls.WaitCall(stream, at_least, timeout_s, epoch))
 
     def find(self, stream: str, label: str, timeout_s: float = 0.0) -> VersionInfo | None:
-        """The newest version with a label that was committed here, or None when there is none after `timeout_s`.
+        """Return the newest locally committed version with this label, or None if there is none after `timeout_s`.
 
-        Its `path` is None when its bytes have made way for a newer version's.
+        Its `path` is None if a newer version has replaced its files.
         """
         return self._wait(calls.WaitCall(stream, 0, timeout_s, label=label))
 
@@ -189,7 +189,7 @@ class Client:
         after_doubts: calls.Doubts = (),
         relative: bool = False,
     ) -> Delta:
-        """What changes from version `start`, which must be held here, to `end`, the current one for None; see `Delta`.
+        """Return the `Delta` from version `start`, which this node must hold, to `end` (None: the current version).
 
         A recent `start` needs no lease, because the daemon logs its last steps. With `wait_s`, this first waits as
         `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host share the

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 def stream_path(stream: str, *parts: str | int) -> str:
-    """The path of something in a stream, every part escaped; slashes in a part stay what they are."""
+    """Return the URL path of a stream's resource. Each of `parts` is percent-encoded, except for its slashes."""
     check_text("the name", (stream, *parts))
     quoted = (urllib.parse.quote(str(part)) for part in parts)
     return "/".join(("/v1/streams", urllib.parse.quote(stream, safe=""), *quoted))
@@ -49,7 +49,7 @@ def error_of(status: int, body: bytes) -> LocalError:
 
 
 def decode(body: bytes, kind: type[T]) -> T:
-    """An answer's body as `kind`. Raises LocalError when it is something else: no daemon of ours, or too old."""
+    """Decode a JSON response as `kind`. Raises LocalError if it does not fit, as from another server or old daemon."""
     try:
         return msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:
@@ -106,7 +106,7 @@ class DaemonAddress:
         descriptors: list[int] | None = None,
         is_working: Callable[[], bool] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
-        """Send one request; the context gives its answer, of which nothing but the header has been read.
+        """Send one request and yield the response with its body unread.
 
         `timeout_s` bounds each wait for bytes, None waits for ever. Raises LocalError: the daemon's own reason for
         an answer that is not 2xx, NotRunningError, ConnectionLostError or UnauthorizedError.
@@ -138,7 +138,7 @@ class DaemonAddress:
             connection.close()
 
     def refused(self, error: OSError) -> LocalError:
-        """What it means that connecting failed with `error`."""
+        """Return the LocalError that explains a failed connection attempt."""
         if isinstance(error, PermissionError):
             return UnauthorizedError(
                 f"{self}: no permission to use this socket", remedy="run as its owner or in its group"
@@ -172,7 +172,7 @@ def _await_answer(connection: socket.socket, timeout_s: float, is_working: Calla
 
 
 def read_json(response: http.client.HTTPResponse, kind: type[T]) -> T:
-    """The whole answer as `kind`."""
+    """Read the whole response and decode it as `kind`."""
     return decode(b"{}" if response.status == 204 else response.read(), kind)
 
 

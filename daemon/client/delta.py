@@ -25,7 +25,7 @@ FORMAT: Final = "patchswarm delta 1"
 RELATIVE_FORMAT: Final = "patchswarm relative delta 1"
 
 MAX_READER_THREADS: Final = 8
-"""A host has about so many cores for each rank."""
+"""The most threads that one reader uses. A host has about this many cores per rank."""
 THREAD_CHANGES: Final = 1 << 19
 """The fewest changes that are worth a thread."""
 
@@ -83,7 +83,7 @@ class Changed:
 
 
 class Tensors:
-    """All tensors of a version. Deltas share this object while those stay the same, so results can be kept with it."""
+    """The list of a version's tensors. Deltas with the same list share this object, so it can key cached results."""
 
     def __init__(self, encoded: bytes) -> None:
         self.listed = msgspec.msgpack.decode(encoded, type=mapped_delta.Tensors)
@@ -138,7 +138,7 @@ class Delta(Mapping[str, Changed]):
         return _Columns(counts, *places, kinds, *(each.view(np.uint64) for each in sums)), tensors.limits[numbers]
 
     def _read_file(self, raw: NDArray[np.uint8]) -> tuple[_Columns, NDArray[np.int64]]:
-        """Do the same for a safetensors file."""
+        """Return the columns of a delta in safetensors form, and how many elements each changed tensor has."""
         try:
             start = LENGTH_BYTES + header_length(raw[:LENGTH_BYTES].tobytes(), raw.size)
             entries, metadata = decode_header(np.ascontiguousarray(raw[LENGTH_BYTES:start]).data, Place)
@@ -237,7 +237,7 @@ class Delta(Mapping[str, Changed]):
 
     @property
     def stream(self) -> str:
-        """Its stream."""
+        """The name of the delta's stream."""
         return self._words["stream"]
 
     @cached_property
@@ -272,7 +272,7 @@ class Delta(Mapping[str, Changed]):
 
 
 def reader_threads(changes: int) -> int:
-    """Return how many threads a reader uses for so many changes."""
+    """Return how many threads a reader uses for this many changes."""
     return usable_threads(min(MAX_READER_THREADS, changes // THREAD_CHANGES))
 
 
@@ -284,7 +284,7 @@ def buffer_for(size_bytes: int | None) -> NDArray[np.uint8]:
 
 
 def whole(buffer: NDArray[np.uint8], left_bytes: int) -> Delta:
-    """The delta in a buffer that `left_bytes` are missing from. Raises ConnectionLostError for a part of one."""
+    """Parse a downloaded delta. Raises ConnectionLostError if `left_bytes` of it are still missing."""
     if left_bytes:
         raise ConnectionLostError(
             f"{buffer.size - left_bytes} of {buffer.size} bytes of a delta arrived", remedy="try again"
@@ -293,7 +293,7 @@ def whole(buffer: NDArray[np.uint8], left_bytes: int) -> Delta:
 
 
 def _width_and_count(tensor: tuple[str, tuple[int, ...]]) -> tuple[int, int]:
-    """Return the bytes of what a tensor's indices count, or 0 for an unknown dtype, and how many it has of that."""
+    """Return a tensor's element size in bytes (0 for an unknown dtype) and element count. Packed dtypes count bytes."""
     dtype, shape = tensor
     if dtype in WIDTHS or dtype not in SAFETENSORS_DTYPES:
         return WIDTHS.get(dtype, 0), prod(shape)
@@ -323,7 +323,7 @@ def _rise(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64
 
 
 def _rise_compiled(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64]) -> NDArray[np.bool_]:
-    """Do the same for int32, in one pass."""
+    """Like `_rise`, for int32, in one pass of a compiled kernel."""
     try:
         from ...protocol.codec.decode.stepping import count_falls  # brings numba
     except ImportError:  # a reader that takes the steps itself needs only NumPy

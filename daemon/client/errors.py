@@ -162,7 +162,7 @@ class SettingsRefusedError(LocalError):
 
 
 class LoadInFullError(LocalError):
-    """No delta leads from one version to the other: tensors came, went or changed, or a delta would not be smaller."""
+    """There is no delta between two versions: tensors were added, removed or redefined, or it would not be smaller."""
 
     slug = "load-in-full"
     title = "There is no delta between these versions"

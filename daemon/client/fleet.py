@@ -124,7 +124,7 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True):
     setup: ShortId
     """The digest of the setup that it needs or, while it is "running", of the one that it has started with."""
     failed: ShortId = ""
-    """That of the last setup with which it did not start."""
+    """The digest of the last setup with which the engine failed to start."""
     cause: Cause = ""
     reload: Reload = Reload.NONE
     serves: tuple[_Number, _Number] = (0, 0)
@@ -132,7 +132,7 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def state(self) -> EngineState:
-        """The same, as in a node's record."""
+        """The turn as the `EngineState` of a node's record."""
         return EngineState(**msgspec.structs.asdict(self))
 
 
@@ -142,7 +142,7 @@ class FleetTurns(msgspec.Struct, frozen=True, kw_only=True):
     nodes: dict[str, list[Turn]]
     """The stream's engines, by the IDs of their online nodes."""
     lag_s: float
-    """For how long a node may keep a change to itself. It grows with the fleet."""
+    """How long a node may delay reporting a change. It grows with the fleet."""
     awaited: tuple[int, int] = (0, 0)
     """The newest epoch and version for which a barrier may be waiting."""
 
@@ -234,7 +234,7 @@ class Controller(msgspec.Struct, frozen=True, kw_only=True):
     """It has the right for these streams in any case."""
     key: bytes
     serial: int
-    """Of its latest record."""
+    """The serial number of the node's latest record."""
     addresses: list[str]
 
     def controls(self, streams: AbstractSet[str]) -> bool:

@@ -75,7 +75,7 @@ def job_header() -> dict[str, str]:
 
 @contextlib.contextmanager
 def as_trainer() -> Iterator[None]:
-    """Let this process be a job of its own if it has no name. A single command is none, and supersedes nobody."""
+    """Treat this process as its own job if no job is named. A one-off command is not a job, and supersedes none."""
     before = _FALLBACK.set(_THIS_PROCESS)
     try:
         yield

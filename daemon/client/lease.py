@@ -18,14 +18,14 @@ from .errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownRouteE
 from .schemas import LeaseInfo
 
 RENEWALS_PER_TTL: Final = 3
-"""A lease is renewed so often within its life that two lost renewals do no harm."""
+"""How many times a lease is renewed per TTL, so that a failed renewal can be retried before it expires."""
 REATTACH_S: Final = 0.2
 
 T = TypeVar("T")
 
 
 class Hold:
-    """What is known of a lease: from the daemon's last word on it, until it is lost."""
+    """The client's state of a lease: the daemon's latest response, and whether the lease is lost."""
 
     def __init__(self) -> None:
         self._info: LeaseInfo | None = None
@@ -55,18 +55,18 @@ class Hold:
         return self.info.proven
 
     def _took(self, info: LeaseInfo, asked_s: float, ttl_s: float) -> None:
-        """The daemon granted or renewed it, asked at `asked_s` (monotonic)."""
+        """Record a grant or renewal that was requested at the monotonic time `asked_s`."""
         self._info = info
         self._good_until_s = asked_s + ttl_s
 
     def _is_lost(self, error: LocalError) -> bool:
-        """Whether a renewal that failed was the last: the daemon may be back before the lease runs out."""
+        """Record a failed renewal, and return whether the lease is lost. An outage loses it only once it expires."""
         if isinstance(error, LeaseGoneError | UnknownLeaseError) or time.monotonic() >= self._good_until_s:
             self._lost = error
         return self._lost is not None
 
     def check(self) -> None:
-        """Raise LeaseGoneError or UnknownLeaseError when the hold is known to be lost."""
+        """Raise the error of the failed renewal, such as LeaseGoneError or UnknownLeaseError, if the lease is lost."""
         if self._lost is not None:
             raise self._lost
 

@@ -120,7 +120,7 @@ class ClusterStream(msgspec.Struct, frozen=True, kw_only=True):
     stored: bool
     deleted: bool
     only_copy: str | None = None
-    """What of it may exist on this node alone; "" if nothing does, and null if the daemon is too old to say."""
+    """Which of the stream's data may exist only on this node; "" if none, and null if the daemon is too old to say."""
     mirrored: tuple[int, int] | None = None
     """The newest (epoch, version) that the mirror alone gives, as far as this node has read it."""
 
@@ -178,7 +178,7 @@ class StreamState(StrEnum):
     CURRENT = "current"
     """The head is committed here."""
     BEHIND = "behind"
-    """A newer head is known, and nothing can be done towards it now; `last_error` may say why."""
+    """A newer version is known, but the node cannot make progress towards it now; `last_error` may say why."""
     ERROR = "error"
     SEEDING = "seeding"
     """A trainer node of a sharded stream: it seeds its own part and holds no whole version."""
@@ -282,7 +282,7 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     lag_s: float = 0.0
     """Seconds since the oldest version not yet committed here was announced."""
     proven: bool = False
-    """`current.proven`, for those who look at nothing else."""
+    """A copy of `current.proven`, for clients that read only this field."""
     progress: Progress | None = None
     last_error: LastError | None = None
     head_age_s: float | None = None
@@ -355,7 +355,7 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     base: bool = False
     """The hosts have these bytes already: register them, send nothing."""
     streamed: bool = True
-    """Hosts fetch what is encoded while the rest still is; False only to compare."""
+    """Let hosts fetch chunks while encoding continues. False is meant only for comparisons."""
     allow_incomplete: bool = False
     """Publish even if shards or weights are missing."""
     job: Annotated[str, msgspec.Meta(max_length=512)] = ""
@@ -409,7 +409,7 @@ class PublishLine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class VerifyRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Body of POST …/verify. With `repair` the answer waits until wrong blocks are mended; they are in any case."""
+    """Body of POST …/verify. Damaged blocks are always repaired; with `repair`, the response waits for that."""
 
     repair: bool = False
 
@@ -427,7 +427,7 @@ class SlotCheck(msgspec.Struct, frozen=True, kw_only=True):
     bad: int
     """Blocks that differed from the version's digest table."""
     left: int
-    """Those that were not mended when this was answered."""
+    """Bad blocks that were not yet repaired at the time of the response."""
     problem: str = ""
     """Why the slot could not be checked or mended."""
 
@@ -515,7 +515,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     problems: list[str] = []
     """What an operator should look at, one line each."""
     slot_dir: str = ""
-    """Where the checkpoints lie; a trainer stages its own beside them."""
+    """The directory of the node's slots. A trainer stages its checkpoints there too."""
     slots: int = 0
     """The setting `storage.slots`; 0 if the daemon is too old to report it."""
     warnings: list[str] = []
@@ -527,7 +527,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """Answer of GET /healthz: the event loop turns."""
+    """Answer of GET /healthz, which shows that the daemon's event loop is responsive."""
 
     ok: bool
 

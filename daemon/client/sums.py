@@ -13,7 +13,7 @@ from ..errors import BadInputError
 from .schemas import TensorSums
 
 _PIECE_BYTES: Final = 64 << 20
-"""So much of a tensor is downloaded from its device at a time."""
+"""How many bytes of a tensor are downloaded from its device at a time."""
 
 
 def check_sums(

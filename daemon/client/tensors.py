@@ -68,7 +68,7 @@ class Tensors(Mapping[str, "NDArray[Any]"]):
         return self[name] if name in self else default  # noqa: SIM401 -- this is `get`
 
     def info(self, name: str) -> TensorInfo:
-        """Where a tensor stands, and its dtype and shape. Raises UnknownTensorError or AmbiguousTensorError."""
+        """Return a tensor's location, dtype and shape. Raises UnknownTensorError or AmbiguousTensorError."""
         found = self._infos.get(name)
         if found is None:
             raise UnknownTensorError(f"version {self.version.version} has no tensor {name!r}")
@@ -92,7 +92,7 @@ class Tensors(Mapping[str, "NDArray[Any]"]):
         return tensor.reshape(storage_shape(info.shape, count))
 
     def release(self) -> None:
-        """Forget the mappings; those that an array still shows end with it."""
+        """Drop the file mappings. A mapping that an array still uses stays open until that array is freed."""
         self._mapped.clear()
 
     def _map(self, file: str) -> mmap.mmap:
@@ -109,7 +109,7 @@ class Tensors(Mapping[str, "NDArray[Any]"]):
 
 
 def storage_shape(shape: list[int], count: int) -> list[int]:
-    """`shape` for `count` stored elements: packed dtypes have fewer, so the last dimension shrinks, or all is flat."""
+    """Fit `shape` to `count` stored elements. For packed dtypes, shrink the last dimension, or else flatten."""
     logical = prod(shape)
     if logical == count:
         return shape

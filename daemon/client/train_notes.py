@@ -23,7 +23,7 @@ _PLACES: Final = ("/tmp", "/dev/shm")  # noqa: S108 -- see `_is_private`. A cont
 
 @contextlib.contextmanager
 def noted(home: Path, job: str) -> Iterator[Path | None]:
-    """Let `home` stand in for this environment's homes. Yields the note's folder, or None if none can be written."""
+    """Write a note that redirects the default homes to `home`. Yields its folder, or None if none can be written."""
     usual = [_absolute(each) for each in ("~/.patchswarm", os.environ.get("PATCHSWARM_HOME")) if each]
     with contextlib.ExitStack() as stack:
         written = None

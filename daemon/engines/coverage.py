@@ -196,7 +196,7 @@ def _gaps(
 
 
 def _is_weight(name: str, tensor: _Tensor) -> bool:
-    """Leave out vectors, loaded scales, tables of positions and other towers, which loaders cut to size."""
+    """Return False for vectors, loaded scales, position tables and non-decoder towers, which loaders may truncate."""
     is_matrix = sum(size > 1 for size in tensor.shape) > 1
     return is_matrix and not (
         ("scale" in name and tensor.traced) or _POSITIONS.search(name) or _BESIDE_DECODER.search(name)
@@ -204,7 +204,7 @@ def _is_weight(name: str, tensor: _Tensor) -> bool:
 
 
 def _decoder(tensors: Mapping[str, _Tensor], traced: set[tuple[str, int]], layers: int | None) -> set[tuple[str, int]]:
-    """Return the layers that each token passes. Without their number, those after the last loaded one may be MTP's."""
+    """Return the decoder's layers. If `layers` is unknown, stop at the last loaded one: later ones may be MTP's."""
     sizes: dict[str, int] = {}
     present, others = set(), set()
     for name, tensor in tensors.items():

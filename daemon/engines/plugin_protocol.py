@@ -288,7 +288,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     layers: tuple[str, ...] = ()
     """After `Sample`, the sample's name prefixes in the checkpoint. They have `compared` of `elements` bytes."""
     findings: tuple[Findings, ...] = ()
-    """Of the target and its drafts, when `holdings` are requested. An older plugin sends none."""
+    """The delta check's findings for the target and drafts, if `holdings` are requested. Older plugins send none."""
     stale: tuple[str, ...] = ()
     """Modules that the delta check found different. Their weights are reloaded in every update."""
     asleep: bool = False
@@ -296,7 +296,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     relative: bool = False
     """The worker takes relative deltas and `CompareSums` now."""
     relative_problem: str = ""
-    """Why it does not. An older plugin gives no reason."""
+    """Why `relative` is False. An older plugin gives no reason."""
     buckets: tuple[Bucket, ...] = ()
     """The sums of the tensors that this rank holds only in part."""
     reading: bool = False
@@ -304,7 +304,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     needs_files: str = ""
     """Why this relative delta cannot be committed. An `error` would hide a mismatch that the ranks' sums show."""
     holdings: tuple[Holdings, ...] = ()
-    """Of the target and its drafts, after `Inspect` or on request. An older plugin sends none."""
+    """What the target and its drafts hold, sent after `Inspect` or on request. An older plugin sends none."""
     device: str = ""
     """This rank's part of `LayoutInfo.device`."""
     calibrated: bool = False

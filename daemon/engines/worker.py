@@ -94,9 +94,9 @@ class _Staged:
     relative: RelativeMap | str
     """The worker's `_relative` after the commit."""
     branches: list[Derivation]
-    """Their modules are reloaded, because their formulas do not cover the new scales. A calibration must follow."""
+    """Derivations whose formulas do not cover the new scales. Their modules are reloaded; a calibration must follow."""
     movement: Movement | None = None
-    """Only a relative delta has this and the proof below."""
+    """How the delta changes the sums. This field and those below are set only for a relative delta."""
     mismatched: tuple[str, ...] = ()
     buckets: tuple[Bucket, ...] = ()
     needs_files: str = ""
@@ -143,17 +143,17 @@ class Worker(ABC):
         self._traced: tuple[Holdings, ...] = ()
         """What the model would hold of the inspected checkpoint."""
         self._holdings: tuple[Holdings, ...] = ()
-        """What it held at its last calibration, with the causes of reloads."""
+        """What the model held at its last calibration, with the causes of reloads."""
         self._findings = Findings("")
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
         self._sampling: _Sampling | None = None
         self._kinds: LayerKinds | None = None
-        """Found ahead of the first delta, so that it does not wait for them."""
+        """The layers grouped by kind. Computed in advance, so that the first delta does not wait for it."""
         self._full_check = False
         self._relative: RelativeMap | str = UNPREPARED
-        """What relative deltas need, with the kept copy at the worker's version, or why there is no such thing."""
+        """The map for relative deltas, with the kept copy at the worker's version, or the reason why there is none."""
         self._is_patient = True
         """False after the daemon was asked in vain for `_RETRY_S`, and until it answers again."""
         self._retry_until_s = 0.0

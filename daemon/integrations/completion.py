@@ -98,7 +98,7 @@ class Completer:
 
 
 def _lacks_logprobs(request: Request, tokens: Tokens) -> bool:
-    """SGLang can return a logprob although it was asked for no token."""
+    """Return whether requested logprobs are missing. A request for 0 tokens is exempt: SGLang may still return one."""
     return request.logprobs and request.max_tokens != 0 and len(tokens.log_probs or ()) != len(tokens.token_ids)
 
 

@@ -153,7 +153,10 @@ class Endpoint:
         return self
 
     async def _first_to_answer(self) -> str:
-        """Any status will do, because no host serves before the first publish. /health would wait for one."""
+        """Return the first router that answers, with any status. Raises RolloutError if none does.
+
+        No host serves before the first publish, and /health would wait for one.
+        """
         failures = []
         async with self.connect() as connection:
             for url in self.urls:

@@ -91,7 +91,7 @@ def _protected(client: Any, endpoints: list[Endpoint]) -> Any:
 
 
 def _is_unavailable(response: Any) -> bool:
-    """A router that has just started knows no host. The sglang-router of miles says when it cannot reach ours."""
+    """Return whether our router has no host, as after its start, or miles's sglang-router cannot reach it."""
     if response.status_code in {500, 502}:
         return response.headers.get("X-SMG-Error-Code") in _UNREACHED
     return bool(response.status_code == 503 and response.headers.get("X-Should-Retry") != "false")

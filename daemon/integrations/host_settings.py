@@ -35,7 +35,7 @@ _HOSTS_OWN: Final = re.compile(
     r"parallel|^(tp|dp|pp|ep)_|memory|^mem_|^max_(num|running)_|eager|cuda_?graph|compil|chunked_prefill|offload|swap"
     r"|prefix_caching|radix|sleep|executor|(^|_)log(_|$)|metrics|timeout|^load_format$|^(host|port)$"
 )
-"""Options for hardware, speed and logging, which nobody expects to travel."""
+"""Matches options for hardware, speed and logging. Each host sets its own, so they need no warning."""
 
 
 def declare(

@@ -32,7 +32,7 @@ class Settings:
     """The hosts have the base checkpoint already, so it is registered and not sent."""
 
     def client(self) -> Client:
-        """A client of the daemon. Without a socket: the one of the environment, or of the home in ~/.patchswarm."""
+        """Return a client of the daemon. If `socket` is not set, `Client` finds the daemon in its usual way."""
         return Client(self.socket)
 
     def publisher(self) -> Publisher:

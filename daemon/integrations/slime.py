@@ -162,7 +162,7 @@ def _publisher(args: Any, side_files: Path | None = None) -> Publisher:
 
 
 def _warn_of_stale_base(args: Any) -> None:
-    """Delta mode starts from --hf-checkpoint, whichever weights the trainer has loaded."""
+    """Warn if a resumed run starts the hosts on old weights. Delta mode always starts from --hf-checkpoint."""
     if getattr(args, "finetune", True):  # slime sets it unless --load has a checkpoint
         return
     with contextlib.suppress(OSError, ValueError, LookupError):  # a converted model has "release" there

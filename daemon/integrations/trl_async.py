@@ -87,7 +87,7 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
         self.rollout_buffer.cancel_join_thread()  # nobody reads the rest, which would keep the process from exiting
 
     async def _check_sampling_replay(self) -> None:
-        """Ask with the gateways' token, which must not reach other users of `self.session`."""
+        """Run TRL's check on our own session, because the gateways' token must not reach users of `self.session`."""
         if self._fleet.is_bound:  # the host that answers may be about to restart with the right settings
             return
         check = super()._check_sampling_replay
@@ -102,7 +102,7 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
         """Keep `max_concurrent_rollouts`: /metrics describes one arbitrary host, whose cache would limit the fleet."""
 
     async def _control_loop(self, stop_event: asyncio.Event) -> None:
-        """Do not follow /metrics later either."""
+        """Disable TRL's control loop, which would follow the /metrics of one arbitrary host."""
 
     async def _run_episode(self, generate: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
         episode = _Episode(uuid.uuid4().hex, [])

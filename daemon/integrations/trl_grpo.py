@@ -51,7 +51,7 @@ class _Client(vllm_client.VLLMClient):
     def _generate_from_token_ids(
         self, prompts: list[list[int]], _features: None, sampling: dict[str, Any], *_: Any
     ) -> dict[str, Any]:
-        """TRL's version takes a thread per request, and the answers' format from the trainer's own vLLM."""
+        """Sample on the fleet. TRL's own method uses a thread per request, and the local vLLM's response format."""
         choices = self.batch.sample(TOKENS, sampling | {"output_kind": 2}, prompts)  # only the final output
         return {
             "prompt_ids": prompts,
@@ -62,7 +62,7 @@ class _Client(vllm_client.VLLMClient):
 
 
 class _Generation(vllm_generation.VLLMGeneration):
-    """TRL's server mode, in which each rank acts as the only one. None then waits out an outage in a collective."""
+    """TRL's server mode with each rank acting as the only one, so that no rank waits out an outage in a collective."""
 
     def _init_vllm(self) -> None:
         self.vllm_client = _Client()

@@ -122,7 +122,7 @@ class Batch:
         return self._episodes
 
     def _waiting(self) -> list[_Episode]:
-        """TRL does not say which episodes go on: they are those whose last message is an unanswered tool result."""
+        """Return the episodes that continue: those that end in a tool result and have room. TRL does not list them."""
         waiting = []
         for episode, messages in zip(self._episodes, self.completions, strict=True):
             if messages[-1]["role"] == "tool" and not episode.is_full:

@@ -35,7 +35,7 @@ class Call(NamedTuple):
 
 
 def common_call(calls: Mapping[int, Call]) -> Call:
-    """Return the call that all of these, by rank, are the same as. Raises OutOfStepError."""
+    """Return the call that all ranks are in, given each rank's call. Raises OutOfStepError if they differ."""
     first = max(calls, key=lambda rank: bool(calls[rank].label))
     for rank, call in calls.items():
         if not call.matches(calls[first]):
@@ -62,10 +62,11 @@ class Calls:
 
     @contextlib.contextmanager
     def counting(self, label: str, fingerprint: Callable[[], bytes | None]) -> Iterator[None]:
-        """Count the call in the block, unless it repeats the label and weights of one that the ranks did not meet in.
+        """Count the call in the block, unless it retries a failed call with the same label and weights.
 
-        A step may leave the weights as they are, so only a label that can name a step allows this: not an empty one,
-        nor that of the last meeting. `fingerprint` hashes this rank's weights, and is called only around failures.
+        A step may leave the weights unchanged, so a retry needs a label that can identify a step: neither an empty one,
+        nor that of the last call that all ranks were in. `fingerprint` hashes this rank's weights, and is called only
+        around failures.
         """
         weights = fingerprint() if self._failed and self._failed[0] == label else None
         self.enter(label, is_retry=weights is not None and self._failed == (label, weights))
@@ -96,7 +97,7 @@ class Calls:
         store.set(f"{self._prefix}/common", json.dumps(common))
 
     def settle(self) -> None:
-        """Count on from the call that `check` has accepted, so that all ranks have the same counts again."""
+        """Reset this rank's counters to the call that `check` has accepted, so that all ranks agree again."""
         store, key = self._store(), f"{self._prefix}/common"
         if store.check([key]):
             self._current = Call(*json.loads(store.get(key)))

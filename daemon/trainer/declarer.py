@@ -26,7 +26,7 @@ _VERDICTS: Final = {
 
 
 class Declarer:
-    """One publisher's declaration. Each finding is logged once, however many hosts come to share it."""
+    """The engine settings that one publisher declares. Each finding is logged once, however many hosts have it."""
 
     def __init__(self, stream: str, patience: Patience) -> None:
         self.declaration: Declaration | None = None
@@ -34,7 +34,7 @@ class Declarer:
         self.users: Declaration | None = None
         """What the user has declared. A hook adds its framework's settings to that."""
         self.opt_in = "binding=True"
-        """What the user adds to make the declaration binding."""
+        """The argument that makes the declaration binding, as warnings suggest it to the user."""
         self._stream, self._patience = stream, patience
         self._told: deque[object] = deque(maxlen=_REMEMBERED)
         self._next_look_s = 0.0
@@ -70,13 +70,13 @@ class Declarer:
         return status
 
     def look(self) -> None:
-        """Call `fleet` if something is declared, and that has not been done lately."""
+        """Call `fleet` if settings are declared and the hosts have not been checked recently."""
         if self.encoded and time.monotonic() >= self._next_look_s:
             with contextlib.suppress(LocalError):  # the trainer's next call reports an outage
                 self.fleet()
 
     def warn(self, text: str, finding: object = None) -> None:
-        """Log a warning, unless its finding has been logged. That is the text itself by default."""
+        """Log a warning once per `finding`, which defaults to the text."""
         if (finding := finding or text) not in self._told:
             self._told.append(finding)
             _log.warning("stream %s: %s", self._stream, text)

@@ -24,7 +24,7 @@ _MAX_PENDING: Final = 64
 
 
 class FleetMonitor:
-    """Its thread runs only while a version is on its way or `collect` has asked."""
+    """Polls the host list on a thread that runs only while a version is not yet served or `collect` has asked."""
 
     def __init__(self, fleet: Callable[[], FleetStatus]) -> None:
         self._fleet = fleet
@@ -46,7 +46,7 @@ class FleetMonitor:
             self._ask()
 
     def hurry(self) -> None:
-        """Look now whether a pending version is served."""
+        """Poll at once if a published version is not yet served."""
         with self._changed:
             if self._pending:
                 self._ask()
@@ -123,7 +123,7 @@ def _serves(engine: FleetGateway) -> bool:
 
 
 def _served(status: FleetStatus, host: FleetHost, engine: FleetGateway) -> tuple[int, int]:
-    """Return an engine's epoch and version. The list has no epoch for it, but its lag gives an earlier one away."""
+    """Return an engine's (epoch, version), or (-1, -1). The list omits its epoch, so that is inferred from its lag."""
     if engine.serving is None or (engine.lag and engine.serving >= (status.latest or 0)):
         return -1, -1
     return (host.epoch if engine.lag else status.epoch) or 0, engine.serving

@@ -27,7 +27,7 @@ MAX_FILES: Final = 253
 """The most descriptors that one message can carry; see SCM_MAX_FD in unix(7)."""
 
 _SPARE_TO_KEEP: Final = 2.5
-"""The daemon's baseline leaves RAM at 2, and this copy must go first."""
+"""Free memory needed to keep the copy, in multiples of its size. It must spill before the daemon's baseline, at 2."""
 _FLOOR_BYTES: Final = 1 << 30
 _CHECK_BYTES: Final = 128 << 20
 """How much a copy grows between two looks at the free memory. One that grows by less counts as the same size."""
@@ -85,7 +85,7 @@ class HostCopy(Files):
         self.lock = threading.RLock()
         self.owner = os.getpid()
         self.is_in_ram = False
-        """Whether all files of the current version are."""
+        """Whether all files of the current version are in RAM."""
         self._files: dict[Path, _Memory] = {}
         self._unused: list[_Memory] = []
         self._writing: dict[int, Path] = {}

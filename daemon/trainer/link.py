@@ -25,7 +25,7 @@ from .tensors.boxes import named_ranks
 _OBJECTS: Final = 0
 _TENSORS: Final = 1
 _NEVER_SENT: Final = 2
-"""Tags, which keep what is left of a failed exchange apart from the report of the failure."""
+"""Message tags. They keep the leftover messages of a failed exchange apart from the report of the failure."""
 
 _WAITS: Final = "+"
 """Begins a rank's answer to the roll call. Earlier releases write ":", and do not read that character."""

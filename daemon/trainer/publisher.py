@@ -928,7 +928,7 @@ def metrics_of(publisher: Publisher) -> TrainerMetrics:
 
 
 def declarer_of(publisher: Publisher) -> Declarer:
-    """Return what keeps a publisher's declaration, for a hook."""
+    """Return a publisher's `Declarer`, for a hook."""
     return publisher._declarer  # noqa: SLF001
 
 

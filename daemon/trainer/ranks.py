@@ -41,12 +41,12 @@ class Turn:
     """A rank's run of calls with one label and attempt."""
 
     folder: Path
-    """The rank's own."""
+    """The rank's own staging folder."""
     label: str
     number: int = 0
     is_staged: bool = False
     is_reused: bool = False
-    """Whether a commit has taken an earlier part, so that a later call is not just another try at it."""
+    """Whether a commit has consumed a part staged under this label, so that a later call is not just a retry."""
 
 
 _TURNS: Final[dict[tuple[Path, str, int], Turn]] = {}

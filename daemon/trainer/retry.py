@@ -144,7 +144,7 @@ class Attempts:
         return False
 
     def _fate(self, result: PublishResult) -> Literal["settled", "spreading", "missing"]:
-        """A version is settled once it outlives the head, or if waiting would not bring that about."""
+        """Classify a published version. It is "settled" once it would survive the head, or if waiting cannot help."""
         had_outage, version = self._patience.failures != self._failures, result.version
         try:
             status = self._client.status(self._stream)

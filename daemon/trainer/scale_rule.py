@@ -45,7 +45,7 @@ class Rule(IntEnum):
 
 
 class NoRule(IntEnum):
-    """Why a publisher has no rule to go on with."""
+    """Why a publisher has found no scale rule for its stream."""
 
     NEW = -1  # there is no version, or the latest is not from `quantize_like`
     UNREADABLE = -2
@@ -55,7 +55,7 @@ class NoRule(IntEnum):
 Found = Rule | NoRule
 
 RECORDED: Final = Rule.SERVED, Rule.POWER_OF_TWO
-"""The rules that headers name. No stream takes one up through a daemon of 0.4.0, which may not find it again."""
+"""The rules that headers record. A stream adopts none through a daemon of 0.4.0, which may not find it again."""
 
 
 def check_power_of_two(is_asked: bool, *formats: object) -> None:
@@ -97,7 +97,7 @@ def describe_latest(client: Client, stream: str) -> Described:
 
 
 def rule_of_layout(root: bytes, shard_bytes: int, export: Export) -> Found:
-    """Return the rule that gives a whole export the layout with this hash, which even a daemon of 0.4.0 tells."""
+    """Return the rule under which a whole export has the layout hash `root`. Even a daemon of 0.4.0 reports that."""
     for alignment, size_bytes, rule in product((ALIGNMENT, 0), {shard_bytes, SHARD_BYTES}, Rule) if root else ():
         marked = replace(export, metadata={**METADATA, **rule.metadata})
         if plan_checkpoint(marked, export.specs, size_bytes, alignment).layout.root() == root:

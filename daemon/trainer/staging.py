@@ -27,7 +27,7 @@ from .errors import StagingError
 
 ENVIRONMENT: Final = "PATCHSWARM_STAGING"
 DEFAULT_NAME: Final = ".staging"
-"""In a slot directory, where it can be no stream's."""
+"""The staging root's name inside a slot directory. No stream can have this name."""
 SUFFIXES: Final = (".one-" + "[0-9a-f]" * 12, ".ranks-" + "[0-9a-f]" * 16)
 """Globs for what follows the stream in a directory's name."""
 _LOCK: Final = "lock"
@@ -72,7 +72,7 @@ def share_with_group(folder: Path) -> None:
 
 
 def ranks_folder(root: Path, stream: str, label: str, attempt: str) -> Path:
-    """The folder that all ranks of one version use: the same on each, whoever makes it."""
+    """Return the folder that all ranks share for one version, creating it if needed. Every rank gets the same path."""
     name = hashlib.sha256(f"{label}\x00{attempt}".encode()).hexdigest()[:16]
     folder = root / f"{stream}.ranks-{name}"
     with reporting(root), _locked(root):
@@ -86,7 +86,7 @@ def rank_path(folder: Path, rank: int) -> Path:
 
 
 def rank_folder(folder: Path, rank: int) -> Path:
-    """An empty folder for a rank's files: what an earlier try of the rank left in it is removed."""
+    """Create an empty folder for a rank's files, removing anything that its earlier attempt left there."""
     mine = rank_path(folder, rank)
     with reporting(folder):
         shutil.rmtree(mine, ignore_errors=True)
@@ -95,7 +95,7 @@ def rank_folder(folder: Path, rank: int) -> Path:
 
 
 def remove_older_ranks(root: Path, stream: str, than: Path) -> None:
-    """Remove what ranks left of versions that were begun before `than`: nobody will commit those any more."""
+    """Remove the ranks' staging folders that are older than the folder `than`. They will never be committed."""
     with contextlib.suppress(OSError), _locked(root):
         began = than.stat().st_ctime_ns
         for folder in root.glob(f"{stream}.ranks-*"):
@@ -116,7 +116,7 @@ def is_held(folder: Path) -> bool:
 
 
 def _newest(folder: Path) -> int:
-    """When something was last made in a folder of ranks or in one of its ranks."""
+    """Return the latest ctime, in nanoseconds, of a shared staging folder, its ranks' folders and their files."""
     return max(path.stat().st_ctime_ns for path in (folder, *folder.glob("rank-*"), *folder.glob("rank-*/*")))
 
 

@@ -153,7 +153,7 @@ class DeltaCheck:
         return Findings(key, kinds, failed=bool(found.stale))
 
     def _deriving(self, tensors: Collection[str]) -> Iterator[str]:
-        """Yield the vectors whose own module, or one above it, may derive a tensor.
+        """Yield the vectors among `tensors` whose module, or an enclosing one, may hold a derived tensor.
 
         Vectors such as norms change rarely, so each kind could cost another comparison. Only these are worth it.
         """

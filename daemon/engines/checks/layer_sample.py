@@ -60,7 +60,7 @@ class LayerKinds:
         self._model, self._modules, self._unmapped = model, dict(model.named_modules()), unmapped
         with aside():
             self.tensors: dict[str, set[str]] = defaultdict(set)
-            """The checkpoint's tensors by their prefix, as are their sizes."""
+            """The checkpoint's tensor names by prefix. `size_bytes` has the same keys."""
             self.size_bytes = Counter[str]()
             for name, (dtype, shape) in weights.source_formats.items():
                 self.tensors[prefix := _prefix(name)].add(name)
@@ -95,7 +95,7 @@ class LayerKinds:
         return not (storage_id(tensor) in self._weights or is_scratch(key) or tensor.data_ptr() in self._unmapped)
 
     def _divide(self, weights: WeightMap) -> list[_Layer]:
-        """Return what lies outside the layers, and then the layers in the model's order, each with its weights."""
+        """Split the weights by layer, in the model's order. The first entry holds everything outside the layers."""
         layers = {name: _Layer(name) for name in self._modules if name == _prefix(name)}
         for parameter, tensors in weights.trace.sources.items():
             layers.get(_prefix(parameter), layers[""]).tensors |= tensors
@@ -164,7 +164,7 @@ class LayerSample:
             _log.warning("patchswarm: the delta check takes all layers, because any may be the source of %s", state)
             chosen.update(self._all)
         self.prefixes: set[str] = set()
-        """Those that this rank reloads."""
+        """The prefixes of the layers that this rank reloads."""
         self.add({prefix for layer in chosen for prefix in layer.prefixes})
 
     def add(self, prefixes: Collection[str]) -> None:
@@ -188,7 +188,7 @@ class LayerSample:
         return sum(sizes[each] for each in self.prefixes), sum(sizes[each] for each in held)
 
     def exception(self, before: Mapping[Key, int], after: Mapping[Key, int], steady: AbstractSet[Key]) -> str:
-        """Return a tensor by which a layer outside the sample has turned out to differ from its kind, or "".
+        """Return a tensor that shows an unsampled layer to differ from the others of its kind, or "".
 
         A request may have filled a cache since the choice, or the delta may have refreshed a tensor only in other
         layers. The arguments are checksums from around the delta, which may well leave the `steady` ones the same.
@@ -207,7 +207,7 @@ class LayerSample:
         return ""
 
     def _cover(self, kind: Sequence[_Layer], counts: Mapping[str, int]) -> Iterator[_Layer]:
-        """Yield at least one layer, and as many as it takes to have each pattern that the delta changes in any.
+        """Greedily pick layers, at least one, until they cover every tensor pattern that changes in this kind.
 
         Ties go by the `counts` of all changed tensors in each prefix, so ranks with different experts tend to agree.
         """
@@ -230,7 +230,7 @@ def _prefix(name: str) -> str:
 
 
 def _trait(value: Any) -> Hashable:
-    """Return what must be equal about a value in layers of one kind, besides its class. None of its code runs."""
+    """Return a key, besides the class, for comparing a value across layers. Runs none of the value's own code."""
     kind = type(value)
     if kind is str:
         return str.translate(value, _NO_DIGITS if "." in value else {})  # a module's name has the layer's number
@@ -257,7 +257,7 @@ def _alike(layers: Iterable[_Layer]) -> list[list[_Layer]]:
 
 
 def _note_numbers(layers: Sequence[_Layer]) -> None:
-    """Add to the traits of some layers the numbers that set a few of them apart.
+    """Add numeric attributes to the layers' traits where they distinguish a subgroup of the layers.
 
     An integer counts unless it takes so many values that it numbers the layers. Any other value may depend on the
     weights, so it counts only if at least a quarter of the layers have it.

@@ -39,7 +39,7 @@ class Ledger:
         rows = enumerate(zip(table.tensor.tolist(), table.source_offset.tolist(), table.shape.tolist(), strict=True))
         firsts = [parts[tensor].setdefault(_Part(at, shapes[n], sizes[n]), row) for row, (tensor, at, n) in rows]
         self._first = np.array(firsts, np.int64)
-        """For each row, the first that holds the same elements."""
+        """For each row, the index of the first row that holds the same elements."""
         local: list[list[int]] = []
         shared: dict[tuple[str, int, tuple[_Part, ...]], list[int]] = {}
         for tensor, (name, held) in enumerate(zip(self._names, parts, strict=True)):

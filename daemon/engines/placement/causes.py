@@ -79,7 +79,7 @@ def quantizes(loaded: Iterable[Format], held: Iterable[torch.Tensor]) -> bool:
 
 
 def of_post_processing(loaded: Mapping[str, Format], affected: Collection[str], default: Cause) -> Cause:
-    """Return why post-processing leaves the `affected` ones among a module's checkpoint tensors without a place."""
+    """Return the cause for which a module's `affected` tensors have no placement after post-processing."""
     scalars = {name for name, each in loaded.items() if is_tensor_scale(name, each)}
     if scalars.issuperset(affected):
         return Cause.MERGED_SCALES

@@ -39,7 +39,7 @@ _COSTS: Final = {
 """The estimated cost of a unit and of a widened one. Torch's arithmetic is slow on a CPU."""
 _TEST_BYTES: Final = 1024
 _TEST_INDICES: Final = 32
-"""So many elements of each tensor are accessed, because torch may have other kernels for a few."""
+"""How many elements of each tensor the test accesses. torch may use other kernels for very few indices."""
 _TEST_PLANS: Final = (
     (ReadPlan((Axis(1 << 31, 80, 8), Axis(1, 111, 4)), 16, 16), 16),
     (ReadPlan((Axis(1, 5, 192), Axis(20, 3, 64), Axis(5, 4, 16)), 64, 64), 64),

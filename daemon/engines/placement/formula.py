@@ -153,7 +153,7 @@ class Derivation:
         return frozenset(each.tensor for each in self.placements)
 
     def write(self) -> None:
-        """Bring the module's tensors up to date with `loaded`, as far as the formula holds. `holds` tells."""
+        """Recompute the module's tensors from `loaded` where the formula applies. Check the result with `holds`."""
         with torch.inference_mode():
             for held, value in self._pairs(self.loaded):
                 once = tuple(slice(None) if stride else slice(1) for stride in held.stride())  # some are expanded
@@ -174,7 +174,7 @@ class Derivation:
         return is_known and not all(_is_close(held, value).all() for held, value in pairs)
 
     def keeps_old(self, loaded: Mapping[str, torch.Tensor]) -> bool:
-        """Return whether earlier scales, all or one kind, explain all that is wrong with a tensor of the module."""
+        """Return whether stale scales, in one input or all, explain every mismatch in one of the module's tensors."""
         after, stale = self._pairs(loaded), [self.loaded, *({**loaded, name: old} for name, old in self.loaded.items())]
         gains = {tuple(each.value for each in self.gains), tuple(each.previous for each in self.gains)}
         return any(

@@ -57,7 +57,7 @@ class Gain:
     """The module's tensors that the gain divides."""
     value: int = 1
     previous: int = 1
-    """The value that goes with the host's copy of the global scales."""
+    """The gain that applied when the host's copy of the global scales was last loaded."""
     witness: int | None = None
     """The offset of a scale that is held above 224, or None if there is none."""
 

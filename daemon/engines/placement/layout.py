@@ -116,14 +116,14 @@ class Layout:
         self._deriving: list[Derivation] = []
         """The derivations whose tensors are direct."""
         self._contradicting: list[Derivation] = []
-        """Those of them that the last load did not fit."""
+        """The derivations in `_deriving` whose formula disagreed with the result of the last load."""
         self._on_host: dict[str, torch.Tensor] = {}
         """The inputs of all derivations, by the names that their placements use."""
         self._found = _Findings()
         self._requantized: set[str] = set()
         """Quantized modules that could not be probed and once differed. A later match may be chance."""
         self._curable: set[str] = set()
-        """Modules that a reload may leave as they are stored, although the last load did not."""
+        """Modules whose stored values the last load altered, but a later reload may leave unchanged."""
         self._reloaded: tuple[str, ...] = ()
         self._reloads: dict[str, set[str]] = {}
         """For each tensor that is repacked or in a derivation, all tensors that must be reloaded with it."""
@@ -290,7 +290,7 @@ class Layout:
         return self._parameters.get(module, [])
 
     def _requantizable(self, modules: Iterable[str], reloaded: set[str]) -> list[str]:
-        """Return the reloaded ones among some modules whose scales decide whether the engine requantizes them."""
+        """Return the `modules` that were fully reloaded and whose requantization depends on their scales."""
         return [
             module
             for module in modules
@@ -414,7 +414,7 @@ class Layout:
         return moved
 
     def _scales(self, derivation: Derivation, checkpoint: Checkpoint) -> dict[str, torch.Tensor]:
-        """Return what loading a checkpoint makes of a derivation's `loaded`."""
+        """Return a copy of `derivation.loaded`, filled with the checkpoint's scales as the loader would fill it."""
         scales = {name: each.clone() for name, each in derivation.loaded.items()}
         for each in derivation.placements:
             _copy(each, checkpoint, scales[each.parameter.removesuffix(_ON_HOST).rpartition(".")[2]])

@@ -56,7 +56,7 @@ class Field(NamedTuple):
     and scales are doubled.
     """
     table: bytes = b""
-    """What the kernel stores for each of the 256 values of a byte, if it recodes them. Nor is that read back."""
+    """A 256-entry lookup table from each byte to the kernel's recoding, if any. Such a field cannot be read back."""
     floor: float = 0
     """If it is not 0, smaller values are raised to this one. FlashInfer's kernels give NaN for tiny scales."""
     exponent: int = 0

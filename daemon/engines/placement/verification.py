@@ -30,7 +30,7 @@ THREADS: Final = usable_threads(min(8, int(cpu_quota() or os.cpu_count() or 1) /
 """How many threads read the checkpoint. The eight ranks of a host do so at the same time."""
 _STEP_ELEMENTS: Final = 1 << 24
 _CAST_ELEMENTS: Final = 1 << 19
-"""So many elements are still in the CPU's cache after a cast."""
+"""How many elements are cast at once: few enough to stay in the CPU's cache."""
 _MIN_ELEMENTS: Final = 1 << 12
 """A shorter slice would take no less time."""
 _ROW_POSITIONS: Final = 1 << 40

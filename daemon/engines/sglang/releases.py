@@ -30,7 +30,10 @@ def _uses_aiter(environment: Mapping[str, str]) -> bool:
 
 
 def updatable_options(release: str, given: Collection[str], environment: Mapping[str, str]) -> list[str]:
-    """Return the options that do the same. An unknown option would end the start, so none is added in vain."""
+    """Return the options that disable optimizations which prevent updates.
+
+    Only those that apply are returned, because SGLang does not start with an unknown option.
+    """
     has_dcp = "dcp-size" in given or "decode-context-parallel-size" in given
     applies = {
         _INDEXER: numbers(release) >= (0, 5, 23) and _uses_aiter(environment),

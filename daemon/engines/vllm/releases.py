@@ -24,7 +24,7 @@ DIRECT: Final = "_ckpt_param_names"
 _CONFIGS: Final = ("config.json", "hf_quant_config.json")
 _PACKED: Final = re.compile(r'(?i)pack-quantized"|"quant_(algo|method)":\s*"[^"]*(nvfp4|awq|gptq|auto-round)')
 _NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_note.")
-"""0.33 reloads these wrongly. The other models' hooks leave the weights alone, or their loaders call them."""
+"""Model packages that vLLM 0.33 reloads wrongly. Other models' hooks change no weights, or run in their loaders."""
 
 
 def needed_options(release: str) -> list[str]:

@@ -42,7 +42,7 @@ def extend_queues() -> None:
 
 
 def sleep_afterwards() -> None:
-    """Take back the spinning that the current message has added. A worker inside the engine's core has no queue."""
+    """Cancel the busy-wait that the current message has started. A worker inside the engine's core has no queue."""
     if _is_timed.get() and (last_read := _last_read.get(None)):
         condition, before_s = last_read
         with contextlib.suppress(AttributeError):  # it would cost another release the whole plugin

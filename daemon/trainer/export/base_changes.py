@@ -182,7 +182,7 @@ def _local(tensor: Any) -> Any:
 
 
 def _is_readable(tensor: Any) -> bool:
-    """Offloaded tensors have no values here, and a quantizer's subclass has its own rules."""
+    """Return whether a tensor has plain local values, unlike an offloaded tensor or a quantizer's subclass."""
     if not isinstance(tensor, torch.Tensor) or type(local := _local(tensor)) is not torch.Tensor:
         return False
     if any(each.is_partial() for each in getattr(tensor, "placements", ())):  # summing it is a collective call

@@ -50,7 +50,7 @@ _KEYS: Final = re.compile(r"(?<=\.)k(?=_(proj|norm)\.weight$)")
 
 
 class Sample(NamedTuple):
-    """A rank's parts of the sampled boxes, and the tensors that it has and which therefore are not copied."""
+    """A rank's parts of the sampled boxes. `supplied` names the tensors that it has, which need not be copied."""
 
     parts: list[tuple[str, Box, Floats]]
     supplied: frozenset[str]
@@ -247,7 +247,7 @@ def _relations(pairs: Mapping[str, Pair]) -> Iterator[tuple[str, Relation]]:
 
 
 def _smoothed_keys(pairs: Mapping[str, Pair]) -> Iterator[str]:
-    """Yield the tensors of one layer that give the first head's keys factors which its queries undo."""
+    """Yield a layer's key tensors whose first head was smoothed: scaled per channel, inversely to its queries."""
     for name in filter(_KEYS.search, pairs):
         if queries := pairs.get(_KEYS.sub("q", name)):
             factors = (log_factors(each.transposed()) for each in (pairs[name], queries))

@@ -32,7 +32,7 @@ from .served import ServedTensors
 from .weights import Weight
 
 _NVFP4_LIMIT: Final = 7 * 448
-"""NVFP4's largest value is 6 * 448. Its values lie 2 * 448 apart there, so this one is no worse off than 5 * 448."""
+"""The largest peak that fits. Clipping it to NVFP4's maximum, 6 * 448, errs no more than rounding 5 * 448 does."""
 _UNKNOWN: Final = -(2**15)
 """The exponent of a family of which a rank holds nothing, or only zeros."""
 _DIVERGED: Final = "check whether the training has diverged"

@@ -54,7 +54,7 @@ class ServedNames:
         self._last: tuple[Mapping[str, Spec], Mapping[str, Parts]] = {}, {}
 
     def changes(self, specs: Mapping[str, Spec], is_needed: Callable[[str], bool]) -> Mapping[str, Parts]:
-        """Return the parts of each tensor whose name is not served. One without a place of its own has none.
+        """Map each tensor whose name is not served to its served parts, which are empty if it has no unique match.
 
         transformers is imported only if such a tensor is left over while a served one that `is_needed` is missing.
         """

@@ -102,7 +102,7 @@ class Scaling:
 
     @property
     def identity(self) -> bytes:
-        """What ranks must have in common, beyond what those of 0.4.0 compare."""
+        """A hash of the rule and the samples. All ranks must agree on it, besides what ranks of 0.4.0 compare."""
         samples = (each.data for _, each in sorted(self._samples.items()))
         return hashlib.sha256(b"".join((bytes([self.rule]), *samples))).digest() if self.rule else b""
 
@@ -168,7 +168,7 @@ class Scaling:
         return self._has_other_scales(self._samples.__getitem__)
 
     def _advice_on(self, found: Found) -> str:
-        """Return what each rank logs itself, because a leader of 0.4.0 would not report it."""
+        """Return advice on the scale rule, or "". Each rank logs it, because a leader of 0.4.0 would not."""
         if found is NoRule.OLD_RANK:
             return _OLD_RANK
         if os.environ.get(_VARIABLE):

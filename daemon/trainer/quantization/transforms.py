@@ -20,7 +20,7 @@ Relation = Literal["smoothed", "rotated", "rescaled", "unrelated"]
 FEWEST: Final = 16
 """Fewer rows or channels than this could agree by chance."""
 _PARALLEL: Final = 0.7
-"""The cosine from which one channel counts as a multiple of another."""
+"""The cosine above which one channel counts as a multiple of another."""
 _UNRELATED: Final = 0.25
 """The mean cosine of the channels below which two matrices have nothing in common."""
 _LEAST_SPREAD: Final = 0.1

@@ -60,7 +60,7 @@ class GlobalScale:
     divides: bool
     """compressed-tensors divides by it, and ModelOpt multiplies."""
     family: int
-    """The number of the weights that must keep equal global scales, because engines fuse them."""
+    """The ID of the group of weights that must keep equal global scales, because engines fuse them."""
     dtype: str = field(default="F32", repr=False)  # ranks compare the repr, also with those of 0.4.0
 
 

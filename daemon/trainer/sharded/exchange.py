@@ -149,7 +149,7 @@ class Exchange:
         return self._inspect(partial(self._quantization.basis.sample, self._quantization.source))
 
     def _inspect(self, look: Callable[[Iterator[tuple[str, Any, Box | None]]], T]) -> T:
-        """Show `look` the unquantized cuts with their boxes, and the whole outputs of conversions."""
+        """Call `look` with an iterator over the unquantized cuts and their boxes, then whole conversion outputs."""
         names, rounds = self._parts.weights, self._swap_rounds(only_conversions=True)
 
         def parts() -> Iterator[tuple[str, Any, Box | None]]:

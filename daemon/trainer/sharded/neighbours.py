@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _Bytes = NDArray[np.uint8]
 
 OUTBOX_BYTES: Final = ROUND_BYTES + 1024 * 1024
-"""A round with its padding. A larger one goes over gloo."""
+"""The size of an outbox: one round plus padding. A larger round goes over gloo."""
 
 _SIGNAL: Final = struct.Struct("=q")
 _OVER_GLOO: Final = -1

@@ -22,7 +22,7 @@ _LEAST_SHARE: Final = 1 / 256
 
 
 class Recovery:
-    """One rank's side. All ranks call `run`. `speakers` has one rank of each node."""
+    """One rank's side of the recovery. All ranks call `run`. `speakers` has the rank that acts for each node."""
 
     def __init__(self, group: RankGroup, channel: Channel, joined: Joined, speakers: Container[int]) -> None:
         self._group = group
@@ -35,7 +35,7 @@ class Recovery:
         self._is_unverified = False
 
     def run(self, size_bytes: int, show_weights: Callable[[bool], None]) -> Joined:
-        """Return the rank's `Joined` as it is afterwards. `show_weights` is told whether the daemon takes them."""
+        """Run the stages and return the updated `Joined`. `show_weights` is told whether the daemon takes weights."""
         self._on_all_nodes(Stage.OWN_SHARE)
         if self._missing_bytes > size_bytes * _LEAST_SHARE:
             self._group.phase(_DOING, lambda: show_weights(self._can_recover), lambda _: None)
@@ -55,7 +55,7 @@ class Recovery:
         self._missing_bytes, self._is_unverified = self._stage(stage, [given], self._speakers)
 
     def _on_leader(self, stage: Stage) -> bytes:
-        """Give the outputs of the last stage to the leader's node, and its output to all ranks."""
+        """Run a stage on the leader's node with the previous stage's outputs, and return its output on all ranks."""
         self._stage(stage, self._outputs, [self._group.root])
         return self._group.phase(_DOING, lambda: None, lambda _: self._outputs[0])
 

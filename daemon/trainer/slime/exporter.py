@@ -62,12 +62,12 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class _Made:
-    """A folder that has been written and is not to be seen yet, and the lease on its version."""
+    """A folder that is written but still hidden, and the lease on its version."""
 
     folder: Folder
     lease: Lease
     taking_back: contextlib.ExitStack
-    """Removes what is not to be seen, and lets the version go."""
+    """Closing it removes the hidden folder and releases the lease."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class Options:
     encoding: Encoding = "xor"
     checksum: ChecksumName = "xxh3-128"
     full_every: int = 0
-    """A full folder after so many deltas, and then everything before the full one before that is removed; 0: never."""
+    """Write a full folder after this many deltas, then remove all folders before the previous full one. 0: never."""
 
 
 class Exporter:
@@ -115,9 +115,9 @@ class Exporter:
         return self._state.folders[-1] if self._state.folders else None
 
     def step(self, timeout_s: float) -> Folder | None:
-        """Wait for a version that is newer than the last folder's, and write it; None when none comes in time.
+        """Wait for a version newer than the last folder's, write it, and return its folder, or None on a timeout.
 
-        Raises LocalError, DeltaError or StagingError. What was begun is then taken back, and may be tried again.
+        Raises LocalError, DeltaError or StagingError. Partial work is then undone, and the call may be repeated.
         """
         return self.show() if self.make(timeout_s) else None
 
@@ -239,14 +239,14 @@ class Exporter:
         return False
 
     def _older_than(self, number: int) -> list[Folder]:
-        """Folders below a number that comes now; those from it on are of an earlier run of the trainer, and removed."""
+        """Return the folders numbered below `number`. Remove the others, which are from an earlier trainer run."""
         for each in self._state.folders:
             if each.number >= number:
                 self._remove(each.number)
         return [each for each in self._state.folders if each.number < number]
 
     def _prune(self) -> None:
-        """Remove what lies before the full folder before the last one: nobody starts from there."""
+        """Remove the folders before the second-newest full one, because no host starts from them."""
         full = [each.number for each in self._state.folders if each.full]
         if len(full) < 2:
             return
@@ -266,7 +266,7 @@ class Exporter:
     # -- the version before ----------------------------------------------------------------------------------
 
     def _hold_last(self, last: Folder | None) -> Path | None:
-        """Where the last folder's version is, held here; None when it is gone and no delta can be made from it."""
+        """Lease the last folder's version as a delta's base. Return its path, or None if it is gone or in doubt."""
         if last and any(
             each.covers(last.epoch, last.version) for each in self._client.status(self._stream).doubts or ()
         ):
@@ -292,7 +292,7 @@ class Exporter:
         return self._held.path
 
     def _held_check(self) -> None:
-        """What was compared with must have been held to the end."""
+        """Raise if the lease on the delta's base version has been lost."""
         if self._held is not None:
             self._held.check()
 

@@ -51,13 +51,13 @@ Bytes = NDArray[np.uint8]
 
 
 class DeltaError(BadInputError):
-    """A delta folder is damaged, incomplete, or builds on something else than what is there."""
+    """A delta folder is damaged or incomplete, or its base is not the available checkpoint."""
 
     remedy = "have the trainer write it again, or publish a full checkpoint"
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """What a delta's index says. `files` is the file of each tensor that changed."""
+    """The contents of a delta's index. `files` maps each changed tensor to its file."""
 
     version: int
     base_version: int
@@ -78,7 +78,7 @@ def number_of(name: str) -> int | None:
 
 
 def read_index(folder: Path) -> Index:
-    """The index of a delta folder. Raises DeltaError for a folder that is none, or of a kind that is not known."""
+    """Read a delta folder's index. Raises DeltaError if the folder is not a delta, or its format is unknown."""
     path = folder / INDEX_NAME
     try:
         document = json.loads(path.read_text(encoding="utf-8"))
@@ -107,7 +107,7 @@ def read_index(folder: Path) -> Index:
 
 
 def write_index(folder: Path, index: Index, more: dict[str, str]) -> None:
-    """Write the index; `more` goes into its metadata, where readers look past it."""
+    """Write the index. `more` has extra metadata entries, which readers ignore."""
     metadata = {
         "version": f"{index.version:06}",
         "base_version": f"{index.base_version:06}",
@@ -121,7 +121,7 @@ def write_index(folder: Path, index: Index, more: dict[str, str]) -> None:
 
 
 class Hasher(Protocol):
-    """A checksum in the making."""
+    """An incremental checksum."""
 
     def update(self, data: Bytes, /) -> object:
         """Take more bytes."""
@@ -167,7 +167,7 @@ class Unpacker:
             self._read_overwrite()
 
     def apply(self, piece: Bytes, offset: int) -> None:
-        """Turn the old bytes of `piece`, which stands at `offset` of the tensor, into the new ones.
+        """Update `piece`, the tensor's bytes from `offset`, in place from the old values to the new ones.
 
         Pieces come in order, without holes.
         """
@@ -178,7 +178,7 @@ class Unpacker:
         piece[self._positions[first:last] - offset] = self._values[first:last]
 
     def finish(self) -> None:
-        """All bytes are there: nothing may be left of the change."""
+        """Raise DeltaError if the change has data left after the tensor's last piece."""
         if self._read_some(1):
             raise DeltaError(f"tensor {self._name!r}: its change is longer than the tensor")
 
@@ -225,7 +225,7 @@ class Packer:
         self._values: list[Bytes] = []
 
     def add(self, old: Bytes, new: Bytes, offset: int) -> None:
-        """The bytes at `offset` before and after. Pieces come in order, without holes."""
+        """Encode the change from `old` to `new` at byte `offset`. Pieces must come in order, without gaps."""
         difference = old ^ new
         if self._encoding == "xor":
             self.changed += int(np.count_nonzero(difference))

@@ -25,12 +25,12 @@ from ..tensors.shard_writer import write_at
 from .format import DeltaError, Index, Unpacker, folder_name, new_hasher, number_of, pieces, read_index
 
 THREADS: Final = usable_threads(8)
-"""Tensors at once. Unpacking, XOR and checksums let go of the interpreter's lock."""
+"""How many tensors are processed at once. Decompression, XOR and checksums release the GIL."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One tensor's packed change: where it stands in the delta's files, and the checksum of the new tensor."""
+    """The location of one tensor's packed change in the delta's files, and the checksum of the new tensor."""
 
     file: int
     offset: int
@@ -40,10 +40,10 @@ class Change:
 
 @contextlib.contextmanager
 def applied(folder: Path, client: Client, stream: str, root: Path) -> Iterator[Path]:
-    """The checkpoint that a delta folder makes of the newest version of `stream`, below the staging folder `root`.
+    """Apply a delta folder to the newest version of `stream`, and yield the resulting checkpoint, staged in `root`.
 
-    That version must be the one that the delta builds on: its label says so (`weight_vNNNNNN`). Raises DeltaError
-    when it is another, or when the delta is damaged or a tensor's checksum is not what the trainer says.
+    That version's label (`weight_vNNNNNN`) must name the delta's base. Raises DeltaError if it does not, if the delta
+    is damaged, or if a tensor's checksum differs from the trainer's.
     """
     index = read_index(folder)
     try:
@@ -83,9 +83,9 @@ def check_base(stream: str, newest: LeaseInfo, index: Index) -> None:
 
 
 def apply_delta(folder: Path, base: Path, out: Path) -> None:
-    """Write into the new folder `out` what the delta in `folder` makes of the checkpoint in `base`.
+    """Apply the delta in `folder` to the checkpoint in `base`, and write the result to the new folder `out`.
 
-    Files that do not change become links into `base`. Raises DeltaError, and then `out` is of no use.
+    Unchanged files become links into `base`. Raises DeltaError or StagingError, after which `out` is unusable.
     """
     index = read_index(folder)
     try:
@@ -161,7 +161,7 @@ class _Application:
 
 
 def _changes(folder: Path, index: Index, delta: Source) -> dict[str, Change]:
-    """Every tensor's change, all of those that the index names and no other."""
+    """Return each tensor's change. Raises DeltaError unless the files hold exactly the tensors in the index."""
     changes: dict[str, Change] = {}
     checksums: dict[int, dict[str, str]] = {}
     for placed in delta.layout.placed():

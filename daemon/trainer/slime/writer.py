@@ -67,11 +67,11 @@ def write_delta(
     shard_bytes: int = SHARD_BYTES,
     moves: list[int] | None = None,
 ) -> bool:
-    """Write into the new folder `out` what turns the checkpoint in `old` into the one in `new`.
+    """Write the delta from the checkpoint `old` to the checkpoint `new` into the new folder `out`.
 
-    False, and nothing written, when a delta cannot say it: then a full folder must be written. `more` goes into the
-    index's metadata. Where a tensor is too large for the overwrite encoding's positions the version is written as XOR.
-    `moves` gets numbers that add up to how far the delta moves the tensors' element sums, modulo 2^64.
+    Returns False, and writes nothing, if a delta cannot express the change. The caller must then write a full folder.
+    `more` goes into the index's metadata. If a tensor is too large for the overwrite encoding's positions, the version
+    is written as XOR. `moves` gets numbers that add up to the change in the tensors' element sums, modulo 2^64.
     """
     try:
         with scan(old) as before, scan(new) as after:
@@ -107,7 +107,7 @@ def write_full(new: Path, out: Path) -> None:
 
 
 def same_but_for_tensors(before: Source, after: Source) -> bool:
-    """Whether two checkpoints differ in the bytes of tensors at most."""
+    """Return whether two checkpoints are equal apart from tensor values, and have no tensor in two files."""
     if before.layout != after.layout or _has_twice(after.layout):
         return False
     for placed in after.layout.placed():
@@ -126,7 +126,7 @@ def _has_twice(layout: Layout) -> bool:
 
 
 def _changed(before: Source, after: Source, index: Index, moves: list[int] | None) -> Iterator[Packed]:
-    """The packed changes of all tensors that have one, in order; a few tensors are in the works at once."""
+    """Yield the packed change of each changed tensor, in order. Several tensors are packed in parallel."""
     waiting: deque[Future[Packed | None]] = deque()
     with ThreadPoolExecutor(THREADS) as pool:
         try:
@@ -173,7 +173,7 @@ def _move(kind: Kind, old: Bytes, new: Bytes, offset: int) -> int:
 
 
 def _write_shards(changes: Iterator[Packed], out: Path, shard_bytes: int) -> dict[str, str]:
-    """Write safetensors files of packed changes; the file of each tensor."""
+    """Write packed changes to safetensors files, and return each tensor's file name."""
     shards: list[_Shard] = []
     with contextlib.ExitStack() as stack:
         for packed in changes:
@@ -189,7 +189,7 @@ def _write_shards(changes: Iterator[Packed], out: Path, shard_bytes: int) -> dic
 
 
 class _Shard:
-    """One file of changes: its data first, under another name, because the header is known last."""
+    """One file of changes being written. Its data goes to a temporary file first, because the header is known last."""
 
     def __init__(self, path: Path) -> None:
         self.specs: dict[str, Spec] = {}

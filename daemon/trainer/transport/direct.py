@@ -106,7 +106,7 @@ class _Block:
     is_direct: bool = False
     """Whether a device may write to `out`."""
     early: list[tuple[int, bytes]] = field(default_factory=list)
-    """The pieces that came before that, such as a header, with their offsets."""
+    """The pieces that arrived before `out` was known, such as a header, with their offsets."""
 
     def put(self, at: int, data: bytes | memoryview) -> None:
         if self.out is None:

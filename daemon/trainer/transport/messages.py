@@ -103,7 +103,7 @@ class Described(Message, frozen=True):
     scale_rule: int | None = None
     """A `Rule` or `NoRule.NEW`, if it is known. Daemons up to 0.4.0 send none."""
     sums: TensorSums | None = None
-    """They come with `Rule.FRESH`, whose headers do not tell a version from the served checkpoint."""
+    """The signed sums. Sent with `Rule.FRESH`, whose headers do not tell a version from the served checkpoint."""
 
 
 class Await(Message, frozen=True):
@@ -121,7 +121,7 @@ class Keep(Message, frozen=True):
 
 
 class Kept(Message, frozen=True):
-    """Says whether it has. If it has not and the head is down, the answer is `Failed`."""
+    """Answers `Keep`: whether the node has the version's data. If not and the head is down, the answer is `Failed`."""
 
     is_kept: bool
 
@@ -131,7 +131,7 @@ class HandOff(Message, frozen=True):
 
 
 class Stranded(Message, frozen=True):
-    """The first version that may be lost if it does."""
+    """Answers `HandOff` with the first version that may be lost if the node stops, or None."""
 
     version: int | None
 
@@ -209,7 +209,11 @@ class Join(Message, frozen=True):
 
 
 class Joined(Message, frozen=True):
-    """How many of those bytes the node has in the parent version, and whether it has lost chunks that hosts need."""
+    """Answers `Join`.
+
+    It says how many of the announced bytes the node has in the parent version, and whether the node has lost chunks
+    that hosts need.
+    """
 
     known_bytes: int
     lost_chunks: bool

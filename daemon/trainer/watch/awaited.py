@@ -23,7 +23,7 @@ class Awaited:
 
     @property
     def has_majority(self) -> bool:
-        """Whether most hosts say so. The word of one must not take the others back to old weights."""
+        """Whether most hosts wait for this folder. One host's report must not roll the others back to old weights."""
         return 2 * self.hosts > self.total
 
     def is_in(self, directory: Path) -> bool:

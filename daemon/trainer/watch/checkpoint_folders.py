@@ -30,7 +30,7 @@ _FINISHED: Final = ".finished"
 
 _SHARDS: Final = ("model-*-of-*.safetensors", "pytorch_model-*-of-*.bin")
 _UNFINISHED: Final = ("tmp-*", "*.tmp", "*.incomplete")
-"""Names that trainers give to folders in the making."""
+"""Globs for the names that trainers give to folders while they write them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +171,7 @@ class SettleTimer:
         return sight.marked or (settled and OFFERED not in sight.files) or sight.delta
 
     def forget(self, names: set[str]) -> None:
-        """Keep only what is known of `names`."""
+        """Drop the timers of all folders except those in `names`."""
         self._since = {name: kept for name, kept in self._since.items() if name in names}
 
 

@@ -238,7 +238,7 @@ class Watcher:
         return [v for v in versions if v.label == label and (last is None or last.precedes(v.epoch, v.version))]
 
     async def _pass_published(self, ready: list[FolderState], versions: Sequence[VersionInfo]) -> bool:
-        """Pass over what the stream has though the state does not say so. Return whether a folder was passed over.
+        """Skip folders that are published already but missing from the saved state. Return whether any was skipped.
 
         Publishing those folders again would take the fleet back through old steps. A label does not prove much,
         because another run may use the same names. So the newest such folder is compared byte for byte, and is
@@ -313,7 +313,7 @@ class Watcher:
         return bool(now and done and done.outcome != "refused" and not is_rewritten(now, done, latest=False))
 
     async def _publish_again(self, folder: FolderState, label: str, versions: Sequence[VersionInfo]) -> None:
-        """A delta applies only to its predecessor, so its weights come from the stream's history."""
+        """Republish a folder. A delta applies only to its predecessor, so roll back to its version instead."""
         if not folder.delta:
             result, source = await self._send(folder, label), folder.name
         elif earlier := next((each for each in versions if each.label == label), None):

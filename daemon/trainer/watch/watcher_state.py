@@ -110,7 +110,7 @@ class WatcherState:
         return self._state.intent
 
     def done(self, name: str, stamp: str) -> Done | None:
-        """What became of a folder, if it still looks the same."""
+        """Return a folder's recorded outcome, or None if it has none or its stamp has changed."""
         found = self._state.done.get(name)
         return found if found is not None and found.stamp == stamp else None
 

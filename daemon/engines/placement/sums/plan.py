@@ -28,7 +28,7 @@ HEADER: Final = 8
 
 
 class ReadPlan(NamedTuple):
-    """How to read values. Each copy that differs from the first, and each impossible unit, adds 1 to spoil the sum."""
+    """How a kernel reads values. Each mismatched copy and each invalid unit adds 1, so that the sum fails to match."""
 
     axes: tuple[Axis, ...]
     """At least one, the outermost first. The source stride moves the position, and the target stride the address."""

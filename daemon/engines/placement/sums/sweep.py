@@ -10,7 +10,7 @@ from ..table import PlacementTable
 from ..tracing import Indices
 
 _ROW_COST: Final = 1 << 13
-"""A step has at most one row for this many of its units, because each has a fixed cost."""
+"""The fixed cost of a row, in units. It limits a step to about `max_units // _ROW_COST` rows."""
 UNIT_COST: Final = 64
 """The cost of a unit that the CPU sums. A step takes more than its `max_units` of cheaper ones."""
 
@@ -39,7 +39,7 @@ class Sweep:
         return int(self._first_unit[cursor.place] + cursor.coordinate * self._layers[cursor.place])
 
     def cursor_at(self, units: int) -> Cursor:
-        """Return the cursor before which so many units lie."""
+        """Return the cursor that lies `units` units into the pass."""
         place = int(self._first_unit.searchsorted(units, "right")) - 1
         return Cursor(place, int((units - self._first_unit[place]) // self._layers[place]))
 

@@ -83,7 +83,7 @@ def _locate(plan: ReadPlan, ordinals: torch.Tensor) -> tuple[torch.Tensor, torch
 
 
 def _read(span: torch.Tensor, addresses: torch.Tensor, plan: ReadPlan, total: torch.Tensor) -> torch.Tensor:
-    """Return (rows, values) from addresses of (rows, values, offsets). Add what spoils each row to `total`."""
+    """Read a (rows, values) tensor at (rows, values, offsets) addresses. Add each row's error count to `total`."""
     size = max(1, plan.unit // 8)
     units = span[: len(span) // size * size].view(INTEGERS[size])
     parts = units.index_select(0, (addresses >> size.bit_length()).view(-1).to(span.device))

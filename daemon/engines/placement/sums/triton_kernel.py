@@ -99,7 +99,7 @@ def _locate(row, plan, ordinals):
 
 @triton.jit
 def _read(plan, addresses, inside):
-    """Return the values, and what spoils the sum for each."""
+    """Return the values, and for each the number of invalid units and mismatched copies."""
     offsets, count = plan + _HEADER + 3 * tl.load(plan + _AXES), tl.load(plan + _OFFSETS)
     fields, width = tl.load(plan + _FIELDS), tl.load(plan + _WIDTH)
     values, wrong = tl.zeros((_BLOCK,), tl.uint64), tl.zeros((_BLOCK,), tl.uint64)
