@@ -32,14 +32,16 @@ _TEMPORARY: Final = ".new-"
 _SPARE: Final = ".spare-"
 
 SPARE_BYTES: Final = 256 * 1024 * 1024
-"""So much, at most, lies in files that are kept to be written over,"""
+"""The most bytes in spare files, which are removed chunks' files kept for reuse."""
 
 SPARE_SHARE: Final = 100
-"""and at most this part of the file system."""
+"""Spare files also take at most 1/SPARE_SHARE of the file system."""
 
 IN_FLIGHT_S: Final = 60.0
-"""So long after a file was sent from, some of it may still be on its way. (What takes longer yet, and is written over
-meanwhile, comes as a damaged chunk, and is asked for again.)"""
+"""How long after a send the kernel may still read a chunk's file, so that the file is not reused.
+
+If a slower transfer's file is overwritten, the receiver sees a damaged chunk and requests it again.
+"""
 
 TRUST_S: Final = 30.0
 """A chunk is read and sent without hashing for this long after it was written or hashed."""
@@ -48,7 +50,7 @@ IDLE_S: Final = 2 * TRUST_S
 """A chunk that is sent to peers is read at least this often."""
 
 AT_HAND_BYTES: Final = 256 * 1024 * 1024
-"""So much of what was last written or read is in memory still, where the system keeps it for files."""
+"""This many bytes of the most recently written or read chunks are assumed to be in the page cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +109,7 @@ class ChunkStore:
         return self._root
 
     def add(self, sealed: bytes | memoryview) -> bytes:
-        """Keep a sealed chunk that was made here; its name. Raises as `put` does."""
+        """Store an encrypted chunk that was made here, and return its name. Raises as `put` does."""
         name = digest(sealed)
         self._keep(name, sealed, sync=False)
         return name
@@ -249,7 +251,7 @@ class ChunkStore:
             self._spares.append((spare, size))
 
     def free_spares(self) -> None:
-        """Give the files that are kept to be written over back to the file system, which is full."""
+        """Delete the spare files that were kept for reuse, to make room on a full file system."""
         while spare := self._take_spare():
             remove_file(self._files, spare)
 
@@ -328,7 +330,7 @@ class ChunkStore:
             self._end_reading(name)
 
     def _begin_reading(self, name: bytes) -> int:
-        """Keep the file of a chunk from being written over; its size. Raises ChunkMissingError."""
+        """Protect a chunk's file from reuse, and return its size. Raises ChunkMissingError."""
         with self._lock:  # one step: whoever removes it comes before or after
             size = self._size(name)
             self._being_read[name] += 1
@@ -380,7 +382,7 @@ class ChunkStore:
         self._total_bytes -= self._sizes.pop(name, 0)
 
     def _vanished(self, name: bytes) -> ChunkMissingError:
-        """Forget a chunk whose file somebody has removed; what to raise."""
+        """Forget a chunk whose file was deleted externally, and return the error to raise."""
         with self._lock:
             if name in self._sizes:
                 self._lost.add(name)

@@ -28,7 +28,7 @@ _NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT}
 _IOV_BYTES: Final = 1 << 30  # one read or write call moves less than 2 GiB on Linux, whatever is asked
 
 AnyPath = str | Path
-"""Chunks come and go by the thousand, and each costs a third less where their paths are joined as text."""
+"""A path, which may be a string: chunk operations are frequent, and cost a third less with string paths."""
 
 
 class Entry(NamedTuple):

@@ -36,7 +36,7 @@ class Rebuilt:
     """Signed objects that could still be read, from the file or from the signed log."""
     marks: int
     leases_lost: bool
-    """Slots are retired once they are not current, because a reader may have them."""
+    """Whether leases were unreadable. If so, a slot is retired once it is not current, since a reader may have it."""
 
 
 def open_catalog(path: Path, slot_dir: Path, files: Files | None = None) -> tuple[Catalog, Rebuilt | None]:
@@ -182,7 +182,7 @@ def _restore_leases(catalog: Catalog, damaged: Path) -> bool:
 
 
 def _salvage(damaged: Path, table: str, columns: int) -> Iterator[tuple[Any, ...]]:
-    """Rows of a table of a damaged database, until it cannot be read on; from both ends."""
+    """Yield the readable rows of a damaged table, scanning from each end up to the first error. Rows may repeat."""
     for order in ("ASC", "DESC"):
         with suppress(sqlite3.Error), closing(sqlite3.connect(f"file:{damaged}?mode=ro", uri=True)) as database:
             for row in database.execute(f"SELECT * FROM {table} ORDER BY 1 {order}"):  # noqa: S608 - our own names

@@ -37,7 +37,7 @@ class Kept:
 
 
 def surplus(kept: Iterable[Kept], limits: RetentionLimits, pinned: Collection[bytes], now: float) -> list[Kept]:
-    """What has to go so that the rest is within `limits`, oldest first; pinned keys never."""
+    """Return the unpinned entries to delete so that the rest fits `limits`, oldest first."""
     order = sorted(kept, key=lambda each: (each.order, each.made_at, each.key))
     count, size = len(order), sum(each.size_bytes for each in order)
     gone = []

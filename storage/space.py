@@ -34,7 +34,7 @@ class Reservation:
         self._lock = threading.Lock()
 
     def spend(self, size_bytes: int) -> None:
-        """So many of the reserved bytes are on the file system now; more than reserved is fine."""
+        """Shrink the reservation by `size_bytes` that have been written. They may exceed what is reserved."""
         with self._lock:
             spent = min(size_bytes, self._left_bytes)
             self._left_bytes -= spent
@@ -79,13 +79,13 @@ class Space:
         return max(self.balance_bytes(folder), 0)
 
     def balance_bytes(self, folder: Path) -> int:
-        """The same, but negative by what the margin and the reservations lack."""
+        """Like `free_bytes`, but negative if the margin and the reservations exceed the free space."""
         device = self._files.stat(folder).st_dev
         with self._lock:
             return self._free_bytes(folder, device)
 
     def give_back(self, device: int, size_bytes: int) -> None:
-        """What `Reservation` says."""
+        """Release reserved bytes on a device. Called by `Reservation`."""
         with self._lock:
             self._reserved[device] -= size_bytes
 
@@ -94,7 +94,7 @@ class Space:
 
 
 class SetAside:
-    """What one user has set aside in the file system of `folder`, which changes with what it needs. Not thread-safe."""
+    """A resizable reservation on the file system of `folder`. Not thread-safe."""
 
     def __init__(self, space: Space, folder: Path, what: str) -> None:
         self._space = space
@@ -103,7 +103,7 @@ class SetAside:
         self._reservation: Reservation | None = None
 
     def keep(self, size_bytes: int) -> None:
-        """Set aside so much, in the place of what was before. Raises NoSpaceError, and nothing is set aside then."""
+        """Replace the reservation with one of `size_bytes`. After NoSpaceError, nothing is reserved."""
         self.give_back()
         if size_bytes:
             self._reservation = self._space.reserve(self._folder, size_bytes, self._what)

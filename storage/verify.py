@@ -27,7 +27,7 @@ from .parallel import for_each
 
 DIGEST_BYTES: Final = 32
 _RUNS_PER_THREAD: Final = 8
-"""Runs get longer with the model, because each costs time under the GIL. Several let the threads end together."""
+"""Runs per thread for a large model. Each costs time under the GIL, but several let the threads end together."""
 
 RUN_BLOCKS: Final = 16
 """The most blocks that one thread hashes in one call."""
@@ -38,7 +38,7 @@ Block = tuple[int, int, int]
 
 Hash = Callable[[Sequence[Block]], list[bytes]]
 Spread = Callable[[Hash, Iterable[Sequence[Block]]], Iterable[list[bytes]]]
-"""`map`, over threads or not."""
+"""A function like `map`, which may use several threads."""
 
 _Bytes = npt.NDArray[np.uint8]
 _Blocks = npt.NDArray[np.int64]
@@ -68,7 +68,7 @@ class FileSource(ByteSource, Protocol):
 
 
 def block_digest(data: _Bytes) -> bytes:
-    """BLAKE3 of uint8 that come from memory: 32 bytes."""
+    """Return the BLAKE3 digest of a uint8 array: 32 bytes."""
     data = np.ascontiguousarray(data)
     return hash_ranges([address_of(data)], [data.nbytes]).tobytes()
 
@@ -107,7 +107,7 @@ def hash_ranges(addresses: npt.ArrayLike, sizes: npt.ArrayLike, hash_block: Bloc
 
 @contextmanager
 def hashers(threads: int) -> Iterator[Spread]:
-    """Threads to hash in; the caller's own when it is one, because handing over costs some percent."""
+    """Yield a `map` that runs in `threads` threads. For one, use the caller's, since a hand-off costs a few percent."""
     if threads == 1:
         yield map
         return

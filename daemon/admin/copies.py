@@ -19,7 +19,7 @@ from ..pki.identity import Identity
 from .inventory import StateInventory
 
 _ASKED: Final = 16
-"""So many members are asked besides the seeds. Each answers for its own peers too."""
+"""The most members that are asked besides the seeds. Each also answers for its own peers."""
 
 
 @dataclass(frozen=True)

@@ -45,7 +45,7 @@ class Right(Flag):
 
 _process: Final[ContextVar[int]] = ContextVar("process", default=0)
 _granted: Final[ContextVar[Right]] = ContextVar("granted")
-"""Of the request that this task answers. A contextvar because aiohttp's own keys differ between its versions."""
+"""The rights of the current request. It is a contextvar because aiohttp's request keys differ between versions."""
 
 
 def check_right(request: web.Request, right: Right) -> None:
@@ -63,9 +63,9 @@ def check_right(request: web.Request, right: Right) -> None:
 
 
 def token_guard(tokens: Mapping[str, Right], open_path: str) -> Guard:
-    """A middleware that grants what the bearer token gives, and lets in nobody without one, save to `open_path`.
+    """Return a middleware that grants a bearer token's rights. Only `open_path` can be read without a token.
 
-    The comparison takes the same time for any guess.
+    Tokens are compared in constant time.
     """
     expected = [(f"Bearer {token}".encode(), right) for token, right in tokens.items()]
 
@@ -115,7 +115,7 @@ async def describe_caller() -> str:
 
 
 def _user(request: web.Request) -> int:
-    """The user of the process that connected, -1 when it is gone."""
+    """Return the user ID of the connected process, or -1 if the connection has closed."""
     connection = request.get_extra_info("socket")
     if connection is None:
         return -1

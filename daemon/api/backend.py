@@ -41,7 +41,7 @@ class OpenVersion:
     layout: Layout
     info: VersionInfo
     voided: threading.Event = field(default_factory=threading.Event)
-    """Set when the hold is lost because the version was withdrawn: a transfer is then cut, not finished."""
+    """Set when the version is withdrawn, which ends the hold and aborts any transfer in progress."""
     digests: Callable[[], Awaitable[bytes | None]] | None = None
     """Reads the version's signed digest table."""
 
@@ -56,12 +56,12 @@ class OpenDelta:
     start_manifest: str
     epoch: int
     version: int
-    """Where it leads."""
+    """The version that the delta produces."""
     manifest: str
     proven: bool
     """Whether the digest tables have confirmed both versions here."""
     voided: threading.Event = field(default_factory=threading.Event)
-    """As of an OpenVersion."""
+    """Set to abort the transfer, like `OpenVersion.voided`."""
 
 
 class HistoryBackend(Protocol):
@@ -130,11 +130,11 @@ class LocalService(AdminBackend, EventBackend, Protocol):
     async def wait(
         self, stream: str, at_least: int, timeout_s: float, *, epoch: int | None = None
     ) -> VersionInfo | None:
-        """The current version as soon as its number is `at_least`, or None after `timeout_s`; 0 only looks.
+        """Wait until the current version is `at_least` or later and return it, or return None after `timeout_s`.
 
-        With an epoch, (epoch, version) is compared instead: so a follower waits for whatever comes after the one
-        it has, across a key rotation that starts numbers anew. A stream that is not announced yet may be waited
-        for too; VersionNotReadyError when it was not in time.
+        A timeout of 0 does not wait. With `epoch`, (epoch, version) is compared instead, so a follower can wait across
+        a key rotation that restarts the numbering. The stream need not be announced yet. Raises VersionNotReadyError if
+        it is still unannounced at the timeout.
         """
         ...
 
@@ -165,11 +165,11 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     async def release(self, stream: str, lease: str) -> None:
-        """Let go. Raises UnknownLeaseError, or LeaseGoneError when it had run out or was voided."""
+        """Release a lease. Raises UnknownLeaseError, or LeaseGoneError if it has expired or was voided."""
         ...
 
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
-        """Hold every slot of a stream against its digest table, mending wrong blocks before it ends with `repair`."""
+        """Verify a stream's slots against their digest tables. With `repair`, fix wrong blocks before returning."""
         ...
 
     def open_version(self, stream: str, version: int | None) -> AbstractAsyncContextManager[OpenVersion]:
@@ -195,11 +195,11 @@ class LocalService(AdminBackend, EventBackend, Protocol):
     def open_delta(
         self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False, mapped: bool = False
     ) -> AbstractAsyncContextManager[OpenDelta]:
-        """What changes from one version to another, the current one for None, as long as the context lasts.
+        """Provide the delta from `start` to `end` (None: the current version) while the context lasts.
 
-        Raises UnknownVersionError when `start` is not held here or `end` is not to be had from it, and storage's
-        LoadInFullError, also if a doubt other than `after_doubts` covers `start`. With `mapped`, a relative delta may
-        be a `mapped_delta`.
+        Raises UnknownVersionError if `start` is not held here or `end` cannot be reached from it. Raises storage's
+        LoadInFullError if no delta is possible, or if a doubt other than `after_doubts` covers `start`. With `mapped`,
+        a relative delta may be a `mapped_delta`.
         """
         ...
 
@@ -227,5 +227,5 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     def close(self) -> None:
-        """Let go of what is kept for readers: there are none any more."""
+        """Free the resources kept for readers. Call it after the last reader has finished."""
         ...

@@ -107,7 +107,7 @@ def _query_parameters(
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """A query parameter is left out rather than null."""
+    """Remove null from a query parameter's schema, because an unset parameter is omitted instead."""
     choices = [each for each in schema.get("anyOf", ()) if each != {"type": "null"}]
     return choices[0] if len(choices) == 1 else schema
 
@@ -120,7 +120,7 @@ def _success(endpoint: Endpoint[Any, Any], named: dict[Any, Any]) -> dict[str, A
 
 
 def _problems(endpoint: Endpoint[Any, Any], named: dict[Any, Any]) -> dict[str, Any]:
-    """What may go wrong, by status: of the endpoint itself, and of any."""
+    """Return an endpoint's error responses by status, including those common to all endpoints."""
     always: tuple[type[LocalError], ...] = (InvalidRequestError, UnauthorizedError, ForbiddenError, LocalError)
     found: dict[int, set[str]] = {}
     for problem in (*endpoint.problems, *always, *((BodyTooLargeError,) if _is_given(endpoint.body) else ())):

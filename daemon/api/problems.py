@@ -34,7 +34,7 @@ CONTENT_TYPE: Final = "application/problem+json"
 _log: Final = structlog.get_logger(__name__)
 
 _SAID: Final = ""
-"""These errors say themselves what to do."""
+"""The empty remedy, for errors whose message already says what to do."""
 
 _STORAGE: Final[tuple[tuple[type[storage.StorageError], type[LocalError], str | None], ...]] = (
     (
@@ -53,7 +53,7 @@ _STORAGE: Final[tuple[tuple[type[storage.StorageError], type[LocalError], str | 
     (storage.NoSpaceError, StorageFailedError, _SAID),
     (storage.StorageError, StorageFailedError, None),
 )
-"""What a storage error is to a caller, and what to do about it; None: what the problem's class says."""
+"""Rows of (storage error, API error, remedy). A remedy of None selects the API error's default."""
 
 _EXITS: Final[dict[Exit, type[LocalError]]] = {
     Exit.BAD_INPUT: InvalidRequestError,
@@ -69,7 +69,7 @@ _HTTP: Final[dict[int, type[LocalError]]] = {
 
 
 def as_local(error: Exception) -> LocalError | None:
-    """The problem that `error` stands for, or None for one that nobody foresaw: a bug, to be logged as such."""
+    """Convert an exception to an API error. Return None for an unexpected one, which must be logged as a bug."""
     if isinstance(error, LocalError) and not isinstance(error, InProcessError):
         return error
     if lack := exhaustion(error):
@@ -87,10 +87,9 @@ def as_local(error: Exception) -> LocalError | None:
 
 
 def told_of(error: Exception, doing: str, event: str, **where: object) -> LocalError:
-    """The problem to tell the caller: the known one, or for a bug one line, with all of it in the log as `event`.
+    """Return the API error for any exception. An unexpected one is summarized, and logged in full as `event`.
 
-    For handlers of whatever may be raised, inside them: nothing is swallowed, since the caller always hears of it, and
-    the daemon serves others on.
+    Call it inside a catch-all `except` block, so that the client learns of the failure and the daemon keeps serving.
     """
     known = as_local(error)
     if known is None:

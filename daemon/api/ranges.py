@@ -68,7 +68,7 @@ def _names(header: str, etag: str, *, weak: bool) -> bool:
 async def serve_span(
     request: web.Request, sender: FileSender, span: Span, etag: str, headers: dict[str, str], voided: threading.Event
 ) -> web.StreamResponse:
-    """Answer with `span`, as far as the request's headers want it.
+    """Respond with `span`, honoring the request's range and conditional headers.
 
     Raises PreconditionFailedError, and what `FileSender.send` raises.
     """

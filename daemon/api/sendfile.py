@@ -24,12 +24,15 @@ from aiohttp import web
 from ..runtime.threads import finish
 
 _TURN_BYTES: Final = 64 * 1024 * 1024
-"""Most that a thread moves for one reader before the next reader's turn."""
+"""The most bytes that a thread sends to one reader before it serves the next."""
 _CALL_BYTES: Final = 4 * 1024 * 1024
-"""Most per system call, so that a thread looks up often enough to be stopped."""
+"""The most bytes per sendfile call, so that a thread checks its stop events often enough."""
 _BUFFER_BYTES: Final = 1024 * 1024
-"""What a unix socket holds for its reader, as far as the system allows: a thread that waits for room is only woken
-when three quarters are free, and with the usual 208 KiB the reader then has next to nothing left to read."""
+"""The send buffer size requested for a Unix socket. The system may cap it.
+
+A blocked sender wakes only when three quarters of the buffer are free. With the usual 208 KiB, the reader has almost
+run out of data by then.
+"""
 _PATIENCE_MS: Final = 20
 """How long a thread itself waits for the reader: cheaper than a hop to the event loop while the reader keeps up."""
 
@@ -168,7 +171,7 @@ class FileSender:
 
 @dataclass(frozen=True)
 class _Move:
-    """One turn of a thread."""
+    """The part of a file that a thread sends to one reader in one turn."""
 
     socket: int
     file: int

@@ -128,7 +128,7 @@ def remove_unix(path: Path, listener: socket.socket) -> None:
 
 
 def _clear(path: Path) -> None:
-    """Remove the socket file of a daemon that is no more."""
+    """Remove a stale socket file. Raises InUseError if a daemon listens there or the file is no socket."""
     try:
         found = path.lstat()
     except FileNotFoundError:
@@ -163,13 +163,13 @@ class LocalConfig:
     token: str = ""
     """Lets a caller read and lease over TCP."""
     publish_token: str = ""
-    """Lets it publish too; empty: nobody does over TCP."""
+    """The token that lets a caller read, lease and publish over TCP. Empty disables this token."""
     admin_token: str = ""
-    """Gives every right; empty: nobody has it over TCP."""
+    """The token that grants every right over TCP. Empty disables this token."""
     others: Right = Right.PUBLISHER
     """Rights on the unix socket of other users than the daemon's own and root."""
     read_timeout_s: float = 60.0
-    """A reader that takes nothing for so long is cut, and its hold on the slot ends."""
+    """A reader that accepts no data for this long is disconnected, which ends its hold on the slot."""
 
 
 @dataclass(frozen=True)
@@ -178,7 +178,7 @@ class LocalApi:
 
     socket: Path
     tcp: tuple[str, int] | None
-    """Address and port really taken."""
+    """The bound address and port, or None without a TCP listener."""
 
 
 @asynccontextmanager
@@ -224,7 +224,7 @@ def endpoints(service: LocalService, sender: FileSender) -> tuple[Endpoint[Any, 
 
 
 def _tokens(config: LocalConfig) -> dict[str, Right]:
-    """What each token gives. Raises ConfigError for one that could be guessed, or that is there twice."""
+    """Return each token's rights. Raises ConfigError if a token is too short or two are equal."""
     given = ((config.token, Right.READ), (config.publish_token, Right.PUBLISHER), (config.admin_token, Right.ALL))
     if not config.token or any(0 < len(token) < _MIN_TOKEN for token, _ in given):
         raise ConfigError(

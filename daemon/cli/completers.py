@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ANSWER_S: Final = 0.3
-"""How long the daemon has: a key was pressed."""
+"""The timeout for the daemon's answer. It is short because the user is waiting at the prompt."""
 
 Offer = list[CompletionItem]
 
@@ -47,7 +47,7 @@ def versions(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Off
 
 
 def labels(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
-    """Labels of the line's stream. Not those that would have to be quoted: a shell puts in what it is offered."""
+    """Complete the given stream's labels. Those that need quoting are omitted, since shells insert them verbatim."""
     stream = ctx.params.get("stream")
     if not stream:
         return []
@@ -77,7 +77,7 @@ def invites(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offe
 
 
 def _asked(ctx: click.Context, begun: str, ask: Callable[[Client], Iterable[tuple[str, str]]]) -> Offer:
-    """What the daemon answers in time to somebody who has typed `begun`."""
+    """Return the completions of `begun` that `ask` gets from the daemon, or none after ANSWER_S."""
     answers: queue.SimpleQueue[list[tuple[str, str]]] = queue.SimpleQueue()
     for client in _quietly(lambda: [_client(ctx)]):
         # A daemon that hangs is left to itself: the thread ends with the process.
@@ -92,7 +92,7 @@ def _offered(begun: str, found: Iterable[tuple[str, str]]) -> Offer:
 
 
 def _quietly(find: Callable[[], Iterable[T]]) -> list[T]:
-    """What is found; nothing, whatever was in the way."""
+    """Return the results of `find`, or an empty list if it raises."""
     try:
         return list(find())
     except Exception:  # no home, no daemon, no right, a later format: a word about it would land in what is being typed

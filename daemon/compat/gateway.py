@@ -24,9 +24,9 @@ VERSIONED_ROUTES: Final = frozenset(GENERATION.split())
 
 
 def cut(data: bytes) -> Iterator[tuple[str, bytes]]:
-    """Name and value, as it stands, of each member of an object; of a list's elements with no name.
+    """Yield the name and raw bytes of each member of a JSON object. A list's elements have no name.
 
-    Raises ValueError for what Python's reader does not read, and for any other value than an object or a list.
+    Raises ValueError for input that Python's JSON parser rejects, and for any value other than an object or a list.
     """
     try:
         return ((name, bytes(value)) for name, value in _split(data.lstrip()))

@@ -114,7 +114,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def format_host(host: str) -> str:
-    """A host as it stands in an address: an IPv6 one in brackets."""
+    """Format a host for use in HOST:PORT, by putting an IPv6 address in brackets."""
     return f"[{host}]" if ":" in host else host
 
 

@@ -85,9 +85,9 @@ def reason(error: OSError) -> str:
 
 
 class DaemonError(Exception):
-    """An error to show as one line: it names the thing and says what to do.
+    """An error that is shown as one line: what failed, and how to fix it.
 
-    What to do is `remedy`: given, or what the class has; "" where the message says it already.
+    `remedy` is the fix, and defaults to the class attribute. It is "" if the message already includes the fix.
     """
 
     exit: ClassVar[Exit] = Exit.UNEXPECTED
@@ -122,7 +122,7 @@ class LocalError(DaemonError):
 
     @property
     def problem(self) -> Problem:
-        """The document that says this to the other end."""
+        """Return the problem document that reports this error to an API client."""
         from .problem import PROBLEM_PREFIX, Problem  # brings msgspec, which slows the start of every command
 
         return Problem(

@@ -52,7 +52,7 @@ class Fence:
         self.signed_before: dict[str, tuple[int, int]] = {}
         """By stream, the last (epoch, version) that another process may have signed, even if nobody has it."""
         self.signed_here: dict[str, tuple[int, int]] = {}
-        """The same for this process."""
+        """By stream, the last (epoch, version) that this process may have signed."""
         self.knows_all = False
         """Whether `signed_before` covers all that the earlier homes of this head have signed, or ever will."""
         self._identity, self._term, self._gossip, self._catalog = identity, term, gossip, catalog
@@ -122,7 +122,7 @@ class Fence:
         self._failure = ""
 
     async def glance(self) -> None:
-        """Raise UnreachableError if this head is replaced. Unlike `confirm`, pass if the store does not tell soon."""
+        """Raise UnreachableError if this head is replaced. Unlike `confirm`, ignore a slow or failing store."""
         with contextlib.suppress(BucketError, TimeoutError):
             if self.is_on:
                 async with asyncio.timeout(_GLANCE_S):
@@ -190,7 +190,7 @@ class Fence:
         return self._object
 
     async def _exchange(self, head: HeadObject, *, may_write: bool) -> None:
-        """Learn from the object, and bring it up to date. A write whose answer was lost shows in the next read."""
+        """Read the head object's term and claims, then update it. A write with a lost answer shows in the next read."""
         term = self._term
         for _ in range(_TRIES):
             stored = await head.read()
@@ -229,7 +229,10 @@ class Fence:
         return pack((self._term.stored.term, claim))
 
     def _learn(self, found: HeadState) -> None:
-        """Skip the numbers of other processes. This home's own last claim stays open: it knows if it signed that."""
+        """Add other processes' claims to `signed_before`, so that their version numbers are skipped.
+
+        This home's own last claim stays usable, because the home knows whether it signed that version.
+        """
         for stream, claim in found.claims.items():
             if claim.process != self._process and claim != self._state.claims.get(stream):
                 epoch, version = claim.order

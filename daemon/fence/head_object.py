@@ -46,10 +46,10 @@ class Store(Protocol):
         """Write an object."""
 
     async def revision(self, path: str) -> tuple[str, str] | None:
-        """Return what `swap` expects of an object."""
+        """Return an object's (ETag, version) for a conditional `swap`, or None if it is missing."""
 
     async def swap(self, path: str, data: bytes, expected: tuple[str, str] | None) -> tuple[str, str] | None:
-        """Write an object if it is as expected, and return its new revision."""
+        """Write an object only if its revision is `expected`. Return the new revision, or None on a mismatch."""
 
     async def delete(self, paths: Iterable[str]) -> None:
         """Delete objects."""

@@ -21,7 +21,7 @@ TIMEOUT_S: Final = 5.0
 
 
 class MissingSecretError(UnreachableError):
-    """A Role cannot limit `create` to some names, so the head may not make a Secret."""
+    """A Secret is missing. The head may not create it, because a Role cannot limit `create` to certain names."""
 
     remedy = "run 'helm upgrade', which makes it again"
 

@@ -54,7 +54,7 @@ async def prepare(home: Home, settings: Settings) -> None:
 
 
 def _is_restoring(home: Home) -> bool:
-    """Whether no daemon has run since a restore began. Half of one would take over, and overwrite the backup."""
+    """Whether no daemon has run since a restore began. A partial restore would take over and overwrite the backup."""
     term = stored_term(home.root)
     return term.is_new and not term.term
 
@@ -77,7 +77,7 @@ async def _read(secrets: Secrets, *, is_needed: bool) -> list[Secret]:
 
 
 def _catch_up(home: Home, secret: Secret, pod: str) -> None:
-    """Take over with a home that is older than the backup, as a claim is after a time without it.
+    """Restore the backup over an older home and take over, as after the head ran without its volume claim.
 
     Only a new pod does so. Otherwise, two pods would replace each other at each restart.
     """

@@ -1,4 +1,4 @@
-"""Define what the chart tells its head, and what that keeps in its home and beside its backup."""
+"""Define the head's settings from the chart, the state file in its home, and the stamp beside its backup."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class State(msgspec.Struct, frozen=True):
     pod: str = ""
     """The last pod in which this home was saved."""
     serial: int = 0
-    """At least that of each stamp that this home has written."""
+    """An upper bound on the serials of all stamps that this home has written."""
 
     @classmethod
     def load(cls, home: Home) -> State:

@@ -37,7 +37,7 @@ Revision = tuple[str, str]
 
 CONNECT_TIMEOUT_S: Final = 10
 REQUEST_TIMEOUT_S: Final = 120
-"""For one chunk of 4 MiB: 35 kB/s."""
+"""The timeout of one request. It lets a chunk of 4 MiB transfer at 35 kB/s."""
 
 RETRIES: Final = 2
 
@@ -136,7 +136,7 @@ class Bucket:
                 await obstore.put_async(await self._open(), path, data, attributes={"Cache-Control": caching})
 
     async def revision(self, path: str) -> Revision | None:
-        """Return what `swap` expects of an object, or None if it is missing. Raises BucketError."""
+        """Return an object's (ETag, version) for `swap`, or None if it is missing. Raises BucketError."""
         with contextlib.suppress(NotThereError), self._errors(path):
             if self._scheme == "file":
                 return await asyncio.to_thread(self._file_revision, path)

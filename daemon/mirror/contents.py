@@ -57,7 +57,7 @@ class StreamContents:
         """The patches whose chunks stay, by publish ID."""
         self.whole: set[bytes] = set()
         self.unnamed: dict[bytes, float] = {}
-        """Since when no table has named a chunk."""
+        """For each chunk that no table lists, the monotonic time since which it has been unlisted."""
         self.listed_s = 0.0
 
     def has(self, entry: Entry) -> bool:

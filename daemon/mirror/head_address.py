@@ -49,7 +49,7 @@ _AUDIT_S: Final = 15.0
 _TURN_S: Final = 0.1
 _MAX_BYTES: Final = 16 * 1024 * 1024
 _FIRST_MEMBERS: Final = 2000
-"""So many are served by the first write, which must not wait for the key exchanges with a long roster."""
+"""The most members that the first write covers, so that it does not wait for a long roster's key exchanges."""
 _LABEL_BYTES: Final = 8
 _SLOT_BYTES: Final = _LABEL_BYTES + 32 + 16
 _NONCE: Final = bytes(NONCE_BYTES)  # each key encrypts one plaintext

@@ -111,12 +111,12 @@ class Reader:
         return time.monotonic() - looked_s >= wait_s
 
     def _is_needed(self, stream: str) -> bool:
-        """Whether nobody is there to be asked, or nobody has what is wanted."""
+        """Whether a stream depends on the mirror: no peer is connected, or none offers the wanted chunks."""
         view = self._driver.view
         return not any(view.connected()) or view.needs_mirror(stream)
 
     def problems(self) -> list[str]:
-        """Streams whose list cannot be read, and why."""
+        """Return one line for each stream whose index cannot be read, with the reason."""
         mirrored = self._driver.view.records.mirrors
         return [
             f"stream {stream} cannot be read from the mirror: {what}"
@@ -161,7 +161,7 @@ class Reader:
     # -- chunks ---------------------------------------------------------------------------------------------
 
     def _order(self, tasks: asyncio.TaskGroup) -> None:
-        """Begin to take what is to be taken now, within the limits."""
+        """Start the chunk downloads that are due, within the limits on their number and bytes."""
         room = self._limit_bytes - sum(self._fetching.values())
         while len(self._fetching) < FETCHES and room > 0:
             orders = self._driver.mirror_fallback.orders(1, time.monotonic(), self._follows)
@@ -192,7 +192,7 @@ class Reader:
             self._driver.mirror_fallback.close(order, time.monotonic(), arrived=arrived, lacks=lacks)
 
     async def _take(self, order: Order) -> Kept:
-        """Take one chunk into the store, if it is right. Raises BucketError."""
+        """Download one chunk, and store it if it matches its hash. Raises BucketError."""
         await self._driver.peers.chunk_io.allowed()
         record = self._driver.view.records.mirrors.get(order.stream)
         if record is None:
@@ -206,7 +206,7 @@ class Reader:
         return kept
 
     def _tell(self, stream: str, what: str, **more: str) -> None:
-        """Say what is wrong, once; the operator sees it in the stream's status while the mirror is needed."""
+        """Log a problem once. Also show it in the stream's status if the mirror is needed and not inherited."""
         if self._is_inherited and not self._driver.view.needs_mirror(stream):
             return
         if self._said.get(stream) != what:

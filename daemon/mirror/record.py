@@ -49,7 +49,10 @@ def current_record(context: PublishContext, key: Ed25519PrivateKey, stream: str,
 
 @lru_cache(maxsize=256)  # a failed search is not repeated
 def _salted(record: MirrorRecord, above: bytes) -> MirrorRecord | None:
-    """Give a record a digest just `above` another, since all releases keep the larger one of an epoch and serial."""
+    """Salt a record so that its digest is just greater than `above`, or return None if no salt does that.
+
+    Of two records with the same epoch and serial, all releases keep the one with the larger digest.
+    """
     for first in range(0, _MOST_SALTS, _SALTS):
         tried = (replace(record, salt=salt) for salt in range(first, first + _SALTS))
         if larger := {name: each for each in tried if (name := _digest(each)) > above}:

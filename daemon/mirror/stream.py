@@ -63,7 +63,7 @@ class StreamMirror:
         self.missing: list[Transition] = []
         """The patches that would lead on to the latest version."""
         self.stuck_s = 0.0
-        """For how long the first of them has got no chunk, although the store works."""
+        """How long the first patch in `missing` has gained no chunk, although the store works."""
         self._blocker: tuple[object, float] | None = None  # what that patch lacks, and since when
         self.may_delete = False
         self.lost = 0

@@ -37,10 +37,10 @@ _log: Final = structlog.get_logger(__name__)
 
 TURN_S: Final = 0.5
 GRACE_S: Final = 120.0
-"""For so long a chunk stays after the list has ceased to name it: somebody may be reading by an earlier list."""
+"""How long a chunk is kept after it has left the index, because a reader may still use an earlier index."""
 
 BEACON_S: Final = 30.0
-"""How old the list's beacon may be: it tells those who read nothing else a quiet publisher from an old list."""
+"""The maximum age of the index's heartbeat, by which mirror-only readers tell an idle publisher from a stale index."""
 
 MAX_WAIT_S: Final = 60.0
 UPLOADS: Final = 4
@@ -51,7 +51,7 @@ STUCK_S: Final = 20.0
 """After this long without a new chunk for the latest version, the fleet is taken not to have them."""
 
 _NO_STREAM: Final = ""
-"""Stands for the work that comes before all streams."""
+"""The placeholder stream name for the recovery work that precedes all streams."""
 
 
 class _Retries:

@@ -112,7 +112,7 @@ class Handshaker:
             raise
 
     def _note_cluster(self, address: str, *, is_foreign: bool) -> None:
-        """Anyone can answer at an address, so this is only reported."""
+        """Record whether another cluster answers at an address. Anyone could answer, so this is only reported."""
         if address in self._is_foreign:
             if is_foreign and not any(self._is_foreign.values()):
                 _log.warning(_FOREIGN.format(address), remedy=_FOREIGN_REMEDY)

@@ -31,9 +31,9 @@ RETRY_S: Final = 2.0
 _SLOWEST_S: Final = 10.0
 """Together with a dial that times out, this is less than a restored head waits for its hosts."""
 _FLEET_RATE: Final = 200
-"""About so many dials per second, and as many reads of the mirror, if every node searches."""
+"""The fleet's approximate dials per second, and mirror reads per second, if every node searches."""
 _SLOWDOWN: Final = 600
-"""After a long outage, the search adds at most one part in this many to it."""
+"""The retry interval grows to the outage's length divided by this, so it barely prolongs a long outage."""
 
 
 def retry_interval_s(nodes: int, missed_s: float) -> float:
@@ -79,7 +79,7 @@ class HeadSearch:
         return {node: gossip.nodes[node] for node in valid if not gossip.nodes[node].unlisted}
 
     async def _remember_locators(self, issuers: dict[bytes, NodeRecord]) -> None:
-        """Keep them beyond the day after which a silent node's record is dropped, until another head has one."""
+        """Store the heads' locators until another head has one. Gossip drops a silent node's record after a day."""
         current = {node: each.locator for node, each in issuers.items() if each.locator}
         is_revoked = self._swarm.gossip.members.is_revoked
         kept = {node: each for node, each in self._locators.items() if node not in issuers and not is_revoked(node)}

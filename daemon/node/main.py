@@ -34,8 +34,7 @@ if TYPE_CHECKING:
     from ..kubernetes.state import Settings
 
 SWITCH_S: Final = 0.0005
-"""Longest that a thread keeps the interpreter while another wants it: at Python's own 5 ms, an engine that asks for a
-lease while a version is encoded waits for several such turns."""
+"""The GIL switch interval. At Python's default of 5 ms, a lease request during encoding waits several intervals."""
 
 
 def run(
@@ -44,9 +43,10 @@ def run(
     bases: Mapping[str, Path] | None = None,
     chart: Settings | None = None,
 ) -> None:
-    """Serve until SIGTERM or SIGINT; SIGHUP reads config.toml again. `log_format` goes before what that says.
+    """Serve until SIGTERM or SIGINT, and reload config.toml on SIGHUP.
 
-    `bases` replace the file's `stream.NAME.base`. Raises DaemonError for what keeps it from starting, or from going on.
+    `log_format` overrides the file's `log.format`, and `bases` override its `stream.NAME.base`. Raises DaemonError if
+    the daemon cannot start or continue.
     """
     home.check()
     config = _load(home, bases or {})

@@ -152,7 +152,7 @@ async def serve(
 
 
 def _tell(slot_dir: SlotDirectory) -> None:
-    """Say what is unusual about the slot directory."""
+    """Log if the slot directory was emptied or moved."""
     match slot_dir.found:
         case Found.EMPTIED:
             _log.warning("slot_dir was emptied: versions are rebuilt", slot_dir=str(slot_dir.path))
@@ -609,7 +609,7 @@ class Node:
 
 
 def _local_config(local: Local) -> LocalConfig:
-    """Where the local API listens, and what it takes. Raises HomeError for a token that cannot be read."""
+    """Return the local API's addresses, tokens and rights. Raises HomeError if a token cannot be read."""
     others = Right.of(local.socket_rights)
     if not local.tcp:
         return LocalConfig(local.socket, local.mode_bits, others=others)

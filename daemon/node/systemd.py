@@ -24,7 +24,7 @@ from ..errors import ConfigError
 from ..telemetry import logs
 
 _PROBES_PER_WATCHDOG: Final = 3
-"""Signs of life within the time after which the manager takes the daemon for dead."""
+"""The number of liveness probes per systemd watchdog timeout."""
 
 
 _log: Final = structlog.get_logger(__name__)
@@ -42,7 +42,7 @@ class ServiceManager:
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> ServiceManager:
-        """The one that this process's environment speaks of. Takes its variables as systemd documents them."""
+        """Create a manager from systemd's NOTIFY_SOCKET, WATCHDOG_PID and WATCHDOG_USEC variables."""
         address = environment.get("NOTIFY_SOCKET", "")
         ours = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         watchdog = environment.get("WATCHDOG_USEC", "")
@@ -92,7 +92,7 @@ class ServiceManager:
 
 
 class Node(Protocol):
-    """The running node, as far as it matters here."""
+    """The part of the running node that configuration reloads use."""
 
     config: Config
 

@@ -40,7 +40,7 @@ _WEAK_KEYS: Final = frozenset(
         "7fffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffee",
     )
 )
-"""y of the points of small order, and of the two encodings past the field's end that mean the same (RFC 7748, 8032)."""
+"""The y coordinates of the small-order points, and two non-canonical encodings of them (RFC 7748, 8032)."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Issuing:
 
     @property
     def not_after(self) -> dt.datetime:
-        """What it issues ends by then."""
+        """When this key's certificate expires. Nothing that the key issues is valid for longer."""
         return self.certificate.not_valid_after_utc
 
     def issue(

@@ -127,7 +127,11 @@ class Copies:
         self._say_record()
 
     def _take_over(self, serial: int) -> None:
-        """Start anew, so that a daemon that is alive after all is senior, and is outbid until it knows of this one."""
+        """Speak for the node in place of a silent daemon, and reset this daemon's start time.
+
+        If the other daemon is alive after all, it is then the senior one. Its records are superseded only until it
+        learns of this daemon.
+        """
         _log.warning("the other daemon with this node's keys is gone, so this one takes over")
         self._rivals.clear()
         self._record.behind, self._record.started_ms = None, int(time.time() * 1000)

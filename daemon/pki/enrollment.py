@@ -124,7 +124,7 @@ class Issuer:
         return cls(identity, home.invites, (*config.node.addresses, *config.node.seeds)[:16])
 
     def answer(self, request: JoinMessage, challenge: bytes) -> Welcome | Refusal:
-        """What the joiner gets; its invite is spent, durably, when that is a Welcome. Blocks on the disk."""
+        """Answer an enrollment request. A Welcome durably spends one use of the invite. Blocks on the disk."""
         own = self.identity
         if own.issuing is None:
             return Refusal(Reason.NOT_ISSUER)
@@ -192,9 +192,9 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
 
 
 async def serve_join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, issuer: Issuer) -> None:
-    """Answer one joiner on a connection that `tls.classify` found to be one, and close it.
+    """Serve one enrollment on a connection that `tls.classify` found to be a `Joiner`, and close it.
 
-    Whatever the stranger does, this returns within EXCHANGE_TIMEOUT_S and raises nothing of theirs.
+    This returns within EXCHANGE_TIMEOUT_S, and nothing that the unauthenticated client does makes it raise.
     """
     challenge = secrets.token_bytes(32)
     try:
@@ -436,9 +436,9 @@ async def _fetch_ca(token: Token, address: str, proxy: Proxy | None) -> x509.Cer
 async def _enrol(
     token: Token, address: str, ca_certificate: x509.Certificate, node_key: Ed25519PrivateKey, proxy: Proxy | None
 ) -> tuple[Welcome, list[Introduction], str]:
-    """The issuer's Welcome, what it tells of besides, and this host's own address on that connection.
+    """Enroll at one address. Return the Welcome, the introductions, and this host's address on that connection.
 
-    A connection that breaks is tried again: the issuer answers the same key again without spending the invite.
+    A broken connection is retried. The issuer answers the same key again without spending another use of the invite.
     """
     context = tls.joiner_context(ca_certificate.public_bytes(Encoding.DER))
     members = Members(ca.public_key_of(ca_certificate))

@@ -211,7 +211,7 @@ def init(
 
 
 def write_issuer(home: Home, issuing: ca.Issuing) -> None:
-    """Write an issuing key and what the CA says of it. The key comes last: it stands for the whole."""
+    """Write an issuing key's certificate and record, and then the key, whose presence marks the set as complete."""
     write_private(home.keys / ISSUER_CERTIFICATE, ca.to_pem([issuing.certificate]))
     write_private(home.keys / ISSUER_RECORD, issuing.record)
     write_key(home.keys / ISSUER_KEY, issuing.key)
@@ -270,7 +270,7 @@ def _is_valid(certificate: x509.Certificate, now: dt.datetime) -> bool:
 
 
 def write_membership(keys: Path, certificates: Sequence[x509.Certificate], membership: bytes) -> None:
-    """Write what says that this node is a member. Each file holds by itself: a crash between them does no harm."""
+    """Write the node's certificates and membership. Each file is valid alone, so a crash between them is harmless."""
     write_private(keys / NODE_CERTIFICATE, ca.to_pem(certificates))
     write_private(keys / MEMBERSHIP, membership)
 

@@ -204,7 +204,8 @@ def invite_of(membership: bytes) -> bytes:
 def invite_to_renew(membership: bytes, ca_key: bytes, issuing: Issuing) -> bytes:
     """Return the invite ID that a renewal keeps, since a vouch may have been granted to it.
 
-    That is none if another issuer named it, whose word would otherwise outlast its revocation.
+    The ID is empty if another issuing key signed the membership. That key's statement would otherwise outlast its
+    revocation.
     """
     is_own = verify_membership(membership, ca_key).issuer in (None, issuing.key.public_key().public_bytes_raw())
     return invite_of(membership) if is_own else b""

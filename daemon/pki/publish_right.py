@@ -24,7 +24,7 @@ class PublishRight(msgspec.Struct, frozen=True):
     job: str = ""
     """The job to which `patchswarm train` has given the home. All publishes of this node then belong to it."""
     attempt: str = ""
-    """The job's attempt that this pod is."""
+    """Identifies which attempt of the job this pod runs."""
 
     @classmethod
     def load(cls, keys: Path) -> PublishRight | None:

@@ -32,7 +32,7 @@ _log: Final = structlog.get_logger(__name__)
 
 TURN_S: Final = 1.0
 RENEW_AT: Final = 0.6
-"""Part of a certificate's life after which it is renewed; from ALARM_AT on its age is a problem."""
+"""The fraction of a certificate's lifetime after which it is renewed. From ALARM_AT on, a problem is reported."""
 
 ALARM_AT: Final = 0.7
 ASK_EVERY_S: Final = 30.0
@@ -76,10 +76,10 @@ class CertificateRenewal:
         self._issued: dict[bytes, float] = {}  # node -> when it last got a certificate
         self.copies = Copies(record, say_record, lambda: swarm.disconnect("standing by", time.monotonic()))
         self.said_s = 0.0
-        """When the record was last said."""
+        """The monotonic time at which the node record was last signed."""
 
     async def run(self) -> None:
-        """Look after all of this until cancelled."""
+        """Refresh the node record, watch copies of this home and renew the certificate, until cancelled."""
         while True:
             now = dt.datetime.now(dt.UTC)
             self._swarm.set_unix_time(int(time.time()), time.monotonic())

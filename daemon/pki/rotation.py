@@ -21,7 +21,7 @@ _NEXT_KEY: Final = f"{PUBLISHER_KEY}.next"
 
 
 def adopt(home: Home, own: Identity, ca_key: Ed25519PrivateKey, stream: str) -> int:
-    """Bind a stream to this home's publisher key, made now if there is none; the epoch from which it holds."""
+    """Bind a stream to this home's publisher key, creating the key if needed. Return the stream's new epoch."""
     with open_catalog(home) as catalog:
         gossip = stored_gossip(own, catalog)
         if stream not in gossip.streams and len(gossip.streams) >= MAX_STREAMS:
@@ -38,9 +38,9 @@ def adopt(home: Home, own: Identity, ca_key: Ed25519PrivateKey, stream: str) -> 
 
 
 def rotate(home: Home, own: Identity, ca_key: Ed25519PrivateKey) -> dict[str, int]:
-    """Replace the publisher key; the streams that were bound to the old one, with their new epochs.
+    """Replace the publisher key, and return the new epoch of each stream that was bound to the old key.
 
-    The new key is on the disk before anything names it: after a crash the command goes on where it was.
+    The new key is stored before any record names it, so the command can resume after a crash.
     """
     if own.publisher_key is None:
         raise RefusedError("this node has no publisher key to rotate; 'patchswarm publisher adopt' gives it one")

@@ -38,7 +38,7 @@ class TermFile(msgspec.Struct, frozen=True):
     is_new: bool = False
     """The home was restored, and has not signed, written its term to its mirror or, without one, met its fleet."""
     takes_over: bool = True
-    """If not, the home acts as a copy of the first one, as it did up to 0.4.0."""
+    """Whether the home replaces earlier heads. If not, it acts as a copy of the first home, as up to 0.4.0."""
     replaced_by: int = 0
     fenced_at: tuple[str, ...] = ()
     """The mirrors whose head object may promise to know all version numbers."""

@@ -160,7 +160,7 @@ class BaselinePlacement:
         return await self._free(0) < self._kept_bytes(current) + more_bytes
 
     async def is_short(self, current: Slot, more_bytes: int = 0) -> bool:
-        """Return the same after deleting what is not needed."""
+        """Delete unneeded data, and return whether the next steps and `more_bytes` still lack room."""
         wanted_bytes = self._kept_bytes(current) + more_bytes
         return await self._free(wanted_bytes) < wanted_bytes
 

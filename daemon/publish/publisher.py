@@ -34,7 +34,7 @@ from .version_encoder import Draft, Published, RepairFirstError, VersionEncoder
 _FIRST_VERSION: Final = 1
 _LAST_VERSION: Final = 2**63 - 1
 _RUN_UP: Final = 2**62
-"""Only a stolen key counts this far. The next epoch then starts again at version 1."""
+"""A version number that only a stolen key would reach. The next epoch's numbering ignores such versions."""
 
 _ROOM_TRIES: Final = 3
 """A publish may wait for a snapshot, delete old patches, and delete the chain."""

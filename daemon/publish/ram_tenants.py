@@ -46,7 +46,7 @@ class RamTenants:
         self._tenants: dict[RamFolder, Tenant] = {}
 
     def add(self, tenant: Tenant) -> None:
-        """Let a folder claim room, and give way."""
+        """Register a folder, which may then claim RAM and be moved to disk for other tenants."""
         self._tenants[tenant.folder] = tenant
 
     def remove(self, folder: RamFolder) -> None:

@@ -60,10 +60,10 @@ from .lost_metadata import LostMetadata
 _log: Final = structlog.get_logger(__name__)
 
 BUSY_S: Final = 0.5
-"""How often it is looked whether a publish has ended."""
+"""The interval between checks whether a publish has ended."""
 
 RETRY_S: Final = 30.0
-"""After an anchor that failed for another reason than a publish."""
+"""The retry delay for a snapshot or cumulative patch that failed for a reason other than a publish."""
 
 LOST_CHAIN_S: Final = 60.0
 """How long peers get to send back the lost chunks of the chain to the latest version, before a snapshot replaces it."""
@@ -231,7 +231,7 @@ class Snapshots:
     # -- what is due ----------------------------------------------------------------------------------------
 
     async def _look(self) -> bool:
-        """Make what is due. False when it has to wait for a publish or for peers."""
+        """Encode the snapshots and cumulative patches that are due. Return False to wait for a publish or peers."""
         replica = self._replica
         await self._bases.lend()
         if (tip := replica.pending.tip()) and (old := replica.pending.base()) and not self._is_busy():
@@ -361,7 +361,7 @@ class Snapshots:
     # -- making ---------------------------------------------------------------------------------------------
 
     def _renew(self, base: Transition, current: Slot) -> None:
-        """Sign the record of a base once more, for the newest version, with the same lists."""
+        """Sign and announce a base's record again under the current version, with the same metadata blobs."""
         record = msgspec.structs.replace(
             base, epoch=current.epoch, version=current.version, attempt=secrets.token_bytes(16)
         )
@@ -452,7 +452,7 @@ class Snapshots:
         self._checks = {manifest: checks for manifest, checks in known.items() if manifest in sources}
 
     def _most_bytes(self, anchor: Anchor, target: Slot) -> int:
-        """What an anchor may come to: a skip no more than the steps that it takes the place of, if they are known."""
+        """Return a bound on a patch's size: the model's size, or that of the known steps it replaces if smaller."""
         routes = self._context.driver.view.records.routes(self._replica.stream)
         steps = [each for each in routes if each.kind is Route.STEP]
         way = plan_route(frozenset((anchor.source,)), target.manifest, steps, size_of) if anchor.source else None
@@ -461,7 +461,7 @@ class Snapshots:
     async def _parent(
         self, stack: contextlib.AsyncExitStack, anchor: Anchor, source: Transition, target: Slot
     ) -> Parent | None:
-        """The bytes that the anchor starts from, held as long as the stack; None when they are not here."""
+        """Open a cumulative patch's source version until `stack` closes. Return None if its base is unavailable."""
         digests = await asyncio.to_thread(read_digests, self._context.store, source)
         checks = self._checks.get(anchor.source, b"")
         if anchor.source in registered_bases(self._context.driver.view.records.routes(target.stream)):
@@ -486,7 +486,7 @@ class Snapshots:
             return None
 
     def _miss(self, anchor: Anchor, reason: str) -> None:
-        """A base is not to be had; said once, because it is due at each version from now on."""
+        """Mark a base as unavailable. Log that only once, because its patch is due again at every later version."""
         if anchor.source not in self._lost:
             _log.error("cannot create a cumulative patch from a base", stream=self._replica.stream, reason=reason)
             self._lost.add(anchor.source)

@@ -121,7 +121,7 @@ class Published:
     changed: int
     chunks: int
     seconds: dict[str, float]
-    """By stage, summed over threads; `total` and `commit` on the wall."""
+    """Seconds by stage, summed over threads. `total` and `commit` are wall-clock times."""
     checks: bytes
     """Its block checksums, which verify it as the next version's parent."""
     warnings: tuple[str, ...] = ()
@@ -170,7 +170,7 @@ class VersionEncoder:
         self._diff: PatchEncoder | None = None
 
     async def run(self, *, register_only: bool) -> Published:
-        """Make it. Cancelled before the manifest is signed it leaves nothing; afterwards it is finished first."""
+        """Publish the version. Cancellation leaves nothing before the manifest is signed, and is deferred after."""
         began = time.perf_counter()
         if self._draft.parent is None and not register_only and self._size > MAX_SNAPSHOT_BYTES:
             raise NotACheckpointError(
@@ -210,7 +210,7 @@ class VersionEncoder:
     # -- encoding -------------------------------------------------------------------------------------------
 
     def _copy(self) -> tuple[SlotWriter, DiffResult]:
-        """Take the bytes into a slot and send nothing: the hosts have them."""
+        """Copy the checkpoint into a slot and hash it. No patch is encoded, because the hosts have the bytes."""
         draft = self._draft
         with self._replica.slots.begin(draft.source.layout, draft.source).abort_on_error() as building:
             digests, sums = digests_and_sums(building.mapped, self._context.threads)
@@ -219,7 +219,7 @@ class VersionEncoder:
         return building, found
 
     async def _encode(self) -> tuple[SlotWriter | None, DiffResult]:
-        """Run the pass in threads while pages of what it made go out."""
+        """Encode the patch in threads, and list the finished chunks in index pages meanwhile."""
         draft = self._draft
         parent, building = (None, None) if draft.replaces else await self._begin(draft.parent)
         try:
@@ -374,7 +374,7 @@ class VersionEncoder:
         return self._context.sizes_for(self._draft.stream, self._size, self._patch_share(), relays)
 
     def _patch_share(self) -> float:
-        """The patch over the version, by what the last one was."""
+        """Estimate the patch's size as a fraction of the model, from the previous patch."""
         known = self._known
         if self._draft.parent is None:
             return 1.0

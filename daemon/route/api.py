@@ -101,9 +101,9 @@ class FleetApi:
         self._floor: Order | None = None
         """The version that the trainer's last update call waited for."""
         self._updated: frozenset[str] = frozenset()
-        """The gateways that confirmed it, which they do before the fleet's reports show it."""
+        """The gateways that confirmed `_floor`. They do so before the fleet's reports show that version."""
         self._previous: dict[str, str] = {}
-        """The header that names that call."""
+        """The header that identifies the trainer's last update call."""
 
     def admits(self, gateway: str, serving: Order | None) -> bool:
         """Return whether a gateway may get requests, given the version that the fleet reports for it."""

@@ -49,7 +49,7 @@ class _Host:
     report: LoadReport | None = None
     requests_at_report: int = 0
     failures: int = 0
-    """By how many its failures have exceeded its successes since it last had more of those."""
+    """A running count of the gateway's failures minus its successes, which never falls below 0."""
     rest_s: float = 0.0
     rests_until_s: float = -math.inf
     trial_until_s: float = -math.inf
@@ -57,12 +57,12 @@ class _Host:
 
     @property
     def own(self) -> int:
-        """The requests that it has from this router."""
+        """The number of this router's requests at the gateway, including retries."""
         return self.seen.requests + self.seen.retries
 
     @property
     def demand(self) -> int:
-        """The requests that it has from all routers, and those that wait for it here."""
+        """The number of all routers' requests at the gateway, plus those queued for it in this router."""
         return max(self.own, self.report.requests if self.report else 0) + self.seen.queued
 
     @property

@@ -63,7 +63,7 @@ RUNS: Final = 3
 """How many attempts may end with the failure of an engine, or of a gateway, that had the request."""
 BALANCES: Final = ("load", "leastconn", "roundrobin")
 BALANCE_VARIABLE: Final = "proc.ps_balance"
-"""Holds one of BALANCES. A configuration of an earlier release lacks it, and all that it stands for."""
+"""The HAProxy variable with one of BALANCES. An earlier release's configuration lacks it, and cannot be steered."""
 BACKEND: Final = "patchswarm"
 DIRECT: Final = f"{BACKEND}-direct"
 RETRYING: Final = (f"{BACKEND}-retry", f"{BACKEND}-large")
@@ -344,7 +344,7 @@ class RouterConfig:
         return min(self.max_connections, _connection_budget() // connections_per_client)
 
     def _large_limit(self) -> int:
-        """A large request takes two buffers: one as it arrives, and one for the copy."""
+        """The most large requests held for retries. Each takes two buffers: one to receive, and one for the copy."""
         return min(self.retry_memory_bytes // (2 * self.retry_buffer_bytes), _connection_budget() // 4)
 
     def render(self, socket: Path, retry_buffer: Path | None = None) -> str:
@@ -592,21 +592,27 @@ def trust(ca_file: Path | None) -> str:
 
 
 def _connection_budget() -> int:
-    """Each request takes two files. HAProxy raises its soft limit by itself, and needs some files for checks."""
+    """Return how many requests the hard limit on open files allows, at two descriptors each.
+
+    HAProxy raises its soft limit by itself, and needs some descriptors for health checks.
+    """
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     files = _MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_FILES)
     return (files - min(files // 8, 4096)) // 2
 
 
 def _quote(text: str) -> str:
-    """HAProxy's quotes work like the shell's, but cannot span lines."""
+    """Quote text for HAProxy, whose quotes work like the shell's but cannot span lines. Raises BadInputError."""
     if not text.isprintable():
         raise BadInputError(f"{text!r}: HAProxy cannot use a path with control characters", remedy="rename it")
     return shlex.quote(text)
 
 
 def _address(path: Path) -> str:
-    """HAProxy splits an address at commas and expands variables in it, even within quotes."""
+    """Return a Unix socket's address for HAProxy. Raises BadInputError for a path that HAProxy cannot use.
+
+    HAProxy splits an address at commas and expands variables in it, even within quotes.
+    """
     if re.search(r"[,$]", str(path)) or len(bytes(path.absolute())) > 97:
         raise BadInputError(
             f"{str(path)!r}: HAProxy cannot use a socket path with ',' or '$', or of more than 97 bytes",

@@ -64,7 +64,7 @@ class Target:
     serving: Order | None
     node: str = ""
     kept: bool = False
-    """It gets requests only for other streams than the router's, so only an update of that one does not await it."""
+    """Whether the gateway serves only other streams. Calls wait for it, except updates of the router's stream."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +90,7 @@ class Reply:
             return None
 
     def response(self) -> web.Response:
-        """Pass it on."""
+        """Return this reply as a response for the router's client."""
         return web.Response(status=self.status, body=self.body, content_type=self.content_type)
 
 

@@ -64,7 +64,7 @@ class _Gateway:
     reads_records: bool | None = None
     """None until it has answered a health check."""
     serial: int = 0
-    """Of the last record or call that it has answered."""
+    """The serial of the last pause record or call that the gateway has answered."""
     may_hold: bool = False
     """Whether a pause may have reached it since the last resume that it confirmed."""
 
@@ -81,7 +81,7 @@ class FleetPause:
         self._call: _Call | None = None
         """The trainer's last call, if this process has passed it on."""
         self._credentials: list[bytes] = []
-        """The last ones that most gateways accepted."""
+        """The digests of the last credentials that most gateways accepted."""
         self._gateways: dict[str, _Gateway] = {}
         self._issuing = asyncio.Lock()
         self._serial = 0
@@ -93,7 +93,7 @@ class FleetPause:
 
     @property
     def _current(self) -> PauseState | None:
-        """None once the gateways have resumed by themselves."""
+        """The pause state, or None if there is none or it has expired, so that the gateways have resumed."""
         return self._state if self._state and left_s(self._state, self._timeout_s) > 0 else None
 
     def admits(self, name: str) -> bool:

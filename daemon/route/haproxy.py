@@ -115,7 +115,7 @@ class ServerStats:
     """Whether its last check brought no answer, so that `report` is unknown."""
     requests: int = 0
     retries: int = 0
-    """Further requests that it has, which have bypassed `limit`."""
+    """The retried requests that the gateway is running. They bypass `limit`."""
     queued: int = 0
     """Requests of its sessions that wait for it."""
     limit: int = 0

@@ -66,7 +66,7 @@ class Holds:
         self._hosts: list[FleetHost] = []
         self._nameless: set[str] = set()
         self._complete_s = -math.inf
-        """From when on a host that the list lacks is really not there."""
+        """The monotonic time from which the fleet's host list counts as complete."""
         self._held: dict[int, list[Gateway]] = {}
         self._usual: int | None = None
         """The median version of the gateways in HAProxy's list, which no single host decides."""
@@ -207,7 +207,7 @@ class Holds:
         return refusals[0] if 2 * len(refusals) > len(votes) else None
 
     def _find(self, name: str) -> tuple[FleetHost, list[Gateway]]:
-        """A node's ID comes first, because a host chooses its own name and URL."""
+        """Return the named host and its gateways. Node IDs match first, since hosts choose their names and URLs."""
         found = [each for each in self._hosts if len(name) >= _ID_DIGITS and each.node.startswith(name)]
         found = found or [each for each in self._hosts if name == each.name or _urls(each, name)]
         found = [each for each in found if each.online] or sorted(found, key=lambda each: each.last_contact_s)[:1]

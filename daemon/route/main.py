@@ -157,7 +157,7 @@ class _Syncer:
             self.outages.note(self._selector.gateways, registered)
 
     async def _recheck(self) -> None:
-        """HAProxy uses a gateway as soon as it passes a check. A sync would show that too, but it needs the daemon."""
+        """Ask HAProxy which gateways are up, since it uses one once it passes a check. A sync would need the daemon."""
         if self.router is not None:
             with contextlib.suppress(RouterError, TimeoutError):  # the call goes on with what the last sync found
                 async with asyncio.timeout(_RECHECK_S), self._rechecking:
@@ -242,7 +242,10 @@ class _Syncer:
 
 
 async def _aborts(request: web.Request) -> bool:
-    """Other pauses leave the queue alone, because releasing it splits it evenly, whatever the hosts' speeds."""
+    """Return whether a call aborts requests, and so must release HAProxy's queue.
+
+    Other pauses leave the queue alone, because releasing it splits it evenly, whatever the hosts' speeds.
+    """
     with contextlib.suppress(InvalidRequestError):  # the gateways answer it
         return await pause_mode(request) == "abort" if request.path in PAUSES else "/abort_request" in request.path
     return False
@@ -263,7 +266,10 @@ async def _serve_api(
 
 
 async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], config: RouterConfig) -> None:
-    """The list stays current during the grace period, because running requests may still be retried."""
+    """Stop accepting requests, give the running ones the grace period, and abort the rest.
+
+    The server list stays current during the grace period, because running requests may still be retried.
+    """
     if delay_s := config.shutdown_delay_s:
         await router.shed_connections()
         _log.info("waiting for the load balancer to drop this router", delay_s=delay_s)
@@ -290,14 +296,20 @@ async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], 
 
 
 async def _until_idle(router: Haproxy, config: RouterConfig) -> None:
-    """HAProxy stops counting a request while the tail of its response is still in its own buffer or the kernel's."""
+    """Wait until no request is running and the clients have acknowledged all responses.
+
+    HAProxy stops counting a request while the tail of its response is still in its own buffer or the kernel's.
+    """
     while await router.running_requests():  # noqa: ASYNC110 -- HAProxy sends no events
         await asyncio.sleep(_POLL_S)
     await until_acknowledged([config.listen[1]])
 
 
 async def _until_quiet(router: Haproxy, config: RouterConfig) -> None:
-    """A response that began before the signal has promised to keep its connection, so one more request may follow."""
+    """Wait until the router is idle, and is still idle `_REUSE_S` later.
+
+    A response that began before the stop signal keeps its connection alive, so one more request may follow.
+    """
     while True:
         await _until_idle(router, config)
         await asyncio.sleep(_REUSE_S)

@@ -50,14 +50,20 @@ class _FleetCollector(Collector):
 
 
 def _busy(server: ServerStats) -> float:
-    """An engine is full when requests wait. Until then, the KV cache is the one limit that both engines report."""
+    """Return an engine's load from 0 to 1: 1 if requests wait, and otherwise its KV cache usage.
+
+    The KV cache is the one limit that both engines report. Without a report, any request counts as a full load.
+    """
     if server.report is None:
         return min(server.requests + server.retries, 1)
     return 1 if server.report.waiting else server.report.cache_percent / 100
 
 
 def _states(host: FleetHost) -> list[str]:
-    """A host that has no gateway yet counts while it fetches its first version. Held engines do not count."""
+    """Return "loading" or "started" for each of a host's engines that is not held.
+
+    A host that has no gateway yet counts as loading while it fetches its first version.
+    """
     if not host.online or host.role != "rollout":
         return []
     if not host.gateways:

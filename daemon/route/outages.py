@@ -60,7 +60,7 @@ class Outages:
         self.is_waiting = False
         """Whether requests should wait for a lost tunnel."""
         self.is_stopping = False
-        """Whether the router has given up on its last requests, which is then what held ones are told."""
+        """Whether the router is aborting its last requests. Held requests then get the STOPPING error."""
         self._noted = asyncio.Event()
         self._held: set[asyncio.Task[None]] = set()
 
@@ -146,7 +146,7 @@ class Outages:
         return True
 
     async def _until_over(self) -> None:
-        """HAProxy may know of a loss before the selector does, so the first answer needs a fresh view."""
+        """Wait up to WAIT_S for the outage to end. First await a `note`, since HAProxy may see a loss earlier."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_S):
                 await self._noted.wait()

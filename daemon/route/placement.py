@@ -78,7 +78,7 @@ class Placement:
         self._entrance = ""
         self._owners: dict[str, Gateway] = {}
         self._found: SessionTable[str] = SessionTable()
-        """The gateways of the IDs that name none."""
+        """The gateway found for each response or session ID that does not encode its owner."""
         self._spool = Spool()
         self._lookups = asyncio.Semaphore(_LOOKUPS)
         self._able: dict[int, tuple[str, dict[int, Gateway]]] = {}

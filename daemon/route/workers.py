@@ -96,7 +96,7 @@ class Gateway:
     problem: str = ""
     """Why `direct` is None."""
     paths: list[Worker] = field(default_factory=list)
-    """Those in use or on trial, its own address first."""
+    """The paths in use or on trial, with the gateway's own address first."""
     working: set[Worker] = field(default_factory=set)
     """The paths that passed their last check."""
     listed: bool = False
@@ -108,10 +108,10 @@ class Gateway:
     """When its host was last seen offline, or without a report."""
     was_warned_of: bool = False
     is_doubtful: bool = False
-    """Whether its address is private, and has not been seen to lead to it."""
+    """Whether the gateway's address is private, and the gateway has not been identified there."""
     answered_as: str | None = None
     was_identified: bool = False
-    """Whether its address has led to it. Any other answer from there then comes from another server."""
+    """Whether the gateway was ever identified at its address. Any other answer there is then another server's."""
     is_displaced: bool = False
     """Whether it must be identified at its address before it gets requests there."""
     looked_up_s: float = 0.0
@@ -124,7 +124,7 @@ class Gateway:
     is_kept: bool = False
     """Whether it gets requests only for other streams than the router's."""
     own_ids: list[str] = field(init=False)
-    """What it may take for its ID. If it listens on a wildcard, only its daemon knows the URL's host."""
+    """The IDs with which the gateway may answer. If it listens on a wildcard, only its daemon knows the URL's host."""
 
     def __post_init__(self) -> None:
         urls = (self.url, *(re.sub(r"(?<=://).*(?=:\d+$)", each, self.url) for each in ("0.0.0.0", "[::]")))  # noqa: S104
@@ -252,7 +252,10 @@ class WorkerSelector:
         return wanted[:MAX_REACHED]
 
     def _update(self, fleet: FleetStatus, now_s: float) -> None:
-        """A gateway outlives its daemon's absence while it passes its checks. One that deregisters is dropped."""
+        """Update the known gateways from the fleet's list, and drop those that have deregistered.
+
+        A gateway whose daemon is absent is kept while it passes its checks.
+        """
         earlier, self._gateways = self._gateways, {}
         absent = {host.node for host in fleet.hosts if not host.online or host.source == "pending"}
         for host in fleet.hosts:
@@ -283,7 +286,10 @@ class WorkerSelector:
                 self._gateways[key] = gateway
 
     def _choose_paths(self, gateway: Gateway, port: int | None, now_s: float, *, is_ambiguous: bool) -> None:
-        """`port` is None if the host has no tunnel, and 0 until the daemon has opened one for this gateway."""
+        """Choose a gateway's paths: its own address, a tunnel, or both.
+
+        `port` is None if the host has no tunnel, and 0 until the daemon has opened one for this gateway.
+        """
         try:
             tls, host, _ = self._parse(gateway.url)
         except ValueError:
@@ -317,7 +323,10 @@ class WorkerSelector:
             )
 
     async def _resolve(self, now_s: float, urls: Counter[str]) -> None:
-        """A gateway of an earlier release takes any stream's requests, so only its ID gives it away."""
+        """Resolve and identify the gateway addresses that are due or suspect.
+
+        A gateway of an earlier release accepts any stream's requests, so only its ID shows that it is the wrong one.
+        """
         started = []
         for gateway in self._gateways.values():
             is_due = now_s >= gateway.lookup_due_s

@@ -19,10 +19,10 @@ _M_ARENA_MAX: Final = -8
 _BLAS_THREADS: Final = "OPENBLAS_NUM_THREADS"
 
 KEPT_BYTES: Final = 32 * 1024 * 1024
-"""So much that is free may stay with each of the allocator's arenas: what `Traffic` lets wait for the store."""
+"""The free memory that each malloc arena may keep. It equals the size of `ChunkIo`'s write queue."""
 
 LARGE_BYTES: Final = 8 * 1024 * 1024
-"""What is as large as this comes from the system each time and goes back to it: twice the largest chunk."""
+"""Allocations of this size or more use mmap, and return to the system when freed. It is twice the largest chunk."""
 
 
 def fit_limits(*, runs_programs: bool) -> None:
@@ -43,10 +43,10 @@ def fit_limits(*, runs_programs: bool) -> None:
 
 
 def keep_freed() -> bool:
-    """Let buffers of chunks be allocated where others were freed. Returns whether the C library can do it: glibc can.
+    """Make malloc keep freed chunk buffers for reuse. Return whether the C library supports that, as glibc does.
 
-    It gives all beyond a few MiB back to the system otherwise, and takes it again for the next chunk, page by page,
-    which costs as much as sealing the chunk does.
+    By default, it returns all but a few MiB to the system and faults the pages in again for the next chunk. That costs
+    as much as encrypting the chunk.
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt

@@ -72,7 +72,10 @@ async def until_acknowledged(ports: Collection[int]) -> None:
 
 
 async def _close(server: asyncio.AbstractServer) -> None:
-    """The standard loop leaks a connection that it has accepted in the turn before the close. uvloop does not."""
+    """Stop accepting, and close the server one turn of the event loop later.
+
+    The standard loop leaks a connection that it has accepted in the turn before the close. uvloop does not.
+    """
     with contextlib.closing(server):
         if isinstance(server, asyncio.Server):
             for each in server.sockets:
@@ -85,7 +88,11 @@ async def _pause() -> None:
 
 
 async def _until_flushed(connections: Collection[web.RequestHandler]) -> None:
-    """A TLS transport hides the buffer below it. That is empty if a turn of the loop adds nothing to an idle socket."""
+    """Wait until the connections' transports have flushed all their data.
+
+    A TLS transport hides the buffer below it. That buffer is empty if a turn of the loop adds nothing to an idle
+    socket.
+    """
     while True:
         before = {each: _delivered_bytes(each.transport) for each in connections}
         for _ in range(2):  # the first resumes this task before the loop writes

@@ -15,10 +15,10 @@ from ..errors import DaemonError
 def alone(
     path: Path, *, unusable: Callable[[OSError], DaemonError], taken: Callable[[int], DaemonError]
 ) -> Iterator[int]:
-    """Hold the lock file at `path`, made with mode 0600 where it is missing; gives its descriptor.
+    """Lock the file at `path` exclusively and yield its descriptor. A missing file is created with mode 0600.
 
-    Raises what `unusable` makes of an error when it cannot be opened, or what `taken` makes, with the descriptor at
-    hand, when another process has it.
+    Raises `taken(descriptor)` if another process holds the lock, and `unusable(error)` for any other failure to open or
+    lock the file.
     """
     try:
         handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

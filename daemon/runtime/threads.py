@@ -61,7 +61,7 @@ class Workers:
             pass
 
     def _serve(self, order: tuple[Callable[[], Any], asyncio.Future[Any]] | None) -> bool:
-        """Carry out one order, and keep nothing of it. False when it is to end."""
+        """Run one job without keeping a reference to it. Return False for None, which tells the thread to exit."""
         if order is None:
             return False
         work, done = order
@@ -85,7 +85,7 @@ class Reserved:
         self._pool = ThreadPoolExecutor(waiting_threads(), name)
 
     def do(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
-        """Call `work` in one of them."""
+        """Call `work` in a reserved thread."""
         return asyncio.wrap_future(self._pool.submit(work, *args, **kwargs))
 
 
@@ -94,7 +94,7 @@ _RUNNING: Final[WeakSet[Workers]] = WeakSet()
 
 @atexit.register
 def _join_all() -> None:
-    """Have what was begun finished: the interpreter stops such threads wherever they are when it ends."""
+    """Wait for all pools to finish their jobs, because the interpreter's exit would stop their threads mid-job."""
     for workers in list(_RUNNING):
         workers.join()
 
@@ -110,9 +110,9 @@ def _fail(done: asyncio.Future[T], error: BaseException) -> None:
 
 
 async def finish(work: Awaitable[T], hurry: Callable[[], object] = lambda: None) -> T:
-    """Await work to its end, so that nothing is left half-built behind our back.
+    """Await `work` to completion even if the caller is cancelled, so that nothing is left half-built.
 
-    A cancellation calls `hurry`, which may end the work early, and is passed on afterwards, whatever came of the work.
+    A cancellation calls `hurry`, which may end the work early. It is raised afterwards, whatever the work's outcome.
     """
     task = asyncio.ensure_future(work)
     cancelled: asyncio.CancelledError | None = None
@@ -183,7 +183,7 @@ def ungrouped() -> Iterator[None]:
 
 
 async def owned(work: Callable[[], T], give_back: Callable[[T], None]) -> T:
-    """Do `work` in a thread to its end; what it made is given back when the caller was cancelled meanwhile."""
+    """Run `work` to completion in a thread. If the caller is cancelled, pass the result to `give_back` to free it."""
     working = asyncio.ensure_future(asyncio.to_thread(work))
     try:
         return await finish(working)
@@ -201,9 +201,9 @@ def hand_over(loop: asyncio.AbstractEventLoop, take: Callable[[T], None], value:
 
 
 class Pace:
-    """Keeps work within a share of the time: it rests after each piece. False once it is stopped.
+    """Limits work to a `share` of the time, by sleeping after each piece. Calls return False after `stop`.
 
-    `done` hears of each piece's bytes, in the thread that works.
+    `done` is called with each piece's size in bytes, in the working thread.
     """
 
     def __init__(self, share: float, done: Callable[[int], object] | None = None) -> None:
@@ -213,7 +213,7 @@ class Pace:
         self._began_s = time.monotonic()
 
     def __call__(self, size_bytes: int) -> bool:
-        """A piece of so many bytes is done. Waits; whether to go on."""
+        """Report a finished piece, sleep to keep the pace, and return whether to continue."""
         if self._done is not None:
             self._done(size_bytes)
         # Time is what is shared: of the disk, and of the cores that hash.

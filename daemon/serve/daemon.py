@@ -140,7 +140,10 @@ class DaemonSupervisor:
         return code
 
     async def _answers(self) -> bool:
-        """Raises GaveUpError if the first answer takes too long. After it, an engine or a trainer may be running."""
+        """Return whether the daemon answers. Raises GaveUpError if its first answer takes too long.
+
+        Later silences do not raise, because an engine or a trainer may be running by then.
+        """
         try:
             await self._client.streams()
         except LocalError as error:

@@ -56,8 +56,10 @@ _SPARE_INDEXES: Final = 256
 """Spare indexes come in multiples of this, so that chunks are spread over the relays as if there were no gaps."""
 
 _FIRST_CHUNK: Final = 3 / 4
-"""The most that a chunk covers of a thread's bytes. The rest leaves only after the last batch. A third chunk for each
-thread would leave less, but every host pays for each chunk."""
+"""The largest fraction of a thread's bytes that one chunk covers. The rest is sent only after the last batch.
+
+A third chunk per thread would shrink that rest, but each chunk costs work on every host.
+"""
 
 _LEAST_JOB_BYTES: Final = 64 * 1024 * 1024
 

@@ -284,7 +284,7 @@ class ShareRecovery:
                     break
 
     async def _repair(self, draft: ParentDraft, verdict: bytes) -> None:
-        """Get verified blocks for all that is missing or was not found right. Without a verdict, nothing was."""
+        """Fetch verified blocks for the missing and wrong batches. Without a `verdict`, all blocks count as wrong."""
         every_block, futile = range(draft.places.files[-1] // BLOCK_BYTES), 0
         wrong = set(unpack_as(verdict, list[int], limit=len(verdict)) if verdict else every_block)
         doubted = await _in_thread(draft.judge, wrong)

@@ -12,7 +12,7 @@ from ..publish.publisher import Publisher
 from ..publish.restore_guard import Backup
 
 FROZEN_S: Final = 60.0
-"""Age of the publisher's last word from which on it is an alarm: six beacons are missing then."""
+"""The age of the publisher's last heartbeat that raises an alert. Six heartbeats are missing by then."""
 
 
 class Alerts:
@@ -29,7 +29,7 @@ class Alerts:
         self._since_s = {stream: self._since_s.get(stream, time.monotonic()) for stream in streams}
 
     def head_age_s(self, stream: str) -> float | None:
-        """Seconds since the publisher said which version is the newest, by its clock and ours; None before any word."""
+        """Return the age of the publisher's last heartbeat, including any clock skew, or None before the first."""
         beacon = self._view.records.beacons.get(stream)
         return None if beacon is None else max(0.0, time.time() - beacon[0].at)
 

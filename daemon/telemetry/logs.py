@@ -72,7 +72,7 @@ def configure(level: str, style: LogFormat, stream: TextIO | None = None) -> Non
 
 
 def _clean(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """Hide what must not be read, shorten what nobody reads whole."""
+    """Redact secrets, shorten IDs and digests, and turn paths into strings."""
     for name, value in event.items():
         if name.startswith("_") or name in {"event", "exc_info"}:
             continue  # structlog's own

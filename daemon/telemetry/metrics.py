@@ -36,7 +36,7 @@ class Metrics:
         self._registry.register(self)
 
     def observe(self, stream: str, moment: TimelineEvent, since_s: float) -> None:
-        """Count a moment of a version's life. An `Observer` of `Lives`."""
+        """Record the time between a version's event and its previous one. This is an `Observer` of `Timelines`."""
         if since_s > 0:
             self._stages.labels(stream, moment.value).observe(since_s)
 
@@ -49,11 +49,11 @@ class Metrics:
         return generate_latest(self._registry)
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing: what is collected need not be collected to be registered."""
+        """Return no metrics, so that the registry does not call `collect` at registration."""
         return ()
 
     def collect(self) -> Iterable[Metric]:
-        """What the registry asks for."""
+        """Yield the current metrics for a scrape."""
         yield InfoMetricFamily("patchswarm", "This daemon", {"version": __version__})
         yield from self._traffic()
         yield from self._peers()

@@ -13,7 +13,7 @@ from ..replica.replica import Replica
 from .timeline import TimelineEvent, Timelines
 
 _KEPT: Final = 256
-"""Attempts remembered as begun."""
+"""How many publish IDs are remembered as having received their first chunk."""
 
 
 class TimelineRecorder:
@@ -25,7 +25,7 @@ class TimelineRecorder:
         self._begun: OrderedDict[bytes, None] = OrderedDict()
 
     def saw(self, effect: LocalEffect) -> None:
-        """Something came from the fleet."""
+        """Record the timeline event that a swarm effect implies, if any."""
         gossip = self._view.records
         match effect:
             case ChunkStored(name):
@@ -42,7 +42,7 @@ class TimelineRecorder:
                 pass
 
     async def follow(self, replica: Replica) -> None:
-        """Note what becomes of one stream's versions until cancelled. What an earlier run committed is no news."""
+        """Record a stream's rebuilds, commits and verifications until cancelled. An earlier run's commit is skipped."""
         manifests = self._view.records.manifests
         replica.rebuilt = lambda manifest: self._note(manifests.get(manifest), TimelineEvent.REBUILT)
         before = current.manifest if (current := replica.newest()) else None
@@ -55,7 +55,7 @@ class TimelineRecorder:
             await changed.wait()
 
     def _begin(self, attempt: bytes) -> None:
-        """The first chunk of an attempt has come. A skip or full transition brings bytes of the version it leads to."""
+        """Record a patch's first chunk. A snapshot or cumulative patch counts for its target version's timeline."""
         self._begun[attempt] = None
         if len(self._begun) > _KEPT:
             self._begun.popitem(last=False)

@@ -21,10 +21,10 @@ from ..client.schemas import VersionLife
 _log: Final = structlog.get_logger(__name__)
 
 KEPT: Final = 64
-"""Versions per stream whose lives are remembered."""
+"""The number of timelines kept per stream."""
 
 _BEHIND: Final = 256
-"""Moments that a slow listener may be behind; then it misses the oldest."""
+"""The most events queued for a listener. Beyond that, the oldest are dropped."""
 
 
 class TimelineEvent(StrEnum):
@@ -39,7 +39,7 @@ class TimelineEvent(StrEnum):
 
 
 Observer = Callable[[str, TimelineEvent, float], None]
-"""Hears of each moment in a stream, with the seconds since the one before it (0 for a life's first)."""
+"""Called with the stream, the event, and the seconds since the version's previous event (0 for its first)."""
 
 
 class Timelines:
@@ -53,7 +53,7 @@ class Timelines:
         self._listeners: dict[asyncio.Queue[VersionLife], str] = {}
 
     def note(self, stream: str, epoch: int, version: int, trace: str, moment: TimelineEvent) -> None:
-        """Something happens to a version. Only the first time counts."""
+        """Add an event to a version's timeline, unless the timeline has it already."""
         lives = self._lives.setdefault(stream, OrderedDict())
         before = lives[trace].moments if trace in lives else {}
         if moment in before:
@@ -75,12 +75,12 @@ class Timelines:
                 queue.put_nowait(life)
 
     def of(self, stream: str) -> list[VersionLife]:
-        """Lives of a stream's versions, newest first."""
+        """Return the timelines of a stream's versions, newest first."""
         return list(reversed(self._lives.get(stream, {}).values()))
 
     @contextmanager
     def listening(self, stream: str) -> Iterator[asyncio.Queue[VersionLife]]:
-        """A queue that gets a life each time something happens to it."""
+        """Provide a queue that receives a version's timeline after each of its events."""
         queue: asyncio.Queue[VersionLife] = asyncio.Queue(_BEHIND)
         self._listeners[queue] = stream
         try:

@@ -38,7 +38,7 @@ class LocalGateway:
     streams: frozenset[str]
     is_loopback_only: bool
     guest_port: int = 0
-    """Where it takes the tunnels of nodes that may not control generation; 0 if it makes no difference."""
+    """The gateway's port for tunnels from nodes that may not control generation, or 0 to use the main port."""
 
 
 class TunnelDialer:
@@ -61,7 +61,7 @@ class TunnelDialer:
         self._rights = rights
         self._entitled: Rights = {}
         self._trusted: dict[bytes, set[frozenset[str]]] = {}
-        """By router, the streams of each gateway to whose own port its tunnel has led."""
+        """By router, the streams of each gateway that it has reached on the main port instead of the guest port."""
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
         self._dialed: dict[bytes, tuple[bytes, tuple[str, ...]]] = {}
         """Each router's incarnation and addresses when its task began."""
@@ -103,7 +103,7 @@ class TunnelDialer:
         return {} if self.is_draining else self._registered()
 
     def _watch_unregistered(self, tasks: asyncio.TaskGroup) -> None:
-        """A router cannot reach a gateway that has left the registry, and so cannot tell whether it has frozen."""
+        """Probe unregistered gateways that still have connections. Routers cannot check whether these have frozen."""
         self._probes = {gateway: task for gateway, task in self._probes.items() if not task.done()}
         for gateway in self._addresses_of.keys() - self._gateways().keys() - self._probes.keys():
             if any(gateway in tunnel.carries() for tunnel in self.tunnels.values()):

@@ -50,7 +50,7 @@ Locate = Callable[[str], tuple[str, int] | None]
 
 
 class _Connection(H2Connection):
-    """h2 visits every stream to count them whenever one opens. `Tunnel` enforces the limit, so this rarely does."""
+    """An h2 connection that mostly skips h2's scan of all streams at each open. `Tunnel` enforces the stream limit."""
 
     MAX_CLOSED_STREAMS = MAX_STREAMS  # h2 would remember 65,536, in each of a router's tunnels
     _opened = 0
@@ -64,7 +64,7 @@ class _Connection(H2Connection):
         return super().open_inbound_streams if self._is_count_due() else 0
 
     def _is_count_due(self) -> bool:
-        """Counting is also what frees the closed streams."""
+        """Return True on every 64th call. h2 must count streams occasionally, because that frees the closed ones."""
         self._opened += 1
         return self._opened % 64 == 0
 

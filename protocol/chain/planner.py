@@ -110,7 +110,7 @@ class ChainPlanner:
         self.own_record: Callable[[], NodeRecord | None] = lambda: None
         """Tells whether this host serves a version, and has engines. Steps keep their deltas small."""
         self.prefers_copy: dict[str, Callable[[tuple[Transition, ...]], bool]] = {}
-        """By stream, what says whether blocks will be copied instead of a chain that begins with a snapshot."""
+        """By stream, a callback that decides whether to copy blocks instead of a chain that begins with a snapshot."""
         self.following: dict[str, FollowedStream] = {}
         self._ticks = 0
         self._unoffered: dict[bytes, int] = {}  # publish ID -> ticks without an offer of its metadata

@@ -13,7 +13,7 @@ LONG_HISTORY_BUCKETS: Final = 96
 """Sets that differ in this many of their 256 buckets differ in about 120 headers or node records."""
 
 _COMPARISONS: Final = 16
-"""One of a node's first comparisons must show that. Some of them may be with nodes that are as new."""
+"""How many of a node's first set comparisons may detect a long history. Some may be with equally new nodes."""
 
 QUIET_TICKS: Final = 3
 BUSY_RECORDS: Final = 32

@@ -190,7 +190,10 @@ class FleetTable:
 
 
 def _from_record(record: NodeRecord, stream: str, source: Source) -> StreamReport:
-    """The first releases do not say what they follow. Assume that a node without any version follows everything."""
+    """Derive a stream's report from a node record.
+
+    The first releases do not say what they follow, so a node without any version is assumed to follow everything.
+    """
     if not matches_stream(record.follow, stream):
         return StreamReport(stream, Role.NONE)
     for head in record.all_heads:

@@ -65,7 +65,10 @@ class NodeTable(DigestSet):
         return [*self.nodes[node].trainers, *self._inherited.get(node, (0, ()))[1]]
 
     def _inherit(self, node: bytes, record: NodeRecord) -> None:
-        """A head's first records list no trainers, and a router that loses its right loses its tunnels."""
+        """Keep a restarted head's earlier trainers for up to RELIST_S.
+
+        Its first records list no trainers, and a router that loses its right loses its tunnels.
+        """
         since_s, trainers = self._inherited.get(node, (0, []))
         if record.incarnation != self.nodes[node].incarnation:
             since_s, trainers = self.members.unix_s, self.trainers_of(node)[:MAX_CONTROLLERS]

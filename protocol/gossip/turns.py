@@ -89,9 +89,10 @@ class _Queue:
     def _count_restarting(
         self, others: Sequence[tuple[bytes, EngineState]], elapsed_s: float, *, is_proven: bool
     ) -> int:
-        """Count the restarting and reloading engines of the nodes that have time left.
+        """Count the restarting and reloading engines of the nodes that have not used up their time.
 
-        Time is per node, because IDs are free. A node has that of all its engines only once the setup is proven.
+        The time budget is per node, because a node can invent engine IDs. It covers one restart until the setup is
+        proven, and then one for each of the node's engines.
         """
         nodes = [node for node, each in others if _has_place(each)]
         for node in nodes:
@@ -191,13 +192,13 @@ class ReloadQueue(_Queue):
 
 
 def _credible_count(others: Sequence[tuple[bytes, EngineState]]) -> int:
-    """Count these engines and one's own. One node may invent some, so none has more than one above the next."""
+    """Count `others` plus this engine. A node may invent engines, so the top count is capped at the second plus one."""
     *rest, most = sorted([0, 1, *Counter(node for node, _ in others).values()])
     return sum(rest) + min(most, rest[-1] + 1)
 
 
 def _is_from_old_daemon(own: EngineState, fleet: Fleet) -> bool:
-    """A daemon of release 0.3.0 lists the engines, but tells neither of reloads nor of barriers."""
+    """Whether the list comes from a 0.3.0 daemon, which reports engines but neither reloads nor barriers."""
     engines = [each for listed in fleet.values() for each in listed]
     return any(each.id == own.id for each in engines) and not any(each.reload for each in engines)
 
@@ -257,7 +258,7 @@ class Restarts:
         self.needed: Restart | None = None
         self._refusal = refusal
         self._setup = ""
-        """That of the last engine that has started."""
+        """The setup digest of the last engine that started."""
         self._unconfirmed: Restart | None = None
         """The restart for which that engine started, until its weights are confirmed. That may take a reload."""
         self._failure: _Failure | None = None

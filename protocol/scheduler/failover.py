@@ -59,10 +59,10 @@ class Failover:
         _take_over_metadata(patch, meta, (near, far), penalized, _metadata_wait_s(data), now_s)
 
     def take_over_stalled_metadata(self, state: PatchState, alive: frozenset[bytes], now_s: float) -> None:
-        """Do the same for a patch of which only the metadata is wanted, and which its relays may never want.
+        """Take over from stalled relays for a patch of which only the metadata is wanted. They may never want it.
 
-        A trainer node offers its chunks only once it has their index, and the relays may be waiting for that offer.
-        So it waits for all of them only as long as for one.
+        A trainer node offers its chunks only once it has their index, and the relays may be waiting for that offer. So
+        the trainer node waits for all relays together only as long as for one.
         """
         if state.opening is None:
             return  # it has no relays

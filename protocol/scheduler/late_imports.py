@@ -26,7 +26,7 @@ PATIENCE_S: Final = 2.0
 """How long a node that has fetched its own share waits for a neighbor's next chunk."""
 
 _SLOWER: Final = 3
-"""It waits for the other shares at most this many times as long as its own took, and twice PATIENCE_S."""
+"""A node waits for the other shares at most this many times as long as its own took, plus twice PATIENCE_S."""
 
 _PASSED_OVER_S: Final = 30.0
 _FRESH_S: Final = 0.05

@@ -128,10 +128,10 @@ class Swarm:
         self._anti_entropy.needed_by_peers = self.expiry.needed_by_peers
         self.reports = ReportTree(self.gossip, self.peers, self._effects.append, self.node)
         self.assembling: dict[bytes, Callable[[bytes, NewChunks], None]] = {}
-        """By publish ID, what takes a node's ID and its new chunks during a sharded publish on this head."""
+        """By publish ID, the callback for a trainer node's ID and new chunks during a sharded publish on this head."""
         self.dialer = Dialer(settings.seeds, rng)
         self.survived: tuple[bytes, ...] = ()
-        """What this node's next record says in the field of that name."""
+        """The value of `NodeRecord.survived` in this node's next record."""
         self.unconfirmed: Callable[[], str] = str
         """Says why this head, which was restored from a backup, may not know the latest versions; or returns ""."""
         self._topology = Topology(self.gossip, self.node)

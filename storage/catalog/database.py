@@ -22,7 +22,7 @@ from .signed_log import SETTING, Entry, SignedLog, deletion
 FORMAT: Final = 1
 
 _LOG_BYTES: Final = 1 << 20
-"""What the signed log may grow by, beyond twice what it has to say, before it is written anew."""
+"""The signed log is compacted once it exceeds twice its last compacted size by this many bytes."""
 
 _SCHEMA: Final = """
 CREATE TABLE objects (digest BLOB PRIMARY KEY, kind INTEGER NOT NULL, data BLOB NOT NULL) WITHOUT ROWID;
@@ -121,7 +121,7 @@ class Catalog:
     # the signed log
 
     def _agree(self) -> None:
-        """Put in what only the signed log knows, and let it say what the database says."""
+        """Restore the entries that only the signed log has, then rewrite the log if it differs from the database."""
         if self._log is None:
             return
         logged = self._log.read()
@@ -149,7 +149,7 @@ class Catalog:
                 self._rewrite_log(self._log)
 
     def _entries(self) -> list[Entry]:
-        """What the log has to say: everything but node records, of which each node signs a new one when it is asked."""
+        """Return the entries that belong in the signed log. Node records are omitted, since nodes sign new ones."""
         objects = self._read("SELECT kind, digest, data FROM objects WHERE kind != ?", (int(ObjectKind.NODE),))
         settings = self._read("SELECT key, value FROM settings")
         entries = [deletion(row[1]) if row[1] in self._forgotten else Entry(*row) for row in objects]
@@ -183,7 +183,7 @@ class Catalog:
 
     @contextmanager
     def _noted(self, entries: Sequence[Entry]) -> Iterator[sqlite3.Connection]:
-        """A transaction of what the log says first, which makes it durable; taken back there when it fails."""
+        """Log `entries` durably, then open a transaction. If the transaction fails, remove them from the log."""
         with self._lock:
             if self._forgotten:  # or a restart could find a failed version beside the one that took its number
                 self.forget(())

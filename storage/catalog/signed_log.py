@@ -46,7 +46,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> tuple[bool, bytes]:
-        """What tells it from others: objects and settings have names of their own."""
+        """The entry's identity, as (is a setting, name). Objects and settings have separate namespaces."""
         return self.what == SETTING, self.name
 
 
@@ -83,14 +83,14 @@ class SignedLog:
         self.size_bytes = 0
         """Bytes of the log, once something was appended or replaced."""
         self.is_whole = False
-        """Whether `read` came to the end of the file; where it did not, what is appended is not read later."""
+        """Whether `read` reached the end of the file. If not, entries appended after the damage are unreadable."""
         self.forgotten: set[bytes] = set()
         """The objects with a `deletion`. It is empty unless the log is whole, because they may have come back."""
 
     def read(self) -> dict[tuple[bool, bytes], Entry]:
-        """What the log says, forgotten objects left out; up to the first damaged entry. Nothing when there is none.
+        """Return the entries before the first damaged one, by key, without forgotten objects.
 
-        Raises CatalogError for a log of a later format.
+        A missing log has no entries. Raises CatalogError for a log of a later format.
         """
         self.is_whole, self.forgotten = False, set()
         if not exists(self._files, self.path):
@@ -108,7 +108,7 @@ class SignedLog:
         return {key: entry for key, entry in found.items() if entry.what != FORGOTTEN}
 
     def replace(self, entries: Iterable[Entry]) -> int:
-        """Let the log say this and nothing else; its bytes. Durable. Raises NoSpaceError, and it stays as it was."""
+        """Durably replace the log with `entries`, and return its size. On NoSpaceError, the old log stays."""
         data = encode_log(entries)
         self.close()
         write_file(self._files, self.path, data, sync=True)

@@ -42,7 +42,7 @@ class BaseSource:
         return RegionTable(self.layout)
 
     def view(self, file: int, offset: int, size: int) -> Bytes:
-        """The same as `read`, not to be written to."""
+        """Like `read`, but return a read-only array."""
         data = self.read(file, offset, size)
         data.flags.writeable = False
         return data

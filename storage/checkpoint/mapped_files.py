@@ -92,7 +92,7 @@ class MappedFiles:
         return _frozen(self._whole(file)[offset : offset + size])
 
     def read(self, file: int, offset: int, size: int) -> Bytes:
-        """The same as `view`: what a foreign source copies, ours only shows."""
+        """Return `view`. Unlike the `read` of a source outside the slots, this makes no copy."""
         return self.view(file, offset, size)
 
     def region(self, number: int, offset: int, size: int) -> Bytes:
@@ -100,7 +100,7 @@ class MappedFiles:
         return self.view(*self.table.place(number, offset, size), size)
 
     def resolve(self, number: int, offset: int, size: int) -> Bytes:
-        """The same, to be written when the files are ours to write; `check` afterwards whether they still are whole."""
+        """Like `region`, but writable if the files were opened for writing. Call `check` after writing."""
         file, at = self.table.place(number, offset, size)
         return self.writable(file)[at : at + size]
 
@@ -120,7 +120,7 @@ class MappedFiles:
         self._whole(file)[offset : offset + size] = np.frombuffer(data, np.uint8)
 
     def relaid(self, layout: Layout, kept: Iterable[int]) -> MappedFiles:
-        """The files of another layout in the same directory; of the `kept` ones the mappings go over."""
+        """Close this object and return one for another layout in its directory, reusing the `kept` files' mappings."""
         made = MappedFiles(self.directory, layout, self._files, writable=self._writable)
         before = {file.path: number for number, file in enumerate(self.layout.files)}
         with self._lock:

@@ -62,7 +62,7 @@ _layouts: Final[WeakValueDictionary[tuple[object, ...], Layout]] = WeakValueDict
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """What tells that a file is still the one that was scanned."""
+    """The stat fields that show whether a file has changed since it was scanned."""
 
     device: int
     inode: int
@@ -85,7 +85,7 @@ class Source:
     """A scanned checkpoint. `read` may be called from several threads. Close it, or use it as a context manager."""
 
     manifest: Final = b""
-    """A foreign directory is not a version yet."""
+    """Empty, because an unpublished checkpoint has no manifest."""
 
     def __init__(self, directory: Path, layout: Layout, stamps: list[Stamp], files: Files) -> None:
         self.directory = directory
@@ -301,7 +301,7 @@ def _read_exactly(files: Files, fd: int, offset: int, size: int, path: Path) -> 
 
 
 def _walk(files: Files, directory: Path) -> Iterator[tuple[str, os.stat_result]]:
-    """(path below `directory`, stat) of every regular file; each folder once on any way down, so loops end."""
+    """Yield the relative path and stat of every regular file. Links to an ancestor are skipped to avoid loops."""
     try:
         root = files.stat(directory)
         yield from _walk_folder(files, directory, "", ((root.st_dev, root.st_ino),), [0])

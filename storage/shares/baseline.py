@@ -32,7 +32,7 @@ from .pieces import ExtentIndex, ShareReader, checksum
 from .spool import Spool
 
 _KEPT_MAPPINGS: Final = 1 << 18
-"""These map 1 TiB with 2 GiB of page tables. Linux's default vm.max_map_count leaves room for 160 GiB."""
+"""The most batches kept mapped: 1 TiB, with 2 GiB of page tables. The default vm.max_map_count allows 160 GiB."""
 _RESERVED: Final[WeakKeyDictionary[Baseline, int]] = WeakKeyDictionary()
 """How many batches each stream's share may keep mapped, including those that it has yet to map."""
 _RESERVING: Final = threading.Lock()

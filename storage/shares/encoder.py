@@ -205,7 +205,7 @@ class ShareEncoder:
 
     @property
     def elements(self) -> int:
-        """The number of elements. Like the members below, it is for after the last batch."""
+        """The number of elements. Like the members below, it is valid only after the last batch."""
         return sum(update.table.elements for update in self._updates)
 
     @property

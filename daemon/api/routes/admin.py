@@ -31,7 +31,7 @@ class Accepted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def spread(socket: Path, kind: Literal["stream", "revocation"], data: bytes) -> bool:
-    """Have the daemon on this socket spread a word of the CA; whether it is new to it. Raises LocalError."""
+    """Have the daemon on `socket` gossip a CA-signed record, and return whether it was new. Raises LocalError."""
     body = ObjectRequest(kind=kind, data=data)
     with DaemonAddress(socket, "").exchange("POST", "/v1/objects", body=body, timeout_s=_TIMEOUT_S) as response:
         return read_json(response, Accepted).new
@@ -51,9 +51,9 @@ class AdminBackend(Protocol):
         ...
 
     async def accept(self, kind: str, data: bytes) -> bool:
-        """Take a word of the CA, make it durable and spread it; whether it is new.
+        """Store a CA-signed record durably, gossip it, and return whether it was new.
 
-        Raises InvalidRequestError when it is not signed by whoever should have signed it.
+        Raises InvalidRequestError if its signer is not authorized.
         """
         ...
 

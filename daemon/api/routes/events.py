@@ -63,7 +63,7 @@ class PatchContents(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChunkMap(msgspec.Struct, frozen=True, kw_only=True):
-    """What is on its way of one transition: ranges [first, last] of chunk numbers."""
+    """The stored and the requested chunks of one patch, as [first, last] ranges of chunk numbers."""
 
     version: int
     chunks: int
@@ -72,7 +72,7 @@ class ChunkMap(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChunkMaps(msgspec.Struct, frozen=True):
-    """Answer of GET …/fetching: of each transition on the way to the newest version that is not complete."""
+    """Answer of GET …/fetching: one entry for each incomplete patch in the chain to the newest version."""
 
     fetching: list[ChunkMap]
 
@@ -85,11 +85,11 @@ class EventBackend(Protocol):
         ...
 
     def lives(self, stream: str) -> list[VersionLife]:
-        """What happened to the newest versions, newest first."""
+        """Return the timelines of the newest versions, newest first."""
         ...
 
     def listening(self, stream: str) -> AbstractContextManager[asyncio.Queue[VersionLife]]:
-        """A queue that gets a version's life each time something happens to it."""
+        """Provide a queue that receives a version's timeline after each of its events."""
         ...
 
     def patches(self, stream: str) -> list[PatchInfo]:
@@ -101,7 +101,7 @@ class EventBackend(Protocol):
         ...
 
     def fetching(self, stream: str) -> list[ChunkMap]:
-        """What is on its way."""
+        """Return the stored and the requested chunks of each patch that is being downloaded."""
         ...
 
     def metrics(self) -> bytes:

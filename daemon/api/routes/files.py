@@ -189,7 +189,7 @@ class FileEndpoints(EndpointGroup):
         etag: str,
         headers: dict[str, str],
     ) -> web.StreamResponse:
-        """Answer with bytes `place` (first, after the last) of a file, as far as the request's headers want them."""
+        """Respond with the bytes [begin, end) of a file given by `place`, honoring range and conditional headers."""
         headers = {
             "Patchswarm-Epoch": str(opened.info.epoch),
             "Patchswarm-Version": str(opened.info.version),

@@ -77,7 +77,7 @@ class PublishEndpoint(EndpointGroup):
         raise first if isinstance(first, LocalError) else ConnectionResetError("the caller hung up")
 
     async def _run(self, call: Call[Nothing, PublishRequest], feed: _Feed) -> None:
-        """The publish itself; its end, good or bad, goes into the feed."""
+        """Run the publish, and end the feed with its result or its error."""
         try:
             feed.end(PublishLine(result=await self._publish(call, feed)))
         except Exception as error:  # not swallowed: it is the last thing the caller hears, and a bug is logged whole

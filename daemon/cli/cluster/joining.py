@@ -108,7 +108,7 @@ def _own_token(home: Home, text: str | None) -> Token | None:
 
 
 def _change(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
-    """Several commands may start on one home at once, with the same changes."""
+    """Write `changes` to config.toml, tolerating other commands that make the same changes concurrently."""
     wanted = [(section, key, value) for section, values in changes.items() for key, value in values.items()]
 
     def write() -> None:

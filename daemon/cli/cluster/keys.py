@@ -210,7 +210,7 @@ def _remind_of_backup() -> None:
 
 
 def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -> bool:
-    """Give a signed object to this home's daemon, or to its catalog when none runs. Whether one does."""
+    """Give a signed object to the home's daemon and return True. If none runs, store it and return False."""
     from ...api.routes import admin as local
     from ...client.errors import NotRunningError
     from ...config.schema import Config

@@ -82,7 +82,10 @@ def _differing(config: Config, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _check_addresses(before: Node, changes: Mapping[str, Any]) -> None:
-    """A join learns this host's address from its connection to the head, which a reconfiguration does without."""
+    """Raise BadInputError if the changes to `[node]` are invalid, or a new `listen` gives peers nothing to dial.
+
+    Unlike a join, a reconfiguration has no connection to the head from which to learn this host's address.
+    """
     try:
         after = msgspec.convert({**msgspec.structs.asdict(before), **changes}, Node)
     except msgspec.ValidationError as error:

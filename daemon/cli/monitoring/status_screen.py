@@ -52,7 +52,7 @@ def look(client: Client) -> tuple[list[StreamStatus], list[PeerStatus], list[str
 
 
 def _pictures(client: Client) -> Iterator[RenderableType]:
-    """What to show, over and over; a daemon that is away for a moment is waited for."""
+    """Yield status screens forever. While the daemon is unreachable, yield an error line instead."""
     while True:
         try:
             node = client.node()

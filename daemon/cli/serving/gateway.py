@@ -210,5 +210,5 @@ def section_of(stored: Gateway, given: dict[str, Any]) -> Gateway:
 
 
 def _as_given(kind: type[Any], value: object) -> Any:
-    """Paths and sizes are what they are already."""
+    """Convert a value to `kind`, unless it has that type already, as parsed paths and sizes do."""
     return value if isinstance(value, kind) else kind(value)

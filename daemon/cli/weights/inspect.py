@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """Two directories to compare, and what to call what is in them."""
+    """Two checkpoint directories to compare, and their display names."""
 
     old: str
     new: str
@@ -269,7 +269,7 @@ def _share(part: Part | ExponentPart) -> str:
 
 
 def _drawing(path: Path) -> Callable[[Sequence[tuple[str, str, ChangeStats]]], None]:
-    """What draws into `path`. Raises BadInputError at once when it could not, before anything is measured."""
+    """Return a function that plots into `path`. Raises BadInputError now, before measuring, if that cannot work."""
     from . import plots
 
     plots.check(path)

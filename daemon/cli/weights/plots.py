@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from ....storage.patch.change_stats import ChangeStats, Part
 
     Found = Sequence[tuple[str, str, ChangeStats]]
-    """Names of two versions, and what was found between them; in the order of the versions."""
+    """The (old name, new name, statistics) of each compared pair of versions, in version order."""
 
 _SUFFIXES: Final = (".png", ".svg", ".pdf")
 _MOST_GROUPS: Final = 24
 _MOST_VERSIONS: Final = 8
-"""Lines that one picture shows beside each other; of more, the latest."""
+"""The most versions that one chart shows side by side. The latest ones are chosen."""
 
 
 def check(path: Path) -> None:

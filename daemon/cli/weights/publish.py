@@ -127,7 +127,7 @@ def publish(
 
 
 def _refuse_delta(directory: Path) -> None:
-    """Packed changes of tensors must not be served as if they were tensors."""
+    """Raise BadInputError for a slime delta, whose packed changes must not be served as tensors."""
     from ...errors import BadInputError
     from ...trainer.file_filter import is_delta
 

@@ -69,7 +69,7 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
 
 @contextlib.contextmanager
 def _shown(client: Client, stream: str, *, quiet: bool) -> Iterator[None]:
-    """Show how far the daemon has come with a verification, as its status tells."""
+    """Show the daemon's verification progress while the context lasts, by polling its status."""
     from ...client.errors import LocalError
 
     if not console.is_watched(quiet=quiet):

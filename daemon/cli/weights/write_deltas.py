@@ -40,7 +40,7 @@ class _Ending:
 
     @contextlib.contextmanager
     def at_once(self) -> Iterator[None]:
-        """What runs in here is broken off by _EndedError, or not begun, when the process is asked to end."""
+        """Let a stop signal interrupt the block with _EndedError. Raises on entry if one has already arrived."""
         self._at_once = True
         try:
             if self._asked:

@@ -34,7 +34,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     """What a replacement needs beyond the backup and the streams' own objects."""
 
     invites: dict[str, bytes]
-    """By file name, as are the `jobs`."""
+    """The contents of the invite files, by file name. `jobs` is keyed in the same way."""
     jobs: dict[str, bytes]
     settings: dict[str, bytes]
     revocations: tuple[bytes, ...]

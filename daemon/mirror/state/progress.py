@@ -23,7 +23,7 @@ class Progress(msgspec.Struct, frozen=True):
     found_none: bool = False
     """The mirror had no state then. It may yet appear, as when its directory is mounted late."""
     backup_stamp: tuple[int, int] = (0, 0)
-    """The stamp at that time. A state that appears is merged only if it is later."""
+    """The home's `stamp` when `found_none` was set. A state that appears afterwards is merged only if it is newer."""
 
     @classmethod
     def of(cls, catalog: Catalog) -> Progress:
