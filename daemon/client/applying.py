@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 
 _PIECE: Final = 1 << 20
-"""Elements that are written in one go: what bounds the memory for index arithmetic, and what threads share out."""
+"""How many elements are written at once. It bounds the memory for index arithmetic, and is a thread's unit of work."""
 
 _SAMPLE: Final = 256
-"""Changed elements of a tensor that are held against the base, about."""
+"""About how many changed elements of each tensor are compared with the base."""
 
 AllReduce = Callable[[NDArray[np.int64]], Any]
 """Adds up an array over all ranks, and returns the totals, or None if it has put them in the array."""
@@ -51,7 +51,7 @@ class Shard:
 
     @classmethod
     def of(cls, name: str, shape: Sequence[int], dim: int, rank: int, world: int) -> Shard:
-        """The equal share of `rank` among `world`. Raises BadInputError where there is none."""
+        """Return shard `rank` of `world` equal shards. Raises BadInputError if `dim` is invalid or not divisible."""
         if not -len(shape) <= dim < len(shape):
             raise BadInputError(
                 f"tensor {name!r} of shape {list(shape)} has no dimension {dim} to be sharded along: load in full"
@@ -71,18 +71,18 @@ class Shard:
 
     @property
     def inner(self) -> int:
-        """Elements of one row of the dimension."""
+        """The number of elements per index of `dim`: the product of the later dimensions."""
         return prod(self.shape[self.dim + 1 :])
 
     @property
     def span(self) -> tuple[int, int] | None:
-        """First element and the one after the last, when the share is one stretch of the whole tensor."""
+        """The shard's half-open range of flat indices in the whole tensor, or None if it is not contiguous there."""
         if prod(self.shape[: self.dim]) != 1:
             return None
         return self.first * self.inner, (self.first + self.size) * self.inner
 
     def select(self, places: Any) -> tuple[Any, Any]:
-        """For int64 element numbers (k,) of the whole tensor: which lie in the share, and their numbers there."""
+        """Map flat int64 indices (k,) of the whole tensor to a mask of those in the shard, and their indices in it."""
         row = places // self.inner % self.shape[self.dim] - self.first
         inside = (row >= 0) & (row < self.size)
         return inside, self.locate(places[inside])[1]
@@ -96,14 +96,14 @@ class Shard:
 
 
 def within(places: np.ndarray[Any, Any], first: int, last: int) -> slice:
-    """Which of rising element numbers lie from `first` to before `last`."""
+    """Return the slice of the sorted indices `places` whose values are in [first, last)."""
     begin, end = np.searchsorted(places, np.array([first, last], places.dtype.newbyteorder("=")))
     return slice(int(begin), int(end))
 
 
 @dataclass(frozen=True, slots=True)
 class _Write:
-    """One tensor's changes, checked: `target` as integers of its width (torch or numpy), and the share it is."""
+    """One tensor's validated changes, their `target` as a torch or NumPy integer view, and its shard, if any."""
 
     changed: Changed
     target: Any
@@ -112,7 +112,7 @@ class _Write:
 
 @dataclass(frozen=True, slots=True)
 class _Own:
-    """Which changes of a `part` of a write lie `inside` this rank's share, and their element `numbers` there."""
+    """The rank's changes in one `part` of a write. `inside` selects them, and `numbers` are their local indices."""
 
     part: slice
     inside: slice | NDArray[np.bool_]
@@ -274,7 +274,7 @@ def _add_up(delta: Delta, moved: Mapping[str, int], all_reduce: AllReduce, *, fa
 
 
 def _check_base(writes: list[_Write], base: Mapping[str, NDArray[Any]], version: int) -> None:
-    """Raise BadInputError unless a sample of what changes has the values of the version that the delta leads from."""
+    """Raise BadInputError unless a sample of the elements to be changed has the values in `base`."""
     samples: dict[object, list[tuple[_Write, NDArray[Any], NDArray[Any]]]] = {}
     for write in writes:
         places = write.changed.indices[:: max(1, write.changed.indices.size // _SAMPLE)].astype(np.int64)
@@ -330,7 +330,7 @@ def _as_integers(changed: Changed, target: Any, shard: Shard | None) -> Any:
 
 
 def _held_shape(changed: Changed) -> tuple[int, ...]:
-    """The tensor's shape as arrays have it: of packed dtypes the last dimension counts bytes."""
+    """Return the shape of the array that stores the tensor. For packed dtypes, the last dimension counts bytes."""
     count = changed.size_bytes if changed.bytewise else prod(changed.shape)
     return tuple(storage_shape(list(changed.shape), count))
 
@@ -377,7 +377,7 @@ def _scatter(target: Any, places: Any, values: Any, shift: Any) -> None:
 
 
 def _apply_on_device(body: NDArray[np.uint8], writes: list[_Write]) -> int:
-    """The same where the tensors are: the delta's bytes go over once, and the rest happens there."""
+    """Upload the delta once per device, apply the writes there, and return the number of elements written."""
     import torch
 
     bodies: dict[torch.device, torch.Tensor] = {}
