@@ -171,8 +171,12 @@ class Replica:
     async def exclusive(self) -> AsyncIterator[None]:
         """Roll back any early build, and keep all builds out of the slots while the context lasts."""
         async with self.building_lock:
-            await finish(asyncio.to_thread(self.builder.early.roll_back))
+            await self._roll_back_early()
             yield
+
+    async def _roll_back_early(self) -> None:
+        if self.builder.early.attempt:
+            await finish(asyncio.to_thread(self.builder.early.roll_back))
 
     async def apply_pending(self, reason: str) -> None:
         """On a head, bring the latest committed version into a slot if that is possible. Hold no lock."""
@@ -220,7 +224,7 @@ class Replica:
         self._chunks_stored += 1
         self.arrival.set()
         if self.pending.steps or self.pending.awaits_chunks:
-            return  # no early build can follow a pending step
+            return  # no early build can follow a pending step, and a timer looks for lost chunks
         if self._chunks_stored % AT_A_TIME == 0 or not self.builder.early.attempt:
             self.schedule.wake()
 
@@ -250,8 +254,9 @@ class Replica:
                 self.failures.forget_busy()
             if self.schedule.standby_chain:
                 await self._try(self._update_standby)
-            stays_behind = self.on_demand and self.pending.base() and not self.builder.early.attempt
-            if not (self.schedule.route or self.schedule.standby_chain or stays_behind):
+            if self.on_demand and self.pending.base():
+                await self._try(self._roll_back_early)  # a head may have begun a build while its files were wanted
+            elif not (self.schedule.route or self.schedule.standby_chain):
                 await self._apply_early()
 
     async def _try(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -383,7 +388,7 @@ class Replica:
             of = (patch.transition or patch.opening) if patch is not None and self._may_begin(current) else None
             if patch is None or of is None:
                 try:
-                    await finish(asyncio.to_thread(early.roll_back))
+                    await self._roll_back_early()
                 except (StorageError, OSError) as error:
                     _log.error("could not roll back a partly applied patch", stream=self.stream, reason=str(error))
                     self.failures.report(f"could not roll back a partly applied patch: {error}")

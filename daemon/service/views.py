@@ -49,7 +49,7 @@ def stream_files(replica: Replica) -> StreamFiles | None:
     A head says so only while a reader waits, whose client would time out otherwise. Gateways there must not take it for
     a host that gives relative deltas.
     """
-    if not replica.on_demand or (replica.slots.prefers_one and not replica.rebuilds.is_awaited):
+    if not (replica.slots.on_demand or replica.rebuilds.is_awaited):
         return None
     base = replica.pending.base()
     return StreamFiles(

@@ -14,6 +14,7 @@ from patchswarm.daemon.replica import schedule
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
 from patchswarm.daemon.replica.replica import Replica
 from patchswarm.daemon.replica.upkeep import maintenance, retention
+from patchswarm.daemon.service.views import stream_files
 from patchswarm.protocol.chain.planner import ChainPlanner
 from patchswarm.storage.slots.writer import SlotWriter
 
@@ -32,6 +33,26 @@ async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_swee
         assert (checked.version, checked.bad, checked.problem) == (1, 0, "")
         async with again.node.service.open_version(STREAM, 4) as opened:
             assert files_of(opened.path) == pair.truth[4]
+
+
+async def test_an_early_build_is_rolled_back_once_its_step_is_pending(head, root):
+    async with member_of(head, root) as host:
+        await (pair := Pair(head, host, root)).step(2)
+        replica = pair.replica
+        async with replica.building_lock:  # as on a head, which may have begun it while its files were wanted
+            replica.builder.early.apply(replica.pending.steps[0], None, [])
+        replica.schedule.wake()
+        await until(lambda: not (replica.slots.directory / ".building").exists())
+
+
+async def test_a_head_without_pending_steps_also_tells_a_waiting_reader_of_its_files(head, root):
+    await (pair := Pair(head, head, root)).step()
+    replica = pair.replica
+    for _ in range(2):  # the publish has wanted the files
+        replica.rebuilds.defer()
+    assert stream_files(replica) is None
+    async with replica.gate.in_slot(None, "a test"):
+        assert stream_files(replica), "its client would time out during the build of a snapshot"
 
 
 @pytest.fixture
