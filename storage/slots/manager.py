@@ -1,7 +1,7 @@
 """Choose the slot to write next, and commit or abort what is written there.
 
 Invariants: one version is written at a time, into a slot that nobody else holds, and it is not listed until its commit.
-A commit goes below the high-water mark only if the slots are rebuilt on demand. `directories.py` shows why a crash
+A commit goes below the high-water mark only while `lags` is true. `directories.py` shows why a crash
 between any two steps is safe.
 
 Locking: any thread may call `StreamSlots`. It chooses a slot and commits under the slot lock that `table.py` describes.

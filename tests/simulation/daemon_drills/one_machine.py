@@ -1,10 +1,13 @@
 """All ranks run on the head, whose files stay behind while nothing reads them. No host has a copy."""
 
+from unittest import mock
+
 from daemon_simulator import experiments
 from daemon_simulator.machine import Machine, Role
 from daemon_simulator.scenario import STREAM
 
 from patchswarm.daemon.client import calls
+from patchswarm.storage.slots.writer import SlotWriter
 
 from .stage import Engine, Reader, drill, fill_disk
 
@@ -86,6 +89,25 @@ def one_machine_fails_inside_publishes_and_rebuilds(s, cuts_power):
         s.head.start()
         s.expect(s.head, s.history.latest)
         leave_behind(s, 2)
+
+
+@drill(retain_versions=1)
+def steps_become_pending_during_an_unsynced_build_and_the_power_fails(s):
+    def slowly(writer, *arguments, commit=SlotWriter.commit, **options):
+        s.world.count("synced build" if writer.durable else "unsynced build")
+        s.sleep(100)
+        return commit(writer, *arguments, **options)
+
+    for delay_s in 0, 100:
+        assert leave_behind(s) == s.read(s.head)
+        with mock.patch.object(SlotWriter, "commit", slowly):
+            version = s.publish(3)
+            s.until(lambda: s.fleet.audit.of[s.head]._mark == s.history.latest, 3)
+            s.sleep(delay_s)
+        assert (s.head.home / "slots" / STREAM / (f"v{version - 2}" if delay_s else ".building")).exists()
+        s.reboot(s.head)
+        s.expect(s.head, version)
+    assert s.counts["unsynced build"] == 2, s.counts
 
 
 @drill()
