@@ -8,7 +8,7 @@ import shutil
 import signal
 
 import pytest
-from daemon.single import member_of
+from daemon.single import EACH_STEP, member_of
 from real_engines import models
 from real_engines.launch import serve_with
 from support.daemons.serving import Serve, alive, descendants
@@ -43,7 +43,7 @@ async def test_the_engine_loads_once_for_each_start_and_leaves_no_process(setup,
     outside = "--home", root / "none", "--stream", "qwen"
     await head.publish("qwen", first)
     async with (
-        member_of(head, root) as member,
+        member_of(head, root, **EACH_STEP) as member,  # on demand, the last start would be on older files
         Serve(root, [*outside, "--socket", member.config.local.socket, *arguments], environment, 900) as serve,
     ):
         status = await serve.serving(1, starts=0)

@@ -61,7 +61,7 @@ async def test_one_wrong_element_is_found_repaired_and_counted(serve, step, vllm
 
 
 @pytest.mark.extended_after(1)
-@pytest.mark.parametrize(("head", "update"), [(1, "auto"), (2, "full")], indirect=["head"])
+@pytest.mark.parametrize(("chosen_storage", "update"), [({"slots": 1}, "auto"), ({}, "full")])
 async def test_a_pass_survives_updates_between_all_its_slices(
     serve, step, head, vllm, short_slices, monkeypatch, update
 ):

@@ -181,7 +181,8 @@ async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.begin(200)
     hosts = [await run.add(name) for name in "xy"]
     await run.reaches(*hosts)
-    await run.nodes.aclose()
+    for each in hosts:
+        await each.stop()
     for _ in range(40):
         await run.step()
     hosts = [await run.head.enter(each.again()) for each in hosts]
