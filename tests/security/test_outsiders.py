@@ -65,8 +65,7 @@ async def test_outsider_with_a_certificate_of_another_cluster_hears_nothing(head
 
 async def test_outsider_with_a_certificate_that_names_our_ca_but_is_not_signed_by_it_hears_nothing(head, root):
     forger = make_head(root / "forger").identity
-    made = head
-    keys = make_member(made, root / "forged", signer=forger.ca_key).keys
+    keys = make_member(head, root / "forged", signer=forger.ca_key).keys
     context = tls.client_context(head.identity.ca_der, keys / "node.crt", keys / "node.key")
     assert await answered(head, context) == b""
     assert unchanged(head)

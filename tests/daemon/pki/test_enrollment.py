@@ -475,9 +475,7 @@ async def stranger(head, send, *, end=True):
 async def test_garbage_gets_no_answer(head, send):
     async with serving(head):
         assert await stranger(head, send) in {b"", None}
-        await enrollment.join(
-            head.invite(), Home.at(head.home.root.parent / "next"), site="b"
-        )  # the head is still well
+        await enrollment.join(head.invite(), Home.at(head.home.root.parent / "next"), site="b")  # it still works
 
 
 @pytest.mark.virtual_clock

@@ -103,7 +103,7 @@ async def test_no_delta_is_made_from_a_flipped_bit(pair_of, source, dtype, versi
 @pytest.mark.parametrize("version", [1, 2])
 async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
     pair = await pair_of(slots=3)
-    with Exporter(Client(pair.host.config.local.socket), STREAM, pair.root / "trainer" / "out", Options()) as exporter:
+    with Exporter(Client(pair.host.config.local.socket), STREAM, pair.root / "out", Options()) as exporter:
         try:
             await asyncio.to_thread(exporter.step, 20)
             await pair.step()
@@ -113,7 +113,7 @@ async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
             await asyncio.to_thread(exporter.step, 0)
         finally:
             await asyncio.to_thread(exporter._let_go)
-    assert files_of(pair.root / "trainer" / "out/weight_v000002") == files_of(pair.root / "trainer" / "2")
+    assert files_of(pair.root / "out/weight_v000002") == pair.truth[2]
 
 
 @pytest.mark.parametrize("dtype", ["BF16", "F4"])
@@ -123,9 +123,7 @@ async def test_the_deltas_of_an_undisturbed_step_hash_no_slot(pair_of, monkeypat
     monkeypatch.setattr(delta_sources, "_FRESH_S", 1000)
     for owner, name in (delta_sources, "block_digests"), (delta_sources, "wrong_blocks"), (Exporter, "_is_intact"):
         monkeypatch.delattr(owner, name)
-    with Exporter(
-        client := Client(pair.host.config.local.socket), STREAM, pair.root / "trainer" / "out", Options()
-    ) as exporter:
+    with Exporter(client := Client(pair.host.config.local.socket), STREAM, pair.root / "out", Options()) as exporter:
         try:
             await asyncio.to_thread(exporter.step, 20)
             await pair.step()

@@ -350,9 +350,8 @@ def test_ranks_may_share_a_daemon(cluster, nodes):
         cluster.step(ranks)
         result = cluster.step(ranks)
         assert is_small(result)
-    cluster.check_result(
-        result, cluster.trainers[nodes[-1]]
-    )  # a lone node, and one with keep_replica, hold whole versions
+    # A lone node, and one with keep_replica, hold whole versions.
+    cluster.check_result(result, cluster.trainers[nodes[-1]])
 
 
 def test_a_job_with_one_daemon_gathers_and_says_so(cluster, alone):
