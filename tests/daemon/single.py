@@ -162,10 +162,14 @@ async def head_of(root: Path, *, tcp: bool = False, sections=None, **storage) ->
 
 
 def enroll(head: Head, root: Path, *, site="b", enrolled=UTC_NOW, listen="", **storage) -> tuple[Home, Config]:
-    """Make the home of a member that dials the head. Its config is the head's, but for what `serve` would set."""
+    """Make the home of a member that dials the head. Its config is the head's, but for what `serve` would set.
+
+    A member that is named "trainer" gets what `train` would set.
+    """
     home = make_member(head, root, now=enrolled)
     node = {"site": site, "listen": listen, "seeds": [head.config.node.listen]}
-    served = new_storage(home, None, 0, is_head=False, rebuild=storage.get("rebuild", "on_demand"))
+    rebuild = storage.get("rebuild", None if root.name == "trainer" else "on_demand")
+    served = new_storage(home, None, 0, is_head=False, rebuild=rebuild)
     own = schema.write(home, {"node": node, "storage": served})
     storage = {key: getattr(own.storage, key) for key in ("slot_dir", *EACH_STEP, *served)} | storage
     return home, replace(configured(head.config, storage=storage), node=own.node, local=own.local)

@@ -474,7 +474,7 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
     place.read = ""  # the trainer node inherits the URL
     async with (
         Single(*a_head(root, place)).running() as head,
-        Single(*a_member(root, head.home, head.config, place)).running() as trainer,
+        Single(*a_member(root, head.home, head.config, place, "trainer")).running() as trainer,
     ):
         await asyncio.to_thread(step)
         await until(lambda: head.driver.swarm.downloader.planner.mirrored.get("s"))

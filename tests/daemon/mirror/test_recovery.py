@@ -362,7 +362,7 @@ async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
     monkeypatch.setattr(assembly, "keep_step", lambda *_: asyncio.sleep(0))
     data, host_home = steps(), a_member(root, *loss.head, place, "host")
     async with Single(*loss.head).running() as head, Single(*host_home).running() as host:
-        home, config = a_member(root, *loss.head, place)
+        home, config = a_member(root, *loss.head, place, "trainer")
         config = replace(config, node=replace(config.node, listen=f"127.0.0.1:{free_port()}"))
         async with Single(home, config).running() as trainer:
             await asyncio.to_thread(step)

@@ -87,7 +87,8 @@ async def test_a_parent_without_sums_costs_one_full_sum(root, monkeypatch, summe
 
 async def test_a_step_continues_from_the_sums_of_a_sharded_version(root, summed_in_full):
     versions, sections = steps(), {"stream": {STREAM: Stream(keep_replica=True)}}
-    async with head_of(root, sections=sections) as head, member_of(head, root, site=head.config.node.site) as member:
+    async with head_of(root, sections=sections) as head:
+        member = await head.add("trainer", site=head.config.node.site)
 
         def publish_sharded():
             with Ranks([head.config.local.socket, member.config.local.socket], next(versions)) as ranks:

@@ -7,7 +7,6 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from daemon.single import EACH_STEP
 from support.ranks.socket_ranks import LAYOUT, SIZE, Ranks, steps
 from support.timing import until
 
@@ -42,7 +41,7 @@ async def fleet(head, root, monkeypatch):
     """Two trainer nodes, of which one is the head, and a far host whose files stay at version 1."""
     monkeypatch.setattr(head_relay, "ISOLATED_S", 0)
     monkeypatch.setattr(plans, "CONNECT_GRACE_S", 0)
-    trainer = await head.add("trainer", site=head.config.node.site, **EACH_STEP)
+    trainer = await head.add("trainer", site=head.config.node.site)
     host = await head.add("host", site="far")
     await until(lambda: len(list(head.driver.swarm.connected())) == 2)
 

@@ -27,7 +27,7 @@ async def test_the_memory_of_a_sharded_publish_is_offered_again_but_never_to_two
         with Channel(socket, "s", 60, mappings) as again:
             assert again.memory.obj is mapping
 
-    async with member_of(head, root, site=head.config.node.site) as member:
+    async with member_of(head, root, "trainer", site=head.config.node.site) as member:
         await asyncio.to_thread(run, member.config.local.socket)
 
 

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from daemon.nodes import free_port
-from daemon.single import EACH_STEP
 from msgspec.structs import astuple, replace
 from support.ranks.socket_ranks import Ranks, steps
 from support.storage.sums import sums_of_files
@@ -52,7 +51,7 @@ async def fleet(head, root):
         await until(lambda: (patch := patches(host).get(ranks.attempt)) and patch.have.data.bit_count() == count > 0)
         return [name for name, _ in patches(host)[ranks.attempt].chunks.values()]
 
-    member = await head.add(site=head.config.node.site, listen=f"127.0.0.1:{free_port()}", **EACH_STEP)
+    member = await head.add("trainer", site=head.config.node.site, listen=f"127.0.0.1:{free_port()}")
     host = await head.add("host", site="c")
     return SimpleNamespace(member=member, host=host, publishing=publishing, commit=commit, download=download)
 
