@@ -269,7 +269,10 @@ class AsyncClient:
     async def wait(
         self, stream: str, at_least: int = 0, timeout_s: float | None = None, *, epoch: int | None = None
     ) -> VersionInfo | None:
-        """Wait for version `at_least` or later, and return the current one, or None on a timeout. See `Client.wait`."""
+        """Wait for version `at_least` or later, and return the current one, or None on a timeout.
+
+        A `timeout_s` of None waits forever. See `Client.wait`.
+        """
         return await self._wait(calls.WaitCall(stream, at_least, timeout_s, epoch))
 
     async def find(self, stream: str, label: str, timeout_s: float = 0.0) -> VersionInfo | None:

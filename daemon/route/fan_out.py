@@ -64,7 +64,7 @@ class Target:
     serving: Order | None
     node: str = ""
     kept: bool = False
-    """Whether the gateway serves only other streams. Calls wait for it, except updates of the router's stream."""
+    """Whether it gets requests only for other streams. Calls wait for it, except updates of the router's stream."""
 
 
 @dataclass(frozen=True, slots=True)

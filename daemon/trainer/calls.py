@@ -66,7 +66,7 @@ class Calls:
 
         A step may leave the weights unchanged, so a retry needs a label that can identify a step: neither an empty one,
         nor that of the last call that all ranks were in. `fingerprint` hashes this rank's weights, and is called only
-        around failures.
+        around failures. Only a call that raised ShardedPublishError before all ranks met in it can be retried.
         """
         weights = fingerprint() if self._failed and self._failed[0] == label else None
         self.enter(label, is_retry=weights is not None and self._failed == (label, weights))
