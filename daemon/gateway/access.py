@@ -125,7 +125,10 @@ def attempts(request: web.Request) -> int:
 
 
 def has_token(request: web.Request, token: str) -> bool:
-    """X-Api-Key is what Anthropic clients send. It also leaves Authorization free for an engine's own key."""
+    """Return whether a request has `token` as its bearer token or in X-Api-Key.
+
+    Anthropic clients send X-Api-Key. That header also leaves Authorization free for an engine's own key.
+    """
     scheme, _, bearer = request.headers.get("Authorization", "").partition(" ")
     given = (bearer.strip() if scheme.lower() == "bearer" else "", request.headers.get("X-Api-Key", ""))
     return any(hmac.compare_digest(each.encode(errors="replace"), token.encode()) for each in given)

@@ -153,17 +153,17 @@ class AdmissionGate:
 
     @property
     def running(self) -> tuple[Admission, ...]:
-        """The requests inside."""
+        """The admitted requests that have not ended."""
         return tuple(self._inside)
 
     @property
     def active(self) -> int:
-        """Requests inside."""
+        """The number of running requests."""
         return len(self._inside)
 
     @property
     def blocked(self) -> str:
-        """Why nobody is let in, or ""."""
+        """Why no request is admitted, or ""."""
         return self.state.blocked
 
     @property
@@ -185,7 +185,7 @@ class AdmissionGate:
         return f"{what} waits for {len(self._conflicting(update))} running request(s), for at most {left_s:.0f} s more"
 
     def waiting(self, stream: str) -> list[Constraint]:
-        """What requests wait for that the applied weights do not give."""
+        """Return the constraints of a stream's requests that wait for other weights than the applied ones."""
         return [constraint for name, constraint in self._waiting.values() if name == stream]
 
     @contextmanager
@@ -291,7 +291,7 @@ class AdmissionGate:
             await self.wait()
 
     def leave(self, admission: Admission) -> None:
-        """The request has ended, here and in the engine."""
+        """Remove a request that has ended, both in the gateway and in the engine."""
         self._inside.discard(admission)
         has_emptied = not self._inside and (self.state.holds or self.stopping or self.blocked)
         if has_emptied or self._awaiting(admission.stream, admission.constraint):

@@ -29,7 +29,7 @@ HEADERS: Final = {
     "X-Weight-Version-Wait": "wait_s",
     "X-Weight-Version-Min-Cache": "min_cache_version",
 }
-"""Header to field. `Any-Of` is a list with commas."""
+"""The `Constraint` field that each header sets. `Any-Of` is a comma-separated list."""
 _BOUNDS: Final = tuple(field for field in HEADERS.values() if field != "wait_s")
 _KNOWN: Final = frozenset(header.lower() for header in HEADERS)
 _SIMILAR: Final = re.compile(r"(x[-_])?((min|max|exact)[-_])?weights?[-_]?((min|max|exact)[-_])?version", re.IGNORECASE)
@@ -131,7 +131,7 @@ def _of_headers(headers: Mapping[str, str]) -> Constraint:
 
 
 def _merge(body: Constraint, headers: Constraint) -> Constraint:
-    """Both hold; what both give must be the same."""
+    """Combine two constraints. Raises ContradictoryConstraintError if they give one field different values."""
     values = {}
     for field in HEADERS.values():
         ours, theirs = getattr(body, field), getattr(headers, field)

@@ -121,12 +121,12 @@ class WeightVersionNotReadyError(GatewayError):
 
     @property
     def body(self) -> dict[str, Any]:
-        """Flat, as version-aware rollout clients read it."""
+        """The error as a flat JSON object, which version-aware rollout clients expect."""
         return {"type": self.type, **self._fields, "message": str(self), "retryable": not self._passed}
 
     @property
     def headers(self) -> dict[str, str]:
-        """A version that has passed does not come back: no reason to try again."""
+        """The retry headers, or none if the version has passed, because it will not come back."""
         return {} if self._passed else super().headers
 
 
@@ -141,12 +141,12 @@ class EngineFailedError(EngineUnavailableError):
 
     @property
     def type(self) -> str:
-        """Clients know it under its base class's name."""
+        """The base class's type, by which clients know this error."""
         return "EngineUnavailable"
 
     @property
     def headers(self) -> dict[str, str]:
-        """Tells it from the refusal of a request that never ran."""
+        """The retry headers and RAN_HEADER, which distinguishes this from the refusal of a request that never ran."""
         return super().headers | {RAN_HEADER: "true"}
 
 
@@ -207,7 +207,7 @@ class EngineTimeoutError(GatewayError):
 
     @property
     def headers(self) -> dict[str, str]:
-        """OpenAI's and Anthropic's clients retry every 5xx status without this."""
+        """A header that forbids retries. OpenAI's and Anthropic's clients otherwise retry every 5xx status."""
         return {"X-Should-Retry": "false"}
 
 

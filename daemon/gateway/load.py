@@ -33,7 +33,7 @@ class LoadReport:
 
     serial: int
     requests: int = 0
-    """Those that the gateway has passed to the engine, from all routers and clients."""
+    """The number of running requests that the gateway has passed to the engine, from all routers and clients."""
     running: int = 0
     waiting: int = 0
     cache_percent: int = 0

@@ -97,7 +97,7 @@ async def keep_gateway(config: GatewayConfig, stop: asyncio.Event | None = None)
 def run(section: Gateway, socket: Path | str, log: Log, log_format: logs.LogFormat | None = None) -> None:
     """Serve until SIGTERM or SIGINT, then for the grace period or until a second signal.
 
-    `log_format` goes before what `log` says.
+    `log_format` overrides `log.format`.
     """
     import uvloop
 

@@ -57,7 +57,7 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
 
 
 async def _register(client: AsyncClient, name: str, current: Registration) -> None:
-    """A daemon of an earlier release refuses the fields that it does not know, and names them."""
+    """Register with the daemon. If an older daemon rejects unknown fields, retry without them, newest first."""
     later: dict[str, Any]
     for later in (
         {"held": {}, "settings": {}},

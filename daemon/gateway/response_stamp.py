@@ -42,11 +42,11 @@ class Mark:
 
 
 Judge = Callable[[str | None], Mark]
-"""Gives the mark for an answer in which the engine itself says this label, or none. May raise."""
+"""Returns a response's `Mark`, given the engine's own version label in it, or None. May raise."""
 
 
 def members(data: bytes | msgspec.Raw) -> Members | None:
-    """The members of a JSON object, each value as it stands; None for any other JSON. Raises msgspec.DecodeError."""
+    """Return a JSON object's members with raw values, or None for any other JSON. Raises msgspec.DecodeError."""
     return dict(_split(data)) if _starts(data, b"{") else None
 
 
@@ -97,12 +97,12 @@ def assemble(object_: Members) -> bytes:
 
 
 def encode(value: object) -> msgspec.Raw:
-    """`value` as a member's value."""
+    """Encode `value` as raw JSON, for use in `Members`."""
     return msgspec.Raw(msgspec.json.encode(value))
 
 
 def stamp(body: bytes | msgspec.Raw, judge: Judge) -> bytes:
-    """`body`, one JSON answer or a list of them, with its marks. Raises EngineGarbageError for what is no JSON."""
+    """Add version fields to a JSON response, or to each in a list. Raises EngineGarbageError for invalid JSON."""
     try:
         if _starts(body, b"["):
             return b"[" + b",".join(stamp(answer, judge) for _, answer in _split(body)) + b"]"
@@ -147,8 +147,10 @@ _LAST: Final = re.compile(
     rb'"finish_reason":(?!\s*null)|"choices":\s*\[\s*\]'
     rb'|"type":\s*"(?:response\.(?:completed|incomplete|failed)|message_delta)"'
 )
-"""What an event that ends an answer, or sums it up, has and others have not. Inside a string its quotes would be
-escaped, so text that the model wrote never matches."""
+"""Matches only the events that end or summarize a response.
+
+Quotes inside a JSON string are escaped, so text that the model wrote never matches.
+"""
 
 
 class StreamStamper:
@@ -159,7 +161,7 @@ class StreamStamper:
         self._partial = bytearray()
 
     def feed(self, chunk: bytes) -> bytes:
-        """What can be sent on after `chunk` came in. Raises EngineGarbageError, and what the judge raises."""
+        """Add `chunk`, and return the complete events. Raises EngineGarbageError, and what the judge raises."""
         if not self._partial and chunk.endswith((b"\n\n", b"\r\n\r\n")):
             return self._pass(chunk)
         start = max(0, len(self._partial) - 3)  # a boundary may have come in part

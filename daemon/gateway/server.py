@@ -117,7 +117,7 @@ class GatewayConfig:
     group: tuple[str, ...] = ()
     """HOST:PORT of the gateways on the other hosts of the engine."""
     token: str = ""
-    """What the hosts of a group know each other by."""
+    """The shared token with which the hosts of a group authenticate each other."""
     members: tuple[Member, ...] = ()
     """Further hosts of the engine, each with a token of its own. They are dialled with `member_tls`."""
     member_tls: ssl.SSLContext | None = None
@@ -165,7 +165,7 @@ class GatewayConfig:
         return [*self.adapters.values(), *([self.stream] if self.stream else [])]
 
     def check(self) -> None:
-        """Raise ConfigError for what cannot be."""
+        """Raise ConfigError if the settings are invalid or contradict each other."""
         if self.engine != "none" and not self.engine_url.startswith(("http://", "https://")):
             raise ConfigError(f"engine_url {self.engine_url!r}: give the engine's address, like http://127.0.0.1:30000")
         if self.engine != "none" and not (self.stream or self.adapters):
@@ -189,7 +189,7 @@ class RunningGateway:
     """A listening gateway's address and status."""
 
     address: tuple[str, int]
-    """Host and port really taken."""
+    """The bound host and port."""
     status: Callable[[], Status]
     updater: Updater | None = None
     stop: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
@@ -198,7 +198,7 @@ class RunningGateway:
 
 @dataclass(frozen=True)
 class _Role:
-    """What a leader and a member of a group differ in. `finished` returns when the current work has ended."""
+    """The parts that differ between a group's leader and a member. `finished` waits for the current work to end."""
 
     app: web.Application
     status: Callable[[], Status]

@@ -75,7 +75,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     commit_mode: str = ""
     update: str = ""
     applied: AppliedInfo | None = None
-    """Of the model's own weights."""
+    """The confirmed version of the model's own weights."""
     target: int | None = None
     active_requests: int = 0
     last_error: str | None = None
@@ -129,7 +129,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     def of(
         cls, engine: str, engine_url: str, quiesce: bool, gate: AdmissionGate, mover: Updater, staleness: Staleness
     ) -> Self:
-        """The status of a gateway before an engine."""
+        """Return the status of a gateway that has an engine."""
         state, first = gate.state, gate.state.foremost
         streams = [stream_info(follower, mover, staleness) for follower in mover.followers]
         shared = [state.blocked, *(why for each in streams if not each.adapter for why in each.reasons)]

@@ -48,10 +48,10 @@ def is_read_at_start(path: str) -> bool:
 
 
 def next_version(applied: Order | None, held: Collection[Order], waiting: Collection[Constraint]) -> Order | None:
-    """The version to move to, of those `held` on this host; None when there is none after `applied`.
+    """Return the version to load next among those `held` on this host, or None if none is newer than `applied`.
 
-    The newest, except that a request that waits for an older one, which the newest would pass by, gets it first:
-    each step goes forward, so none can hold the engine back for ever.
+    That is the newest, unless a waiting request accepts an older one but not the newest. Each update goes forward, so
+    requests cannot hold the engine back forever.
     """
     newer = sorted(order for order in held if applied is None or order > applied)
     if not newer:
@@ -71,9 +71,10 @@ def has_passed(constraint: Constraint, applied: Order | None, head: Order | None
 
 
 def patience_s(constraint: Constraint, applied: Order | None, head: Order | None, default_s: float) -> float:
-    """Seconds that a request with an unsatisfied constraint waits, from its arrival on.
+    """Return how long a request with an unsatisfied constraint waits, in seconds from its arrival.
 
-    As long as it says itself; else `default_s` for what is announced, and at most ANNOUNCE_S for what is not.
+    That is 0 if its versions have passed, and otherwise its own `wait_s`. Without one, it is `default_s`, capped at
+    ANNOUNCE_S if no acceptable version is announced.
     """
     if has_passed(constraint, applied, head):
         return 0.0

@@ -42,10 +42,10 @@ PATIENCE_POLLS: Final = 5
 """Consecutive polls without a usable chain before a join starts: gossip and offers arrive in pieces."""
 
 STRANDED_POLLS: Final = 60
-"""The same if a chain would be far cheaper."""
+"""Replaces PATIENCE_POLLS if a chain would be far cheaper than a copy."""
 
 _RECORDS_POLLS: Final = 20
-"""The same while records are missing. This must take less than RETRY_S."""
+"""The fewest polls before a join starts while records are missing. They must take less than RETRY_S."""
 
 RETRY_S: Final = 15.0
 """The pause after an attempt has failed, and the time that a neighbor with a copy gets to connect."""

@@ -23,7 +23,7 @@ MAX_PENDING_STEPS: Final = 512
 
 _BEHIND_SHARE: Final = 0.005
 _MIN_BEHIND_BYTES: Final = 128 << 10
-"""A reader is behind if several steps follow its delta, whose patches exceed this size and that share of the model."""
+"""A reader is behind if several steps follow its delta, and exceed both this size and `_BEHIND_SHARE` of the model."""
 _MAX_READERS: Final = 64
 
 PATIENCE_S: Final = 900.0

@@ -68,11 +68,11 @@ class Failures:
 
     @property
     def is_busy(self) -> bool:
-        """Whether that is the last report."""
+        """Whether the last report says that an update waits for a slot's readers."""
         return isinstance(self.last, _Busy)
 
     def forget_busy(self) -> None:
-        """Take that report back, because no update is due any more."""
+        """Clear the report of `report_busy`, because no update is due any more."""
         if self.is_busy:
             self.last = None
 

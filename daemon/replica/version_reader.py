@@ -56,7 +56,7 @@ Made = dict[int, memoryview]
 
 _THREAD_BLOCKS: Final = 16
 _MOST_BLOCKS: Final = 128
-"""A window's blocks for each thread, and their upper limit. A read needs about two windows of memory."""
+"""The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory."""
 
 _TRIES: Final = 6
 """A window is asked of at most this many copies at each distance, besides those that the site had at first."""

@@ -240,7 +240,7 @@ class StreamHolds:
         return self._driver.view.records.deleted.get(self._stream, 0)
 
     async def _tend(self, coming: bytes = b"") -> None:
-        """A failure is reported and tried again."""
+        """Drop obsolete holds, keep the others' versions available, and save. A failure is reported and retried."""
         records = {name: each for name, each in self._records.items() if each.deleted >= self._deleted}
         if time.monotonic() > self._put_s + _TRIAL_S:  # its gateway was killed during the call
             records = {name: each for name, each in records.items() if not name.endswith(TRIAL_SUFFIX)}
@@ -283,7 +283,10 @@ class StreamHolds:
         self._synced = {name: step for name, step in self._synced.items() if any(each.needs(step) for each in held)}
 
     def _is_left_behind(self, target: VersionId) -> bool:
-        """Builds do not wait for a version that is lost, so its steps and records would pile up without end."""
+        """Return whether the slot is too far past a held version to keep the steps between them.
+
+        Builds do not wait for a version that is lost, so its steps and records would pile up without end.
+        """
         base, since = self._replica.pending.base(), self._driver.view.records.versions_since
         return base is not None and since(self._stream, target.order) - since(self._stream, base.order) > 3 * MAX_STEPS
 

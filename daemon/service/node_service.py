@@ -96,7 +96,7 @@ _FILES_S: Final = 10.0
 _DETACHED_S: Final = 1.0
 """How long a lease outlives its connection. A daemon that closes the connection because it stops is gone by then."""
 HTTP_LEASE_S: Final = 24 * 3600.0
-"""An open reader's own lease: it ends with the reader, which `read_timeout_s` bounds."""
+"""The TTL of the lease for an HTTP read. The lease ends with the read, whose stalls `read_timeout_s` limits."""
 
 
 class NodeService:
@@ -162,7 +162,7 @@ class NodeService:
         return [self.status(stream) for stream in self._live_streams()]
 
     def status(self, stream: str) -> StreamStatus:
-        """One stream."""
+        """Return a stream's status."""
         replica = self._replica(stream)
         gossip = self._driver.view.records
         current = replica.newest() or replica.slots.overwritten() or replica.newest()  # a commit may fall between
@@ -242,10 +242,10 @@ class NodeService:
     async def wait(
         self, stream: str, at_least: int, timeout_s: float, *, epoch: int | None = None
     ) -> VersionInfo | None:
-        """The current version as soon as it is at least this one, or None after `timeout_s`.
+        """Wait until the current version is `at_least` or later and return it, or return None after `timeout_s`.
 
-        A stream that nobody has announced yet may be waited for too: an engine starts before its trainer.
-        Raises UnknownVersionError instead of waiting on a node that keeps no copy because it has a publish token.
+        The stream need not be announced yet, since an engine starts before its trainer. Raises UnknownVersionError
+        instead of waiting on a node that keeps no copy because it has a publish token.
         """
         deadline = time.monotonic() + timeout_s
         while stream not in self._replicas and timeout_s > 0 and self._follows(stream):
@@ -377,7 +377,7 @@ class NodeService:
             )
 
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
-        """Hold it `ttl_s` from now."""
+        """Renew a lease, so that it expires `ttl_s` from now."""
         if lease.startswith(LEASE_PREFIX):
             return self._holds(stream).copies.renew(lease, ttl_s)
         replica = self._replicas.get(stream) or self._replica(stream)  # leases outlast a deletion
@@ -398,7 +398,7 @@ class NodeService:
             await finish(self._threads.do(slots.leases.detach, lease, time.time() + _DETACHED_S))
 
     async def release(self, stream: str, lease: str) -> None:
-        """Let go."""
+        """Release a lease."""
         if lease.startswith(LEASE_PREFIX):
             self._holds(stream).copies.renew(lease, 0)
             return
@@ -407,7 +407,7 @@ class NodeService:
         replica.schedule.slot_freed()
 
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
-        """Hold every slot against its digest table."""
+        """Verify a stream's slots against their digest tables."""
         self._holds(stream).copies.suspect()
         self.deltas.forget(stream)  # it cannot be verified, but it can be made again
         return [slot_check(found) for found in await self._upkeeps[stream].check_all(repair=repair)]
@@ -434,7 +434,7 @@ class NodeService:
     async def open_delta(
         self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False, mapped: bool = False
     ) -> AsyncIterator[OpenDelta]:
-        """What changes from one version to another."""
+        """Provide the delta from `start` to `end` while the context lasts."""
         replica = self._replica(stream)
         async with self.deltas.open(replica, start, end, after_doubts, relative=relative, mapped=mapped) as opened:
             yield opened
@@ -468,7 +468,7 @@ class NodeService:
             raise
 
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
-        """End a reader's lease; it may be over already, by its time or with a withdrawn version."""
+        """Release a reader's lease, unless it has expired or its version was withdrawn."""
         with contextlib.suppress(UnknownLeaseError, LeaseGoneError):
             await finish(self._threads.do(replica.slots.leases.release, lease.id))
         replica.schedule.slot_freed()
@@ -510,12 +510,12 @@ class NodeService:
     # -- watching -------------------------------------------------------------------------------------------
 
     def lives(self, stream: str) -> list[VersionLife]:
-        """What happened to the newest versions, newest first."""
+        """Return the timelines of the newest versions, newest first."""
         self._replica(stream)
         return self._lives.of(stream)
 
     def listening(self, stream: str) -> contextlib.AbstractContextManager[asyncio.Queue[VersionLife]]:
-        """A queue that gets a version's life each time something happens to it."""
+        """Provide a queue that receives a version's timeline after each of its events."""
         self._replica(stream)
         return self._lives.listening(stream)
 
@@ -530,7 +530,7 @@ class NodeService:
         return await self._patches.contents(stream, version)
 
     def fetching(self, stream: str) -> list[ChunkMap]:
-        """What is on its way."""
+        """Return the stored and the requested chunks of each patch that is being downloaded."""
         self._replica(stream)
         return self._patches.fetching(stream)
 
@@ -566,7 +566,7 @@ class NodeService:
         )
 
     async def accept(self, kind: str, data: bytes) -> bool:
-        """Take a word of the CA, make it durable and spread it."""
+        """Store a CA-signed record durably, gossip it, and return whether it was new."""
         try:
             return await self._driver.accept(ObjectKind[kind.upper()], data)
         except ProtocolError as error:
@@ -584,7 +584,7 @@ class NodeService:
         return readiness(self.streams(), query or ReadinessQuery(), is_head=self._driver.renewal.is_head)
 
     def close(self) -> None:
-        """Let go of what is kept for readers."""
+        """Free the deltas that are cached for readers."""
         self.deltas.close()
 
     def _refuse_if_announced(self, stream: str, error: type[UnknownStreamError | VersionNotReadyError]) -> None:

@@ -69,7 +69,7 @@ class PatchInspector:
         return PatchContents(patch=self._info(transition, here=True), groups=groups)
 
     def fetching(self, stream: str) -> list[ChunkMap]:
-        """What of the way to the newest version is not complete, oldest version first."""
+        """Describe each incomplete patch in the chain to the newest version, oldest first."""
         series = self._view.patches
         legs = [series[attempt] for attempt in self._view.planned(stream) if attempt in series]
         return [
@@ -96,7 +96,7 @@ class PatchInspector:
         )
 
     def _look_into(self, transition: Transition) -> list[GroupChange]:
-        """Read the heads of all records. In a thread."""
+        """Count a patch's changed elements by tensor group, from its records' headers. Runs in a thread."""
         layout = read_layout(self._store, transition)
         changed: Counter[int] = Counter()
         for read in chunk_readers(self._store, transition):

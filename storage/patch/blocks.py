@@ -264,7 +264,7 @@ class BlockReader:
             yield file, at
 
     def _tap(self, blocks: range, stack: contextlib.ExitStack) -> tuple[range, Tap | None]:
-        """Let the kernel read the first blocks itself, if the source allows. Returns those blocks, and the way."""
+        """Let the kernel read the first blocks itself, if the source allows. Return them, and the `Tap` or None."""
         source, files = self._pass.source, self._window.files
         most = _RUN_BLOCKS - _RUN_BLOCKS % self._batch_blocks
         ends = dict(itertools.islice(self._files(blocks[:most]), _RUN_FILES))

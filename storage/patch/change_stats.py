@@ -72,9 +72,12 @@ class ChangeStats(msgspec.Struct, frozen=True, kw_only=True):
     patch_bytes: int
     """All chunks that lead to it, sealed."""
     tensor_patch_bytes: int
-    """Those of them that the tensors take."""
+    """The part of `patch_bytes` that encodes tensors."""
     bound_bytes: float
-    """What the tensors take at least: which elements changed given tensor and exponent, by how much given exponent."""
+    """A lower bound on `tensor_patch_bytes`.
+
+    It is the entropy of which elements changed, given tensor and exponent, plus that of how far, given the exponent.
+    """
     bound_reached: float
     """`bound_bytes` over `tensor_patch_bytes`, 1 when nothing changed."""
     dtypes: list[Part]
@@ -134,7 +137,7 @@ def compare_checkpoints(
 
 
 def _matching(old: Source, new: Source) -> list[int]:
-    """For each region of the new layout, the old one's it is compared with. Raises NotComparableError."""
+    """Return the number of the matching old region for each region of the new layout. Raises NotComparableError."""
     match = match_regions(old.layout, new.layout)
     after = [placed for placed in new.layout.placed() if placed.region.role is Role.TENSOR]
     before = [placed for placed in old.layout.placed() if placed.region.role is Role.TENSOR]
@@ -152,7 +155,7 @@ def _matching(old: Source, new: Source) -> list[int]:
 
 
 def _apart(old: Source, new: Source, name: str, before: Placed | None, after: Placed | None) -> NotComparableError:
-    """What is wrong with a tensor that is not the same in both."""
+    """Return the error for a tensor that is missing from one checkpoint, or has another dtype or shape there."""
     if before is None:
         what = f"is in {new.directory} and not in {old.directory}"
     elif after is None:
@@ -232,7 +235,7 @@ class _Seen:
         self.tallies.setdefault((dtype, region.kind), Tally(region.kind)).add(counts)
 
     def result(self, full_bytes: int, tensor_patch_bytes: int, other_patch_bytes: int) -> ChangeStats:
-        """All of it, put together."""
+        """Return the statistics of all tensors that were added."""
         elements = sum(part.elements for part in self.dtypes.values())
         changed = sum(part.changed for part in self.dtypes.values())
         bound = sum(tally.bound_bytes for tally in self.tallies.values())
@@ -267,7 +270,7 @@ def _exponents(dtype: str, counts: Counts) -> Iterator[ExponentPart]:
 
 
 def _distances(tallies: Iterable[Tally]) -> list[Distance]:
-    """Up to the furthest that anything moved."""
+    """Return the histogram of how far elements moved, up to the last bucket that is not empty."""
     counts = np.zeros(DISTANCES, np.int64)
     for tally in tallies:
         counts += tally.whole.distances

@@ -36,7 +36,7 @@ class Tensor:
 
     @property
     def width(self) -> int:
-        """Bytes of what an index counts."""
+        """The size in bytes of the unit that an index counts: an element, or one byte for packed dtypes."""
         return WIDTHS.get(self.dtype, 1)
 
     @property

@@ -41,7 +41,7 @@ MAX_CONTENTS: Final = 4 * 1024 * 1024
 
 MIN_PIECE_BYTES: Final = 32 * 1024
 _SPARE: Final = 8
-"""One part in so many of a chunk is left for what goes along with a piece."""
+"""1/_SPARE of a chunk is reserved for the overhead of encoding a piece."""
 
 _MIN_BATCHES: Final = 64
 _MEMCMP: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(c_function("memcmp"))

@@ -34,13 +34,13 @@ class Lineage:
     def __init__(self, start: Layout) -> None:
         self.layouts = [start]
         self.kinds_and_sizes = start.derived(_kinds_and_sizes)
-        """By ID."""
+        """Each region's (kind, size), indexed by ID."""
         self.ids = [Consecutive(np.arange(len(self.kinds_and_sizes)))]
-        """For each layout, by the region's number."""
+        """For each layout, the IDs of its regions, indexed by region number."""
 
     @property
     def sizes(self) -> Numbers:
-        """By ID."""
+        """Each region's size, indexed by ID."""
         return self.kinds_and_sizes[:, 1]
 
     def add(self, layout: Layout, max_dropped_bytes: int | None = None, *, backward: bool = False) -> bool:

@@ -27,7 +27,7 @@ from .job import DAMAGED, SOUND, UNKNOWN
 
 CHECK_BYTES: Final = 16
 Checker: Final = xxhash.xxh3_128
-"""What a block's check is made with."""
+"""The hash function for block checksums."""
 
 
 class NewBytes(Protocol):
@@ -130,11 +130,11 @@ class ParentVerifier:
 
     @property
     def broken_blocks(self) -> int:
-        """How many of the blocks that were looked at are not what they were."""
+        """How many of the blocks that were verified so far are damaged."""
         return int(np.count_nonzero(self.states == DAMAGED))
 
     def holds(self, file: int, offset: int, size: int) -> bool:
-        """Whether every block that these bytes of the parent lie in is what it was."""
+        """Return whether every block that overlaps this range of the parent is intact."""
         return all(
             self._block(file, index) for index in range(offset // BLOCK_BYTES, -(-(offset + size) // BLOCK_BYTES))
         )
@@ -205,4 +205,4 @@ class HeldSlot:
         np.copyto(out, self.files.view(file, offset, len(out)))
 
     def check_unchanged(self) -> None:
-        """Nothing can have changed."""
+        """Do nothing, because a held slot cannot change."""

@@ -39,7 +39,7 @@ class Log(NamedTuple):
 
 
 Effects = list[Cut | Log | Literal["wake", "admit", "poll"]]
-"""The words say to wake the gateway's tasks, to wake the waiting requests too, and to poll the engine now."""
+"""An event's effects: "wake" wakes the gateway's tasks, "admit" also waiting requests, and "poll" polls the engine."""
 
 
 Event = Callable[[GatewayState], Effects | None]
@@ -148,7 +148,7 @@ def restart_needed(state: GatewayState, restart: Restart) -> None:
 
 @_event
 def starts_failed(state: GatewayState, causes: Mapping[str, str]) -> None:
-    """These are all the versions on which the engine does not start, with the cause by manifest."""
+    """Replace the versions on which the engine fails to start. `causes` has the reason for each, by manifest."""
     state.failed_starts = causes
 
 
@@ -220,7 +220,7 @@ def aimed(state: GatewayState, goal: VersionInfo | None, least: Order = (0, 0)) 
 
 
 def _settle(stream: Stream) -> None:
-    """Give up the goal of a stream that has the least that it needs."""
+    """Drop a stream's goal if the engine has reached `stream.least`."""
     if stream.applied and stream.applied.order >= stream.least:
         stream.goal = None
 

@@ -21,8 +21,10 @@ from .state import GatewayState, Stream
 _SMALL_BYTES: Final = 1 << 30
 _PATCHED_SHARE: Final = 0.9
 _FEW_DELTAS_SHARE: Final = 0.01
-"""An engine that patches less than the first share of a large model reloads the rest in every delta. It catches up only
-by patches of the second share."""
+"""The largest backlog, as a share of the model, through which an engine with slow deltas catches up.
+
+Deltas are slow if the engine patches less than `_PATCHED_SHARE` of a large model, because each reloads the rest.
+"""
 
 
 def next_target(state: GatewayState, stream: Stream, waiting: Collection[Constraint]) -> VersionInfo | None:

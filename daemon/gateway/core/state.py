@@ -113,7 +113,7 @@ class Stream:
     refused: Mapping[str, str] = field(default_factory=dict)
     """Why the engine cannot load a version, by manifest, until it restarts or its availability changes."""
     last_refused: tuple[VersionInfo, str] | None = None
-    """It outlasts the engine's process, so that the next one does not start on that version."""
+    """The last refused version, and why. It outlasts the engine's process, so the next does not start on it."""
     hold: int | None = None
     """The version at which it is held."""
 
@@ -183,7 +183,7 @@ class GatewayState:
     lag: int = 0
     """How many versions the model was behind then."""
     lag_before_stop: int = 0
-    """The same for its last update, if that was a stop."""
+    """The value of `lag` at the model's last update if that was a stop without a delta check, or else 0."""
 
     def __post_init__(self) -> None:
         self.restarts = Restarts(self._start_failure)
@@ -223,7 +223,7 @@ class GatewayState:
 
     @property
     def foremost(self) -> Stream:
-        """The stream whose update stands for all in the status."""
+        """The stream in the most urgent update phase. The status reports that phase for the whole gateway."""
         return min(self.streams.values(), key=lambda each: _BY_URGENCY.index(each.phase), default=None) or self.model
 
     def why(self, *faults: Fault) -> str:

@@ -252,7 +252,7 @@ class Engine(Protocol):
         return any(_MEDIA_PART.search(request[name]) for name in ("messages", "input") if name in request)
 
     def chosen_rank(self, request: Members, headers: Mapping[str, str]) -> int | None:
-        """Return the data-parallel rank that the client asks for: None for none, and -1 for what is no rank."""
+        """Return the data-parallel rank that the client asks for: None if it names none, and -1 if it is malformed."""
         del request
         return rank_in(headers.get(RANK_HEADER))
 
@@ -292,7 +292,7 @@ def member(request: Members, name: str) -> Any:
 
 
 def rank_in(value: object) -> int | None:
-    """Return the rank in a header or a field: None for None, and -1 for what is no rank."""
+    """Parse the rank in a header or a field. Return None if `value` is None, and -1 if it is malformed."""
     if value is None:
         return None
     return int(str(value)) if re.fullmatch("[0-9]{1,9}", str(value)) else -1

@@ -29,19 +29,19 @@ class OpenAiEngine(HttpEngine):
         self.routes = Routes(blocked=reload_path, salted=GENERATION)
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
-        """It cannot be paused: the gateway lets requests end first."""
+        """Do nothing: the server cannot pause, so the gateway drains its requests first."""
 
     async def retract(self) -> None:
-        """It cannot be paused."""
+        """Do nothing: the server cannot pause."""
 
     async def abort_all(self) -> None:
-        """It has no route for this: the gateway closes the connections."""
+        """Do nothing: the server has no abort route, so the gateway closes the connections."""
 
     async def resume(self) -> None:
-        """It was never paused."""
+        """Do nothing: the server is never paused."""
 
     async def load(self, load: Load, *, full: bool) -> None:
-        """Tell it, and remember what it said."""
+        """POST to the reload route, and remember the version that the server reports."""
         del full  # there is but one way
         self._label = None
         if load.adapter:
@@ -55,7 +55,7 @@ class OpenAiEngine(HttpEngine):
         self._label = label if isinstance(label, str) else None
 
     async def confirm(self, load: Load) -> None:
-        """The answer to the load must have named the version."""
+        """Raise EngineAnswerError unless the response to the load named this version."""
         Running(self._label, None).require("the engine", load)
 
     async def running(self) -> Running:
@@ -76,6 +76,6 @@ class OpenAiEngine(HttpEngine):
         self._label = str(version)
 
     def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
-        """Nothing is added that an unknown server might refuse."""
+        """Return the request unchanged, because an unknown server might refuse extra fields."""
         del weights, path
         return request

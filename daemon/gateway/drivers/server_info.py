@@ -71,7 +71,7 @@ def _effective(
     checkpoint: Mapping[str, Any],
     hint: str = "",
 ) -> ActualSettings:
-    """Give one value to options that do the same, and note in `same` what else would."""
+    """Normalize equivalent options to one value, and add the other equivalent values to `same`."""
     dtype = values.get("dtype")
     if dtype and values.get("kv_cache_dtype") in {"auto", dtype}:
         values["kv_cache_dtype"] = "auto"

@@ -56,12 +56,12 @@ class SglangEngine(PluginEngine):
     _release = ""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
-        """Requests stay in the scheduler with their caches: `in_place` is the only mode that loses nothing."""
+        """Pause in the mode `in_place`, the only one that keeps requests in the scheduler with their caches."""
         del idle, keep_cache
         await self.table("POST", "/pause_generation", {"mode": "in_place"})
 
     async def retract(self) -> None:
-        """Flush too: a retracted request would find its own prefix in the radix cache."""
+        """Pause in the mode `retract`, then flush the radix cache, where a retracted request would find its prefix."""
         await self.table("POST", "/pause_generation", {"mode": "retract"})
         with contextlib.suppress(EngineRefusedError):  # the requests are retracted all the same
             await self.call("POST", "/flush_cache", timeout_s=Work.STEP)
@@ -124,7 +124,7 @@ class SglangEngine(PluginEngine):
         return str(arguments.get("model_path") or "")
 
     async def _settings(self) -> Mapping[str, Any]:
-        """Also count the data-parallel ranks, each of which reports a state."""
+        """GET /server_info, and note the release and the number of data-parallel ranks, which each report a state."""
         settings = await self.optional_table("GET", "/server_info")
         states = settings.get("internal_states")
         self.ranks = len(states) if isinstance(states, list) else 1
@@ -150,7 +150,10 @@ class SglangEngine(PluginEngine):
         return checked_replies([reply for replica in replicas for reply in replica])
 
     async def _load_adapter(self, load: Load) -> None:
-        """A duplicate name is rejected, so what has the name goes first; nothing runs on it (see the gate)."""
+        """Load an adapter, after unloading any of the same name, because SGLang rejects a duplicate name.
+
+        The gate has drained the requests that used the old adapter.
+        """
         if load.before is not None or await self.adapter_path(load.adapter) is not None:
             with contextlib.suppress(EngineRefusedError):  # it was not there: loading tells
                 await self.table("POST", "/unload_lora_adapter", {"lora_name": load.adapter}, timeout_s=Work.LOAD)
@@ -165,7 +168,7 @@ class SglangEngine(PluginEngine):
             raise EngineAnswerError(f"sglang has adapter {load.adapter} from {path}, not from {load.path}")
 
     async def confirm(self, load: Load) -> None:
-        """Both the label and the path must be the ones given: a label alone can be set without any weights."""
+        """Check the reported label and path against `load`. A label alone can be set without loading any weights."""
         if load.adapter:
             return  # the answer to the load itself named the path
         running = await self.running()
@@ -174,7 +177,7 @@ class SglangEngine(PluginEngine):
             raise EngineAnswerError(f"sglang reports weights from {running.path}, not from {load.path}")
 
     async def running(self) -> Running:
-        """GET /model_info, or what it was called before. A busy server may take long, and is not down for that."""
+        """GET /model_info, or the older /get_model_info. A busy server may answer slowly without being down."""
         try:
             info = await self.table("GET", "/model_info")
         except EngineRefusedError as error:

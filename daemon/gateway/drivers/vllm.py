@@ -63,7 +63,10 @@ class VllmEngine(PluginEngine):
         await self.pause(idle=False)
 
     async def reloads_with_cache(self) -> bool:
-        """The extensible KV cache, the default on a GPU, takes all free memory and lends it only when it is empty."""
+        """Return False if vLLM uses the extensible KV cache, its default on a GPU.
+
+        That cache takes all free memory, and lends it to a reload only while the cache is empty.
+        """
         if self._extensible is None:
             self._extensible = bool((await self._config("cache_config")).get("enable_extensible_kv_cache"))
         return not self._extensible
@@ -82,7 +85,10 @@ class VllmEngine(PluginEngine):
         await self._abort({})
 
     async def _abort(self, body: object) -> None:
-        """By default, as many API servers as ranks accept on one socket, and each aborts only its own requests."""
+        """POST /abort_requests, repeatedly if there are several ranks.
+
+        By default, one API server per rank accepts on a shared socket, and each aborts only its own requests.
+        """
         await self._post_each("/abort_requests", [body] * (_ABORTS_PER_RANK * self.ranks if self.ranks > 1 else 1))
 
     async def resume(self) -> None:
@@ -90,7 +96,7 @@ class VllmEngine(PluginEngine):
         await self.table("POST", "/resume")
 
     async def load(self, load: Load, *, full: bool) -> None:
-        """`reload_weights` in every worker, then the label; or an adapter under its name, in place."""
+        """Reload the weights in every worker and set the label, or load an adapter in place under its name."""
         if load.adapter:
             replaces = full or load.before is not None or await self.adapter_path(load.adapter) is not None
             body = {"lora_name": load.adapter, "lora_path": load.path, "load_inplace": replaces}
@@ -110,7 +116,7 @@ class VllmEngine(PluginEngine):
         await self.call("POST", f"/reset_prefix_cache{query}", timeout_s=Work.STEP)
 
     async def confirm(self, load: Load) -> None:
-        """The label that the engine says must be the one given, an adapter's path likewise."""
+        """Raise EngineAnswerError unless the engine reports the label of `load` or, for an adapter, its path."""
         if load.adapter:
             path = await self.adapter_path(load.adapter)
             if path != load.path:
@@ -209,7 +215,10 @@ class VllmEngine(PluginEngine):
         return replica * self.ranks
 
     async def _settings(self) -> Mapping[str, Any]:
-        """Spare a single rank the call, whose first answer takes seconds. It has nowhere to move experts to."""
+        """Return vLLM's parallel config, or {} for a single rank.
+
+        The first request for the config takes seconds, and a single rank has nowhere to move experts to.
+        """
         world = (await self.optional_table("GET", "/get_world_size")).get("world_size")
         return {} if world == 1 else await self._config("parallel_config")
 

@@ -146,7 +146,10 @@ class ControlRight:
         return self._access.is_proxied or any(name in request.headers for name in _FORWARDED)
 
     def _is_guest(self, request: web.Request) -> bool:
-        """A router names its node. That proves nothing, so it can only count against it."""
+        """Return whether a request came through the guest port, or names GUEST or a node without the right.
+
+        The node that a router names is unauthenticated, so it can only deny the right.
+        """
         node = request.headers.get(NODE_HEADER)
         is_unentitled = node == GUEST or bool(node and self._known and node not in self._entitled)
         return is_unentitled or request.get_extra_info("sockname", ("", self._guest_port))[1] == self._guest_port
@@ -170,7 +173,7 @@ class ControlRight:
         return hosts
 
     async def _resolve(self) -> None:
-        """A name that does not resolve keeps its last addresses."""
+        """Resolve the trusted hosts' names. A name that does not resolve keeps its last addresses."""
 
         async def look_up(host: str) -> tuple[str, set[Address]]:
             with contextlib.suppress(ValueError):

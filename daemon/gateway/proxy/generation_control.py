@@ -101,7 +101,7 @@ class _Generation:
 
     @property
     def fields(self) -> _Fields | None:
-        """None for a batch, and for a body that is not JSON."""
+        """The body's fields that an abort needs, or None for a batch or a body that cannot be decoded."""
         try:
             body = members(self.body)  # it also reads NaN and Infinity
             known = {name: body[name] for name in _Fields.__struct_fields__ if name in body} if body else {}
@@ -249,7 +249,7 @@ class GenerationControl:
         return _ok("new requests wait until generation is resumed", timeout_s=self._timeout_s)
 
     async def _resume(self, request: web.Request) -> web.Response:
-        """A router names the version that it expects. If this host is behind, its waiting requests go elsewhere."""
+        """Resume generation. If this host lacks the version that the router names, turn waiting requests away."""
         constraint = find_constraint(request, {})
         self._take_call(request, "")
         applied = self._gate.applied(self._stream)
@@ -263,7 +263,7 @@ class GenerationControl:
         return web.json_response({"is_paused": "trainer" in self._gate.state.holds})
 
     def _take_call(self, request: web.Request, mode: PauseMode) -> None:
-        """Raises CallSupersededError."""
+        """Enter the mode of a pause or resume call. Raises CallSupersededError if a later call has arrived first."""
         if record := request.headers.get(PAUSE_CALL_HEADER):
             if self._is_held:
                 return  # the router will have left this engine out by the time of its resume
@@ -376,7 +376,7 @@ class GenerationControl:
 
     @property
     def _current(self) -> PauseState | None:
-        """A record orders calls only for one timeout after its arrival, so a wrong clock does no lasting harm."""
+        """The last pause record, or None from one timeout after its arrival, so a wrong clock does no lasting harm."""
         return self._state if time.monotonic() - self._kept_s < self._timeout_s else None
 
     def _keep(self, state: PauseState, record: str) -> None:

@@ -112,7 +112,10 @@ class EngineKey:
             await asyncio.sleep(_RETRY_S)
 
     async def _may_pass(self, request: web.Request, name: bytes) -> bool:
-        """The engine checks these requests again, so it is asked only once for each key, and need not answer."""
+        """Return False only if the engine rejects the caller's key.
+
+        The engine checks these requests again. So an accepted key is remembered, and a key passes on a timeout.
+        """
         if not self._is_known(name):
             with contextlib.suppress(EngineUnavailableError, TimeoutError):
                 async with asyncio.timeout(_PROBE_S), self._asking:
@@ -120,7 +123,7 @@ class EngineKey:
         return True
 
     def _is_known(self, name: bytes) -> bool:
-        """A gateway that works without a key has an engine without one."""
+        """Return whether the engine has accepted this key. If the gateway has no key, the engine needs none."""
         return not self._keys or name in self._accepted
 
     async def _ask(self, request: web.Request, name: bytes) -> bool:

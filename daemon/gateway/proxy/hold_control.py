@@ -130,7 +130,11 @@ class HoldControl:
         return None
 
     async def _store(self, follower: Follower, version: int | None) -> None:
-        """The other hosts first keep the version under a second name, so that a refusal costs none its present one."""
+        """Set or release the hold on all of the engine's hosts.
+
+        The other hosts first keep the version under a trial name, so that no host loses its current hold if one
+        refuses.
+        """
         stream, trial = follower.target.stream, follower.view.holder + TRIAL_SUFFIX
         try:
             if version is not None:

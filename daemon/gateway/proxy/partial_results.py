@@ -40,7 +40,7 @@ _DROPPED: Final = b'"routed_experts":""'
 """SGLang returns no tokens for a queued request whose routed experts it does not have. slime fails on that answer."""
 _REPEAT_S: Final = 0.5
 _MAX_IDS: Final = 1024
-"""Of one request. Each takes a call on SGLang."""
+"""The most engine IDs that are aborted for one request. Each takes a call on SGLang."""
 _FEW_IDS: Final = 32
 """If all requests are preempted and have more IDs, one call aborts them. Thousands of calls would outlast PARTIAL_S."""
 

@@ -42,7 +42,7 @@ class Saved(msgspec.Struct, frozen=True):
 
     record: str = ""
     mode: PauseMode = ""
-    """A gateway's own, which calls without a record change too."""
+    """A gateway's own pause mode. Calls that carry no record also change it."""
     expires_ms: int = 0
 
 

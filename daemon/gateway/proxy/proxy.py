@@ -54,8 +54,10 @@ _log: Final = structlog.get_logger(__name__)
 _INFO_S: Final = 30.0
 _NAMING_ROUTES: Final = ("/v1/models", "/v1/responses", "/model_info", "/get_model_info")
 _KEEP_ALIVE_S: Final = 4.0
-"""Less than the 5 s after which uvicorn, under both engines, closes an idle connection: a request that meets the
-closing is one that failed for no reason."""
+"""How long an idle connection to the engine is kept.
+
+Both engines use uvicorn, which closes one after 5 s. A request that is sent at that moment would fail.
+"""
 _CONNECT_S: Final = 5.0
 _SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _RUNS_MODEL: Final = frozenset({RouteKind.SALTED, RouteKind.UNSALTED})
@@ -513,7 +515,7 @@ class Proxy:
         return self._numbers.rewrite(data, exchange.request.path, exchange.start) if self._numbers else data
 
     def _judge(self, exchange: ProxiedRequest, label: str | None) -> Mark:
-        """The mark for an answer that ends now. Raises WeightVersionMismatchError when the engine says otherwise."""
+        """Return the `Mark` for a response that ends now. Raises WeightVersionMismatchError if `label` conflicts."""
         start, cache = exchange.start, exchange.cache_version
         assert start is not None
         now = self._gate.applied(exchange.stream) or start

@@ -51,13 +51,13 @@ class ProxiedRequest:
         self.cache_version: int | None = None
         """The oldest version that its cached prefix may come from, once it is admitted under known weights."""
         self.counts = contextlib.ExitStack()
-        """Takes it off the counts of running requests when it ends."""
+        """Closed when the request ends, which removes it from the counts of running requests."""
         self.response: web.StreamResponse | None = None
         """The answer, once its head has gone out."""
         self.renamed: tuple[str, str] | None = None
         """The original and the current model name, if the response must get the original back."""
         self.broken = False
-        """Whether it ended otherwise than by the engine's last word."""
+        """Whether the request was cancelled or failed before the engine's response was complete."""
         self.heard_s = time.monotonic()
         """When the engine was last heard of."""
 
@@ -68,7 +68,7 @@ class ProxiedRequest:
 
     @property
     def stream(self) -> str:
-        """The stream that its weights are of."""
+        """The stream under which the request was admitted, or ""."""
         return self.admission.stream if self.admission else ""
 
     def request_headers(self) -> CIMultiDict[str]:
@@ -95,9 +95,9 @@ class ProxiedRequest:
 
     @contextlib.contextmanager
     def listening(self, silence_s: float) -> Iterator[None]:
-        """Raises EngineTimeoutError in the body when nothing is heard for so long.
+        """Interrupt the block with EngineTimeoutError if the engine sends nothing for `silence_s`.
 
-        One timer for a request, which looks when it rings: aiohttp's own is set anew with every token.
+        One timer per request checks `heard_s` when it fires. aiohttp's own timer would be reset for every token.
         """
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
@@ -128,14 +128,14 @@ class ProxiedRequest:
 
     @property
     def client_has_gone(self) -> bool:
-        """Whether there is nobody to answer."""
+        """Whether the client has disconnected."""
         transport = self.request.transport
         return transport is None or transport.is_closing()
 
     async def refuse(self, error: GatewayError) -> web.StreamResponse:
-        """Answer with `error`: raise it when nothing has been answered yet.
+        """End the request with `error`, by raising it if the response has not begun.
 
-        Else the answer ends with an event that says why, or breaks off where events mean nothing.
+        Otherwise, an event stream ends with an error event, and any other response is cut off.
         """
         self.broken = True
         response = self.response

@@ -17,7 +17,10 @@ _FIELD: Final = "weight_version"
 _BARE_FIELDS: Final = frozenset(HEADERS.values()) - {"wait_s"}
 _NESTING: Final = ("sampling_params", "parameters", "options", "extra_body")
 _IN_OTHER_FORMAT: Final = re.compile(rb'weight_version(?:(?<="weight_version)["\[]|(?<![^&]weight_version)[=%\[])')
-"""It begins with a literal, because a search for anything else takes seconds in a large upload."""
+"""Finds a `weight_version` field in a body that was not parsed as a JSON object.
+
+The pattern begins with a literal, because any other search takes seconds in a large upload.
+"""
 _FORM_MODEL: Final = re.compile(rb'; name="?model"?\r\n(?:[^\r]+\r\n){0,4}\r\n([^\r]*)')
 
 T = TypeVar("T")

@@ -199,7 +199,7 @@ class UpdateCalls:
                 del self._waiting[stream]
 
     async def _wait(self, follower: Follower, call: _Call, previous: str) -> Applied:
-        """Without a label, wait for the stream's latest version."""
+        """Wait until the engine serves the version with the call's label or, without a label, the latest version."""
         stream, label = follower.target.stream, call.label
         with contextlib.suppress(LocalError):  # the stream may not exist yet
             await follower.look()
@@ -233,7 +233,10 @@ class UpdateCalls:
         raise UpdateTimeoutError(late)
 
     def _answers(self, waiting: _Waiting, applied: Applied) -> bool:
-        """prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's."""
+        """Return whether the applied version satisfies a waiting call.
+
+        prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's.
+        """
         label, last = waiting.call.label, self._answered.get(waiting.follower.target.stream)
         if applied.label == label or last == (label, applied):
             return True

@@ -37,7 +37,7 @@ class NothingToCompareError(GatewayError):
 
 
 class _Call(msgspec.Struct):
-    """`selector` is from miles's fork."""
+    """The body of a /weights_checker call. `selector` is from miles's fork."""
 
     action: str = "checksum"
     selector: Literal["all", "target", "draft"] = "all"
@@ -57,12 +57,12 @@ class _Snapshot:
     is_used: bool = False
     """The trainer has gone on to a later call, so it will not ask for this snapshot again."""
     is_reset: bool = False
-    """The trainer takes the tensors for noise, and no update call has come since."""
+    """The trainer believes that it has filled the tensors with noise, and no update call has come since."""
     is_compared: bool = False
     passed: tuple[object, str] | None = None
     """The load and call of the last comparison that passed, and its answer, which may have reached only the router."""
     rejection: WeightsCheckFailedError | None = None
-    """It stands until the next snapshot or update, even if the gateway repairs the engine."""
+    """A failed comparison's error. It stands until the next snapshot or update, even if the engine is repaired."""
 
 
 class WeightsChecker:

@@ -20,7 +20,7 @@ from .doubt_tracker import DoubtTracker
 from .group_lease import FOR_LEADER
 
 LOOK_S: Final = 1.0
-"""How often head and lag are looked at. A commit is told at once, by the daemon's long poll."""
+"""The interval at which the stream's head and lag are polled. The daemon's long poll reports a commit at once."""
 
 _DELTA_WAIT_S: Final = 30.0
 
@@ -49,7 +49,7 @@ class Follower:
         self._looking = asyncio.Lock()  # or an older answer could replace a newer one
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Poll the daemon until cancelled."""
         while True:
             try:
                 await self.look()
@@ -120,7 +120,7 @@ class Follower:
         return version
 
     async def backlog_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
-        """Do the same for an absolute delta on a host that rebuilds on demand."""
+        """Like `first_stop`, for an absolute delta on a host that rebuilds on demand."""
         backlog = await self.backlog(applied.version)
         if backlog and backlog.stop and (applied.epoch, backlog.stop) < (version.epoch, version.version):
             return self.view.find((applied.epoch, backlog.stop)) or version
@@ -154,7 +154,7 @@ class Follower:
             await self.look()
 
     async def backlog(self, start: int | None = None) -> Backlog | None:
-        """Return what lies between the files, or a pending version, and the current one. Raises LocalError."""
+        """Return the backlog from the files, or the pending version `start`, to the current one. Raises LocalError."""
         return await self._client._backlog(self.target.stream, start)  # noqa: SLF001
 
     async def turns(self) -> FleetTurns:

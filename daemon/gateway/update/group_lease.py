@@ -193,7 +193,7 @@ class Group:
         self._members = tuple(Member.of(each, token) for each in members)
         self._links, self._tls = links, tls
         self.on_voided: Callable[[str, int], None] = lambda _stream, _version: None
-        """Called with the stream and version of a lease that was taken for good, but had been voided."""
+        """Called with the stream and version of a lease that was presumed valid, but had been voided."""
         self._leases = _Leases(client, lambda stream, version: self.on_voided(stream, version))  # noqa: PLW0108
         self._session: aiohttp.ClientSession | None = None
 
@@ -208,11 +208,11 @@ class Group:
 
     @contextlib.asynccontextmanager
     async def holding(self, version: VersionInfo, restore: Restore | None = None) -> AsyncIterator[AsyncLease]:
-        """The version, held on this host and on every other, at one path, for as long as the context lasts.
+        """Lease a version on all of the engine's hosts, at one path, while the context lasts. Yields the local lease.
 
-        Raises GroupNotReadyError naming the host that does not hold it, and LocalError for this one; leaving raises
-        either when a hold was lost on the way. An error that is already under way is not replaced.
-        With `restore`, which is for this host, every host restores the files if they have left its slots.
+        Raises GroupNotReadyError naming another host that does not hold the version, and LocalError for this host.
+        Leaving the context raises either if a lease was lost, unless another error is already propagating. With
+        `restore`, which is this host's callback, every host restores the files if they have left its slots.
         """
         async with contextlib.AsyncExitStack() as stack:
             here = await stack.enter_async_context(contextlib.AsyncExitStack())

@@ -62,7 +62,7 @@ class Links:
 
 
 def make_private(folder: Path) -> None:
-    """Raises OSError if anybody else could point the engine to other files."""
+    """Create a private folder. Raises OSError if another user could change it, and so redirect the engine's links."""
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
     if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o022:

@@ -108,9 +108,9 @@ class Loader:
         self._base: tensor_names.Shapes = {}
         self._loaded: tensor_names.Shapes = {}
         self._dtypes: tensor_names.Dtypes = {}
-        """From the base checkpoint or, if that is unreadable, from the first version that the engine accepted."""
+        """The dtypes of the base checkpoint or, if that is unreadable, of the first accepted version."""
         self._settings: model_config.Settings = {}
-        """From the engine's start-up config or, if that is unreadable, from the first version that it accepted."""
+        """The settings in the engine's start-up config or, if that is unreadable, in the first accepted version."""
 
     async def holds(self, manifest: str) -> bool | None:
         """Return whether every worker holds a version, or None if there is no plugin to ask."""
@@ -196,7 +196,7 @@ class Loader:
         return plan
 
     async def plan_without_files(self, load: Load, size_bytes: int) -> LoadPlan:
-        """Do the same for a `load` that has no path. Raises FilesNeededError unless a delta will do."""
+        """Like `plan`, for a `load` that has no path. Raises FilesNeededError unless a delta is enough."""
         if (plan := await self._choose(load, size_bytes)).files_reason:
             raise FilesNeededError(plan.files_reason)
         return plan

@@ -24,7 +24,7 @@ _BOOKKEEPING: Final = re.compile(
 )
 """Keys of config.json that do not change what an engine computes."""
 _COMPARED_APART: Final = re.compile(r"^(rope_scaling|rope_parameters|sliding_window|hidden_act|tie_word_embeddings)$")
-"""`model_config` knows their spellings."""
+"""Keys of config.json that `model_config` compares instead, because it knows their alternative spellings."""
 _QUANTIZATION_KEYS: Final = ("activation_scheme", "bits", "format", "group_size", "quant_method", "weight_block_size")
 _SAMPLING_DEFAULTS: Final = {"repetition_penalty": 1, "temperature": 1, "top_p": 1} | dict.fromkeys(
     ("max_new_tokens", "min_p", "top_k")
@@ -58,7 +58,7 @@ class StartupFiles:
         return change, _setup(_DEFAULTS | meaning, model_config.read_settings(folder)) if change else self.setup
 
     def change_in(self, folder: Path) -> str:
-        """Return only that difference."""
+        """Return the first difference for which an engine must restart on `folder`, or ""."""
         return self.compare(folder)[0]
 
     def _first_change(self, meaning: Meaning) -> str:

@@ -139,7 +139,10 @@ class SupervisedUpdater(Updater):
 
 
 async def _release(lease: AsyncLease, holds: contextlib.AsyncExitStack) -> None:
-    """Only a successful release proves that the files did not change. A lease outlasts a restart of the daemon."""
+    """Release a lease, retrying while the daemon is down.
+
+    Only a successful release proves that the files did not change. A lease outlasts a restart of the daemon.
+    """
     with contextlib.suppress(*DAEMON_DOWN):
         return await holds.aclose()
     while True:

@@ -225,7 +225,7 @@ class VersionSwitch:
 
     @contextlib.asynccontextmanager
     async def _paused(self, load: Load, plan: LoadPlan, *, may_keep: bool) -> AsyncIterator[tuple[Load, float]]:
-        """Drain, close the gate and pause. Gives `load` with what that has settled, and the time of the drain's end."""
+        """Drain, close the gate and pause. Yields `load` with `idle` and `keep_cache` set, and the drain's end time."""
         gate, engine = self._gate, self._context.engine
         drain = Drain.STREAM if load.adapter else Drain.ALL if self._quiesce or not engine.pauses else Drain.BROKEN
         # What is cached under an older version's key may come from later weights, and no label can say "9, then 5".

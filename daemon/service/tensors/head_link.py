@@ -99,7 +99,7 @@ class HeadLink:
         return await self.receive(kind)
 
     def suspect(self) -> None:
-        """Break sooner if the other machine is silent."""
+        """Shorten the time after which the connection breaks if the other machine is silent."""
         self._limit_silence(_SUSPECT_MS)
 
     def _limit_silence(self, limit_ms: int) -> None:

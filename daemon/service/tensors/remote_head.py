@@ -113,7 +113,7 @@ class RemoteHead:
         return await self._stranded()
 
     async def _stranded(self) -> messages.Stranded:
-        """Ask the head, which knows better than this node, because it keeps the steps."""
+        """Return the version that would be lost with this node. Ask the head first, since it keeps the steps."""
         with contextlib.suppress(LocalError):
             async with self._connected("") as (link, _):
                 return await link.call(messages.HandOff(), messages.Stranded)
@@ -164,7 +164,7 @@ class RemoteHead:
 
     @contextlib.contextmanager
     def _watching(self, link: HeadLink) -> Iterator[None]:
-        """Suspect a link once a new daemon of the head is known. It is not closed, because it may lead to that one."""
+        """Call `link.suspect` if the head's daemon restarts. The link stays open, as it may reach the new daemon."""
         timer: asyncio.TimerHandle
 
         def incarnation() -> bytes | None:

@@ -246,7 +246,10 @@ class RemoteTrainers:
         return entitled
 
     def _advertise(self, entitled: dict[bytes, str]) -> None:
-        """A router stays listed while it is down, because the head may be down when it returns."""
+        """List the current trainer nodes in this node's record, which lets them control generation.
+
+        A router stays listed while it is down, because the head may be down when it returns.
+        """
         nodes, online = self._gossip.nodes, self._driver.view.online() if entitled else {}
         listed = [
             node

@@ -96,7 +96,7 @@ class EngineHealth:
             return str(error) if is_suspect else None
 
     async def _ask_health(self, *, is_suspect: bool) -> str:
-        """One prompt failure needs a second one, or a failed request, to count."""
+        """GET /health, and return the problem or "". A quick failure counts only after a failed probe or request."""
         stall_s, began_s = self._context.limits.stall_s, time.monotonic()
         while True:
             sent_s = time.monotonic()
@@ -116,7 +116,7 @@ class EngineHealth:
                 return ""
 
     async def _ask_for_token(self) -> str:
-        """A refusal of this request, such as 400 or 429, says nothing against the engine."""
+        """Generate one token, and return the problem or "". A refusal such as 400 or 429 is no engine fault."""
         try:
             path, body = await self._token_request()
             await self._engine.call("POST", path, body, timeout_s=self._context.limits.stall_s)
@@ -126,7 +126,11 @@ class EngineHealth:
         return ""
 
     async def _token_request(self) -> tuple[str, dict[str, Any]]:
-        """Token IDs need no tokenizer. No other request can find a prefix that is cached under a random key."""
+        """Return the path and body of a request for one token.
+
+        SGLang and vLLM get token IDs, which need no tokenizer, and a random cache key, so that no other request finds
+        the prefix.
+        """
         key = secrets.token_hex(16)
         if self._engine.name == "sglang":
             return "/generate", {"input_ids": [1], "sampling_params": {"max_new_tokens": 1}, "extra_key": key}
