@@ -194,6 +194,8 @@ class VersionBuilder:
         self._hashed_s = time.monotonic()
         self._hashes_owed = 0
         self._step_hash: BlockHash = block_checksum
+        self.applying: Transition | None = None
+        """The patch that was decoded last, or that raised BaseMismatchError. Kept for programs of earlier releases."""
 
     def rebuild(
         self,
@@ -332,13 +334,17 @@ class VersionBuilder:
         self, chain: Pass, writer: SlotWriter, applied: int, origin: ByteSource | None, *, hashing: bool
     ) -> None:
         """Make one pass over the files. A lone patch to files that hold its source needs no windows."""
-        last = chain.patches[-1]
+        self.applying = last = chain.patches[-1]
         writer.hash_with(self._hash_for(last))
         if len(chain.patches) > 1 or origin is not None:
             wanted_bytes = wanted_buffer_bytes(self.window_bytes, chain.lineage.layouts[-1])
             with self.buffers.borrow(0 if Files().is_in_memory(writer.directory) else wanted_bytes) as buffer_bytes:
                 single = SinglePass(writer, self._store, chain, self.window_bytes, self._threads, origin, buffer_bytes)
-                single.run(hashing=hashing)
+                try:
+                    single.run(hashing=hashing)
+                except WrongBytesError as error:
+                    self.applying = error.patch
+                    raise
             return
         if not applied:
             writer.advance(read_layout(self._store, last))
