@@ -34,6 +34,7 @@ class _Old(NamedTuple):
     in order, of a class that was split into parts. `extras` lends the class members that only old programs use. It is
     the path of a class in this package, followed by the names of those members: "daemon.compat.module.Class a b".
     `adapters` pairs constructor arguments with the functions in `backends.py` that convert their released values.
+    `part` names the part that holds all of `members`, if it can be built without arguments. See `_SubclassPart`.
     """
 
     members: str = ""
@@ -41,6 +42,7 @@ class _Old(NamedTuple):
     fields: str = ""
     extras: str = ""
     adapters: str = ""
+    part: str = ""
 
 
 def _pairs(text: str) -> dict[str, str]:
@@ -136,7 +138,10 @@ class _OldMember:
         for kind in type(instance).__mro__:  # reached through super() from an override, which must not call itself
             if getattr(vars(kind).get(self._current), "forwards_to_old_name", False):
                 target = super(kind, instance)
-        member = attrgetter(self._current)(target)
+        holder, name = _holder(target, self._current)
+        if name in getattr(type(holder), "_redirected", ()):  # likewise, from a property
+            holder = super(type(holder), holder)
+        member = getattr(holder, name)
         return _with_old_arguments(getattr(member, "__overridden__", member), self._arguments)
 
     def __set__(self, instance: object, value: object) -> None:
@@ -190,7 +195,42 @@ class _LentMember:
         return vars(getattr(import_module(_PREFIX + self._module), self._class))[self._name]
 
 
-def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[str, str]) -> None:
+class _SubclassPart:
+    """Holds a part for a subclass, which may skip our constructor or override attributes that moved to the part."""
+
+    def __init__(self, owner: type, name: str, members: dict[str, str]) -> None:
+        self._class = vars(sys.modules[owner.__module__])[owner.__annotations__[name]]
+        self._name = name
+        self._members = {old: current.removeprefix(f"{name}.") for old, current in members.items()}
+
+    def __get__(self, instance: object, _owner: type) -> Any:
+        if instance is None:
+            return self
+        if self._name not in vars(instance):
+            self._attach(instance, self._class())
+        return vars(instance)[self._name]
+
+    def __set__(self, instance: object, part: object) -> None:
+        for name in self._attach(instance, part) & vars(part).keys():
+            setattr(part, name, vars(part)[name])  # the released constructor assigned these through the overrides
+
+    def _attach(self, instance: object, part: object) -> set[str]:
+        """Store the part, redirect its overridden attributes to `instance`, and return their names."""
+
+        def redirect(old: str) -> property:
+            return property(lambda _: getattr(instance, old), lambda _, value: setattr(instance, old, value))
+
+        overrides = {
+            name: redirect(old)
+            for old, name in self._members.items()
+            if not isinstance(getattr(type(instance), old), _OldMember | FunctionType)
+        }
+        part.__class__ = type(type(part).__name__, (type(part),), {**overrides, "_redirected": set(overrides)})
+        vars(instance)[self._name] = part
+        return set(overrides)
+
+
+def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[str, str], part: str) -> None:
     """Make our calls of a current name reach a subclass's method of the old name."""
     old_arguments = {current: old for old, current in arguments.items()}
 
@@ -219,6 +259,8 @@ def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[st
 
     def init_subclass(kind: type, /, **options: Any) -> None:
         super(owner, kind).__init_subclass__(**options)
+        if part and not kind.__module__.startswith(f"{__package__}."):  # a lender has no instances
+            setattr(kind, part, _SubclassPart(owner, part, members))
         overridden = [old for old in members if isinstance(vars(kind).get(old), FunctionType)]
         for old in overridden:
             if (current := members[old]) not in vars(kind):
@@ -253,7 +295,7 @@ def _add_old_names(module: ModuleType) -> None:
         lender, *lent = old.extras.split() or [""]
         for key in lent:
             setattr(value, key, _LentMember(lender, key))
-        _honor_old_overrides(value, members, arguments)
+        _honor_old_overrides(value, members, arguments, old.part)
 
 
 class RenamedFinder:
@@ -318,10 +360,11 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             members="status=view.status held=view.held failure=view.failure head=view.head current=view.current "
             "find=view.find on_its_way=view.on_its_way",
             extras="daemon.compat.gateway.FollowerMembers withdrew",
+            part="view",
         ),
     },
     "daemon.gateway.update.loader": {
-        "Loader": _Old(members="mode=profile.mode"),
+        "Loader": _Old(members="mode=profile.mode", part="profile"),
     },
     "daemon.gateway.update.updater": {
         "Updater": _Old(

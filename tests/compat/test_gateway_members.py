@@ -11,6 +11,7 @@ from patchswarm.daemon.gateway.drivers.sglang import SglangEngine
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
 from patchswarm.daemon.gateway.errors import EngineUnavailableError
 from patchswarm.daemon.gateway.update.follower import Follower, Target
+from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.updater import Updater
 from patchswarm.daemon.gateway.version_policy import Applied
 
@@ -42,6 +43,50 @@ def test_a_follower_tells_whether_the_daemon_is_behind_the_engine(version, withd
     assert not follower.withdrew(Applied(0, version, "m")), "the daemon has not answered yet"
     follower.failure, follower.status = "", SimpleNamespace(current=SimpleNamespace(epoch=0, version=2))
     assert follower.withdrew(Applied(0, version, "m")) is withdrew
+
+
+@pytest.mark.parametrize("name", ["head", "current"])
+def test_the_gateway_reads_a_property_that_a_follower_overrides(name):
+    mixin = type("Capped", (), {name: property(lambda self: min(getattr(super(mixin, self), name), (0, 3)))})
+
+    class Capped(mixin, Follower):
+        pass
+
+    capped, plain = (kind(None, Target("s"), lambda: None) for kind in (Capped, Follower))
+    for number in 2, 5:
+        version = SimpleNamespace(epoch=0, version=number)
+        capped.status = plain.status = SimpleNamespace(head=version, current=version, progress=None, state="ready")
+        assert getattr(capped, name) == getattr(capped.view, name) == (0, min(number, 3))
+        assert getattr(plain.view, name) == (0, number)
+        assert bool(capped.on_its_way()) == (number > 3)
+
+
+def test_a_follower_assigns_before_the_constructor_and_sees_our_assignments():
+    failures = []
+
+    class Watching(Follower):
+        failure = property(lambda _: failures[-1], lambda _, why: failures.append(why))
+
+        def __init__(self):
+            self.status, self.held = None, []
+            super().__init__(None, Target("s"), lambda: None)
+
+    Watching().view.observe(None, None, 0)
+    assert failures == ["the daemon has not been contacted yet", ""]
+
+
+@pytest.mark.parametrize(("calls_super", "mode"), [(False, "full"), (True, "delta")])
+async def test_a_loader_assigns_its_mode_before_or_without_the_constructor(calls_super, mode):
+    class Own(Loader):
+        def __init__(self):
+            self.mode = "full"
+            assert self.mode == "full"
+            if calls_super:
+                super().__init__(None, "delta", "unused")
+
+    gate, engine = AdmissionGate(), SimpleNamespace(name="openai", loads=False)
+    updater = Updater(engine, gate, SimpleNamespace(), quiesce=False, drain_s=1, loader=Own())
+    assert updater.loader.mode == gate.state.profile.mode == mode
 
 
 async def test_the_route_sets_are_those_of_the_route_tables():
