@@ -162,6 +162,7 @@ class DeltaCache:
         try:
             await self._both(replica)[1].run()
         finally:
+            replica.steps.budget.streams.discard(replica.stream)
             for deltas in self._streams.pop(replica, ()):
                 deltas.drop()
 
@@ -426,7 +427,7 @@ class _Relative(_Deltas):
             finally:
                 self._idle_at_s = None
                 self._unfollow()
-                if self._replica.is_stopped or not self._turn.locked():
+                if not self._turn.locked():
                     self.drop()
                     self._steps.budget.streams.discard(self._replica.stream)
                 await finish(threads.do(self._steps.release))
@@ -722,7 +723,7 @@ def _write(
             versions = {"start": begin.version, "end": end.version}
             _log.info("computing a delta from patches", stream=replica.stream, **versions, legs=len(legs))
         tensors = common_tensors(old.layout, (legs[-1] if legs else end.slot or begin).layout)
-        works = compare(tensors, old, hold(end.slot)) if end.slot else compose_legs(tensors, old, legs, threads)
+        works = compare(tensors, old, hold(end.slot)) if end.slot else compose_legs(tensors, old, legs)
         return write_delta(tensors, _until(works, check), folder, words, threads)
 
     with contextlib.ExitStack() as unchecked:

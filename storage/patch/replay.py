@@ -9,7 +9,7 @@
 Each region has an *address* that it keeps from one layout to the next, so bytes never move in memory on the way. The
 addresses of the first version count through its files, and a region without a partner gets new ones.
 
-Nothing here is verified unless a hop is `checked`. The caller checks the result against what the publisher signed.
+Nothing here is verified. The caller checks the result against what the publisher signed.
 """
 
 from __future__ import annotations
@@ -63,8 +63,6 @@ class Hop:
     backward: bool = False
     name: bytes = b""
     """Tells the patch from others, for `Replay.reuse`."""
-    checked: bool = False
-    """Apply steps as whole records, like those with bands, and raise BaseMismatchError if their checksums fail."""
 
 
 class _Geometry:
@@ -138,7 +136,7 @@ def _moved(values: NDArray[Any], steps: NDArray[Any], order: Order) -> NDArray[A
 class _Records:
     """A chunk's records, by what they need. Each mask has one entry for each record."""
 
-    def __init__(self, chunk: Chunk, place: Callable[[Numbers], Spans], *, checked: bool = False) -> None:
+    def __init__(self, chunk: Chunk, place: Callable[[Numbers], Spans]) -> None:
         self._index = index = index_chunk(chunk())
         rows = index.records
         self.regions = index.segments[:, 0]
@@ -148,8 +146,6 @@ class _Records:
         self.banded = sparse & (rows[:, BANDS] > 1)
         self.steps = sparse & ~self.banded | (rows[:, TYPE] == STEPS)
         self.values = (rows[:, TYPE] != SPARSE) & (rows[:, TYPE] != STEPS)
-        if checked:
-            self.banded, self.steps = self.banded | self.steps, np.zeros_like(self.steps)
 
     def touching(self, spans: Spans) -> NDArray[np.bool_]:
         return np.bincount(self._owners[overlaps(self._segments, spans)[0]], minlength=len(self.steps)) > 0
@@ -197,14 +193,11 @@ class _Patch:
             raise CodecError("a record lies outside its region")
         return spans_of(addresses + offsets, sizes)
 
-    def _records(self, number: int) -> _Records:
-        return _Records(self._hop.chunks[number], self._place, checked=self._hop.checked)
-
     def _survey(self) -> Numbers:
         rows: list[tuple[int, ...]] = []
 
         def survey(number: int) -> None:
-            records = self._records(number)
+            records = _Records(self._hop.chunks[number], self._place)
             others = records.banded | records.values
             spans = coarse(merged(records.spans(records.steps | others)), _SPANS_PER_CHUNK)
             rows.extend([(start, end, number, others.any()) for start, end in spans.tolist()])
@@ -220,7 +213,7 @@ class _Patch:
         reach = self._survey()
         reach = reach[overlaps(reach[:, :2], spans)[0]]
         numbers = np.unique(reach[:, 2] if with_steps else reach[reach[:, 3] > 0, 2]).tolist()
-        for_each(lambda number: work(self._records(number)), numbers, self._threads)
+        for_each(lambda number: work(_Records(self._hop.chunks[number], self._place)), numbers, self._threads)
 
     def needs(self, wanted: Spans, *, may_widen: bool) -> Spans:
         """Return the bytes that must be known before this hop, for all that can be made of `wanted` after it."""
@@ -259,8 +252,6 @@ class _Patch:
                 try:
                     write_chunk(records.only(whole), memory)
                 except BaseMismatchError:
-                    if self._hop.checked:
-                        raise
                     whole[:] = False
                 lost.append(records.spans(banded & ~whole))
 

@@ -26,7 +26,7 @@ from numpy.typing import ArrayLike, NDArray
 from ...protocol.codec.encode.differences import COLUMNS, COUNT, NEW, OLD, SIZE, list_differences
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import File, Layout, Role, intern_layout
-from ..checkpoint.mapped_files import Bytes, MappedFiles
+from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor, TensorTable, delta_file, storing
 
@@ -48,7 +48,7 @@ _Piece = tuple[int, Tensor, int, int]
 """A range of a tensor: its number, the tensor, and the first byte and size."""
 
 Work = Callable[[], Sequence[Change]]
-"""Finds the changes in one tile. A delta's works are in the order of its tensors and their elements."""
+"""Finds the changes in one range. A delta's works are in the order of its tensors and their elements."""
 
 
 def common_tensors(old: Layout, new: Layout) -> list[Tensor]:
@@ -115,11 +115,6 @@ def _by_name(layout: Layout) -> dict[str, tuple[int, str, tuple[int, ...], int]]
 
 def compare(tensors: Sequence[Tensor], old: MappedFiles, new: MappedFiles) -> Iterator[Work]:
     """Yield work that compares two slots. Hold both until it is done, and `check` them afterwards."""
-    return (partial(compare_tile, tile, old, new) for tile in tiles_of(tensors))
-
-
-def tiles_of(tensors: Sequence[Tensor]) -> Iterator[list[_Piece]]:
-    """Cut tensors into lists of pieces with up to _TILE_BYTES."""
     pieces: list[_Piece] = []
     room = _TILE_BYTES
     for number, tensor in enumerate(tensors):
@@ -129,19 +124,16 @@ def tiles_of(tensors: Sequence[Tensor]) -> Iterator[list[_Piece]]:
             pieces.append((number, tensor, first, size))
             first, room = first + size, (room - size) // 8 * 8
             if not room:
-                yield pieces
+                yield partial(_compare_slots, pieces, old, new)
                 pieces, room = [], _TILE_BYTES
     if pieces:
-        yield pieces
+        yield partial(_compare_slots, pieces, old, new)
 
 
-def compare_tile(tile: Sequence[_Piece], old: MappedFiles, new: MappedFiles | Sequence[Bytes]) -> list[Change]:
-    """Return a tile's changes. `new` is the later version's slot, or its bytes for each piece."""
-    before, _old_mappings = _addresses(old, [(tensor.old, first, size) for _, tensor, first, size in tile])
-    if isinstance(new, Sequence):
-        return _changes(tile, before, [address_of(data) for data in new])
-    after, _new_mappings = _addresses(new, [(tensor.new, first, size) for _, tensor, first, size in tile])
-    return _changes(tile, before, after)
+def _compare_slots(pieces: Sequence[_Piece], old: MappedFiles, new: MappedFiles) -> list[Change]:
+    before, _old_mappings = _addresses(old, [(tensor.old, first, size) for _, tensor, first, size in pieces])
+    after, _new_mappings = _addresses(new, [(tensor.new, first, size) for _, tensor, first, size in pieces])
+    return _changes(pieces, before, after)
 
 
 def _addresses(files: MappedFiles, segments: Sequence[tuple[int, int, int]]) -> tuple[NDArray[np.int64], object]:

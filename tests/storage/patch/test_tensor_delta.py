@@ -149,8 +149,7 @@ def test_versions_that_are_the_same_have_an_empty_delta(stream, tmp_path):
 
 
 def test_a_chain_gives_what_the_slots_give(stream, tmp_path, monkeypatch):
-    """The windows, and the chunks of each patch, all end at different places."""
-    monkeypatch.setattr(tensor_delta, "_TILE_BYTES", 1000)
+    """The chunks of each patch end at different places."""
     for version in range(1, 5):
         stream.add(version, model(1, version) | {"trainer_state.json": b"x" * 1000 * version})
     stream.commit(None, 1)
@@ -170,6 +169,23 @@ def test_a_chain_gives_what_the_slots_give(stream, tmp_path, monkeypatch):
         found = read(file)
     assert composed_entries[2] == found[2]
     assert len(found[2]) == 6
+
+
+def test_a_small_window_keeps_patches_in_order_even_around_an_empty_one(stream, tmp_path, monkeypatch):
+    monkeypatch.setattr(delta_chain, "MAX_WINDOW_BYTES", 90_000)
+    for version in (1, 2, 3):
+        stream.add(version, model(1, version, share=0.1))
+    slot, legs = stream.commit(None, 1), []
+    for version, size in (1, 10_000), (2, 7000):
+        monkeypatch.setattr(streams, "CHUNK_BYTES", size)
+        legs += [Leg(slot.layout, [lambda data=data: data for data in stream.chunks(version, version + 1)])]
+    legs.insert(1, Leg(slot.layout, []))
+    stream.commit(None, 3)
+    tensors = common_tensors(slot.layout, slot.layout)
+    with stream.slots.hold(slot) as held:
+        works = compose_legs(tensors, held, legs)
+        with write_delta(tensors, works, tmp_path, {}, 2) as file, between_slots(stream, tmp_path, 1, 3) as expected:
+            assert read(file)[2] == read(expected)[2]
 
 
 def test_what_changed_and_changed_back_is_not_in_a_chain(stream, tmp_path):
