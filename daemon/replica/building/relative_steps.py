@@ -134,12 +134,10 @@ class RelativeSteps:
         """Finish a decoding that has begun, so that no chunk is read twice. Return whether all of it is valid."""
         if self.ahead.has_begun(patch.attempt) or patch.attempt == self.ahead.ended:
             with self._lock:  # waits for a delta that has taken the patch
-                if self.ahead.has_begun(patch.attempt):
-                    self.decode(patch, None)
-                return self.ahead.has_begun(patch.attempt) or patch.attempt == self._sound
+                return self._complete(patch) or patch.attempt == self._sound
         return patch.attempt == self._sound
 
-    def decode(self, of: Opening | Transition, new: Arrived | None) -> None:
+    def decode(self, of: Opening | Transition, new: Arrived) -> None:
         """Do `DecodeAhead.add` for the next delta's patch."""
         with self._lock:
             self.ahead.add(of, new, self._begin, self._add)
@@ -164,7 +162,10 @@ class RelativeSteps:
         """
 
         def make_in(place: Path | None) -> RelativeDelta:
-            first = self._take(route[0]) if route and route[0].source == start.target else None
+            first = None
+            if route and route[0].source == start.target:
+                self._complete(route[0], check)
+                first = self.ahead.take(route[0].attempt)
             buffer = first.buffer if first else self._buffer(layout, place)
             logs, at = list[StepLog](), start.target
             for patch in route:
@@ -184,7 +185,7 @@ class RelativeSteps:
         with self._lock, storing(folder):
             self._copy_bytes = 0
             layout, sums = self.layout_of(start), [self._sums(start), self._sums(end)]
-            if (len(route) == 1 and self.ahead.has_begun(route[0].attempt)) or self._fits(layout, route):
+            if (len(route) == 1 and self._complete(route[0], check)) or self._fits(layout, route):
                 with suppress(NoSpaceError, OSError):
                     return make_in(None)
             self._memory.clear()
@@ -192,11 +193,12 @@ class RelativeSteps:
                 self.ahead.begun = None
             return make_in(folder)
 
-    def _take(self, patch: Transition) -> StepLog | None:
-        """Return a patch's complete log if it was decoded ahead."""
+    def _complete(self, patch: Transition, check: Callable[[], None] = lambda: None) -> bool:
+        """Decode the rest of a patch that was begun ahead. Return whether `ahead` has all of it."""
         if self.ahead.has_begun(patch.attempt):
-            self.decode(patch, None)
-        return self.ahead.take(patch.attempt)
+            self.ahead.add(patch, None, self._begin, partial(self._add, check=check))
+            check()  # `add` hides what it raised
+        return self.ahead.has_begun(patch.attempt)
 
     def release(self) -> None:
         """Free the memory that is kept for the next delta."""

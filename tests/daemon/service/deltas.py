@@ -69,11 +69,11 @@ def check(pair, delta, start, end):
 
 
 @contextlib.asynccontextmanager
-async def fleet_of(rebuild="on_demand", bands=1):
+async def fleet_of(rebuild="on_demand", bands=1, **storage):
     with short_path() as root:
         async with head_of(root, min_interval_s=0.0) as head:
             head.config.stream[STREAM] = Stream(bands=bands)
-            host = await head.add(rebuild=rebuild)
+            host = await head.add(rebuild=rebuild, **storage)
             fleet = Pair(head, host, root, fraction=0.01, side=lambda number: {"config.json": b"%4d" % number})
             fleet.client = await host.enter(AsyncClient(host.socket))
             await fleet.step(tensors=mixed())

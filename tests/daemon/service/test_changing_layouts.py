@@ -119,6 +119,22 @@ async def test_a_step_into_a_new_epoch_gives_a_relative_delta_even_if_its_number
         assert fleet.replica.newest().order == (2, number)
 
 
+async def test_logs_from_the_same_number_in_another_epoch_are_not_used_for_a_leased_version():
+    async with fleet_of("each_step", slots=3) as fleet:
+        await step(fleet, tensors={"only": weights((64, 64), fleet.random)})
+        await fleet.service.lease(STREAM, 2, 600)
+        await step(fleet)
+        record = StreamRecord(STREAM, 2, fleet.head.driver.swarm.gossip.streams[STREAM].publisher)
+        await fleet.head.node.service.accept("stream", sign(record, fleet.head.identity.ca_key))
+        async with fleet.replica.building_lock:  # one build passes through the second version 2
+            for number in 2, 5, 6:
+                await publish(fleet, "side", number=number)
+            await until(lambda: {(2, 5), (2, 6)} <= {each.order for each in fleet.host.driver.view.complete(STREAM)})
+        slot = await fleet.host.committed(STREAM, 6)
+        assert (await until(lambda: fleet.replica.deltas.logged(2, slot.manifest))).source.epoch == 2
+        check(fleet, await fleet.client.delta(STREAM, 2, 5), 2, 5)
+
+
 @pytest.mark.parametrize(("rebuild", "relative"), [("on_demand", True), ("on_demand", False), ("each_step", False)])
 @pytest.mark.extended
 async def test_a_configured_limit_holds_for_every_delta_of_a_reader_that_loses_ground(rebuild, relative):

@@ -5,6 +5,7 @@ import os
 import re
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -28,6 +29,7 @@ from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.replica.building import relative_steps
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.storage.errors import LoadInFullError as StorageLoadInFullError
+from patchswarm.storage.errors import StorageError
 
 
 def listed(delta):
@@ -266,6 +268,26 @@ async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypa
         check(fleet, last, 1, 2)
 
 
+@pytest.mark.parametrize("then", ["outgrows its memory", "is cancelled"])
+async def test_a_step_that_was_begun_ahead_stops_in_time(monkeypatch, then):
+    async with fleet_of() as fleet:
+        await fleet.step(2)
+        steps, (start, patch) = fleet.replica.steps, fleet.replica.pending.steps
+        steps.budget = relative_steps.DeltaBudget(2000)
+        with monkeypatch.context() as guess:
+            guess.setattr(steps, "_expected_bytes", lambda _: 0)
+            steps.decode(patch, [])
+        buffer = steps.ahead.begun.log.buffer
+        if then == "is cancelled":
+            with monkeypatch.context() as idle, pytest.raises(StorageError, match="cancelled"):  # noqa: PT012
+                idle.setattr(relative_steps, "decode_steps", None)
+                steps.make(start, [patch], patch, {}, Mock(side_effect=StorageError("cancelled")), fleet.root)
+        monkeypatch.setattr(steps._memory, "take", None)  # memory is not tried again
+        check(fleet, (await mapped(fleet, 2))[0], 2, 3)
+        assert buffer.folder is None
+        assert buffer.used_bytes <= 1000
+
+
 def delta_memories():
     """The inodes of the memory for deltas that this process has mapped."""
     return set(map(int, re.findall(r" (\d+) +/memfd:patchswarm-delta", Path("/proc/self/maps").read_text())))
@@ -296,6 +318,14 @@ async def test_the_memory_is_freed_when_its_stream_stops():
         assert inode in delta_memories()
         await fleet.host.node.stop_replica(replica.stream)
         await until(lambda: inode not in delta_memories())
+
+
+async def test_a_stream_that_stops_as_its_first_reader_comes_gives_back_its_share():
+    async with fleet_of() as fleet:
+        replica = fleet.replica
+        fleet.service.deltas.of(replica, relative=True)._note_reader()
+        await fleet.host.node.stop_replica(STREAM)
+        assert not replica.steps.budget.streams
 
 
 async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
