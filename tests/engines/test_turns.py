@@ -1,7 +1,7 @@
 """Two real engines under `patchswarm serve` take turns to restart."""
 
 import pytest
-from daemon.single import member_of
+from daemon.single import EACH_STEP, member_of
 from real_engines import models
 from real_engines.launch import serve_with
 from support.daemons.serving import Serve
@@ -29,7 +29,7 @@ async def test_one_engine_serves_while_the_other_restarts_and_a_request_waits_fo
         return Serve(root, [*outside, *arguments], environment | {"XDG_CACHE_HOME": str(root / "cache")}, 900)
 
     await head.publish("qwen", first)
-    async with member_of(head, root) as member, start() as a:
+    async with member_of(head, root, **EACH_STEP) as member, start() as a:
         await a.serving(1, starts=0)
         async with start() as b:
             await b.serving(1, starts=0)

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 from daemon.serve.hosts import generated, outcome, patched, publish, serve_on
-from daemon.single import member_of
+from daemon.single import EACH_STEP, member_of
 from local_fleet import COMMAND, free_port
 from support.timing import PATIENCE_S, until
 
@@ -18,10 +18,10 @@ from patchswarm.protocol.wire.manifest import Phase, Reload
 
 @pytest.fixture
 async def engines(head, root):
-    """Three engines that serve version 1, two of them on one host."""
+    """Three engines that serve version 1, two of them on one host. Without the plugin, `serve` sets each_step."""
     await publish(head, root, 1)
     async with contextlib.AsyncExitStack() as stack:
-        a, b = [await stack.enter_async_context(member_of(head, root, name)) for name in "ab"]
+        a, b = [await stack.enter_async_context(member_of(head, root, name, **EACH_STEP)) for name in "ab"]
         serves = [await stack.enter_async_context(serve_on(node.config.local.socket, root)) for node in (a, a, b)]
         for serve in serves:
             await serve.serving(1)
