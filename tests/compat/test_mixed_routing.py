@@ -25,7 +25,7 @@ async def both_serve_b(router, *gateways):
 
 async def test_a_response_is_found_behind_a_released_gateway(fleet, site, head):  # noqa: F811
     engine = await site.enter(StoringEngine())
-    options = ("--engine", "vllm", "--engine-url", engine.url, "--stream", "qwen", "--home", head.home.root)
+    options = ("--engine", "vllm", "--engine-url", engine.url, "--stream", "qwen", "--home", head.home_for_releases())
     old, _ = site.start(released_command(FOURTH), "gateway", *options)
     await fleet.join()
     router = await fleet.router()
@@ -42,7 +42,7 @@ async def test_a_released_router_keeps_a_host_whose_other_adapter_fails(fleet, s
     troubled.engine.refused.add("a")
     await fleet.publish("a", 2)
     await until_unready(troubled, "a")
-    router, _ = site.start(released_command(FOURTH), "route", "--stream", "b", "--home", head.home.root)
+    router, _ = site.start(released_command(FOURTH), "route", "--stream", "b", "--home", head.home_for_releases())
     await until_status(router, 200, "/v1/completions", {"model": "a", "weight_version": {"min_version": 2}})
     await fleet.client.wait_fleet("b", 1, timeout_s=PATIENCE_S)
     await until(lambda: both_serve_b(router, troubled, sound))
@@ -54,7 +54,7 @@ async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, 
     troubled, sound = [await fleet.join(**ADAPTERS, wait_on_update_calls=True, grace_s=0) for _ in range(2)]
     await troubled.until(lambda status: status.ready)
     socket, listen = root / "admin.sock", f"127.0.0.1:{free_port()}"
-    line = ("route", "--stream", "b", "--home", head.home.root, "--haproxy-socket", socket)
+    line = ("route", "--stream", "b", "--home", head.home_for_releases(), "--haproxy-socket", socket)
     printing = [*released_command(release), *line, "--listen", listen, "--print-config"]
     config = await asyncio.to_thread(subprocess.check_output, printing, text=True)
     await haproxy.Haproxy(socket, None, await site.enter(haproxy._process(socket, config))).wait_until_started()
@@ -80,7 +80,7 @@ async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, 
 
 async def test_a_released_router_avoids_a_contradicting_engine_and_a_released_gateway_serves(fleet, site, head, root):  # noqa: F811
     unchecked, refused = await site.enter(RecordedVllm()), await site.enter(RecordedVllm())
-    where = ("--stream", "qwen", "--home", head.home.root)
+    where = ("--stream", "qwen", "--home", head.home_for_releases())
     site.start(released_command(FIFTH), "gateway", "--engine", "vllm", "--engine-url", unchecked.url, *where)
     router, _ = site.start(released_command(FIFTH), "route", *where)
     await until_status(router, 200, "/v1/completions", {"model": "model"})

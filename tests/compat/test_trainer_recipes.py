@@ -28,7 +28,7 @@ async def test_only_a_client_that_asks_gets_a_partial_result(site, root, router,
 
     def start(release, *line):
         program = released_command(release) if release else CURRENT
-        return site.start(program, *line, "--stream", "qwen", "--home", head.home.root)
+        return site.start(program, *line, "--stream", "qwen", "--home", head.home_for_releases())
 
     first, second = [await site.enter(ContractSglang()) for _ in range(2)]
     options = ("--engine", "sglang", "--engine-url", first.url, "--update-calls", "wait", "--grace", "0")

@@ -72,6 +72,11 @@ class Single(Head):
         folder = write_tree(self.home.root.parent / "trainer" / str(steps), model(1, steps))
         return await self.publish(stream, folder, **options)
 
+    def home_for_releases(self) -> Path:
+        """Remove the keys that older releases refuse from config.toml, and return the home's path."""
+        schema.change(self.home, {"storage": {"baseline": None, "rebuild": None}})
+        return self.home.root
+
     async def add(self, name="member", **options) -> Single:
         """Start a member, with the options of `member_of`, for the rest of this head's context."""
         return await self.enter(member_of(self, self.home.root.parent, name, **options))

@@ -23,7 +23,7 @@ async def watched(cluster, *steps, ahead=0, **options):
 
 
 async def backup_by(release, cluster):
-    home, file = cluster.homes["head"].root, cluster.root / "old.tar.gz"
+    home, file = cluster.head.home_for_releases(), cluster.root / "old.tar.gz"
     if release == FIRST:  # its manual said to archive these by hand
         with tarfile.open(file, "w:gz") as archive:
             for name in ("format", "config.toml", "keys", "catalog.signed"):
