@@ -65,4 +65,4 @@ def test_bad_words_are_refused_in_one_line(words, capsys):
     with pytest.raises(SystemExit) as refused:
         main(words)
     assert refused.value.code == 2
-    assert "simulate: error:" in capsys.readouterr().err
+    assert "simulate/swarm: error:" in capsys.readouterr().err
