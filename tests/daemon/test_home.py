@@ -9,6 +9,7 @@ import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.timing import PATIENCE_S
@@ -221,11 +222,7 @@ def test_two_threads_may_replace_one_private_file_at_once(tmp_path, monkeypatch)
 def test_a_file_that_cannot_be_written_is_named_and_the_old_one_stays(tmp_path, monkeypatch):
     path = tmp_path / "node.key"
     write_private(path, b"old")
-
-    def full(_handle):
-        raise OSError(28, "No space left on device")
-
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(28, "No space left on device")))
     with pytest.raises(HomeError, match=r"node\.key: .*No space"):
         write_private(path, b"new")
     assert path.read_bytes() == b"old"

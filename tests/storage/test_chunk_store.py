@@ -135,11 +135,12 @@ def test_a_torn_chunk_is_mended_by_putting_it_again(store, tmp_path):
     assert again.total_bytes == len(DATA)
 
 
-def test_a_chunk_that_vanished_is_missing(store, tmp_path):
+@pytest.mark.parametrize("read", [ChunkStore.get, ChunkStore.open])
+def test_a_chunk_that_vanished_is_missing(store, tmp_path, read):
     store.put(NAME, DATA)
     the_file(tmp_path).unlink()
     with pytest.raises(ChunkMissingError):
-        store.get(NAME)
+        read(store, NAME)
     assert not store.has(NAME)
 
 
@@ -274,14 +275,6 @@ def test_what_was_used_last_is_at_hand(store, tmp_path, monkeypatch):
     store.remove(names[0])
     assert not store.is_at_hand(names[0])
     assert not ChunkStore(tmp_path / "chunks").is_at_hand(names[2])
-
-
-def test_a_chunk_whose_file_vanished_cannot_be_opened_and_is_forgotten(store, tmp_path):
-    store.put(NAME, DATA)
-    the_file(tmp_path).unlink()
-    with pytest.raises(ChunkMissingError):
-        store.open(NAME)
-    assert not store.has(NAME)
 
 
 @pytest.mark.parametrize("use", [ChunkStore.get, ChunkStore.open])

@@ -1,7 +1,7 @@
 """A damaged catalog is rebuilt: marks do not fall, leases are not forgotten, what could be read is kept."""
 
 import pytest
-from support.streams import Stream, manifest_of, model
+from support.streams import Stream, manifest_of
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -14,9 +14,7 @@ from patchswarm.storage.slots.manager import StreamSlots
 
 @pytest.fixture
 def stream(tmp_path):
-    made = Stream(tmp_path)
-    for version in (1, 2, 3):
-        made.add(version, model(1, steps=version - 1, elements=2000))
+    made = Stream(tmp_path).with_versions(3, elements=2000)
     open_slot_dir(tmp_path / "slots", made.catalog)
     made.commit(None, 1)
     made.commit(1, 2)

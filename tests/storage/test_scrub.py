@@ -1,7 +1,7 @@
 """A scrub reads everything, finds what flipped, mends what it can, and reports the rest."""
 
 import pytest
-from support.streams import Stream, flip, manifest_of, model
+from support.streams import Stream, flip, manifest_of
 
 from patchswarm.daemon.compat.storage_upkeep import ScrubReport, scrub_slots
 from patchswarm.protocol.ids import digest
@@ -12,9 +12,7 @@ from patchswarm.storage.verify import block_digests
 
 @pytest.fixture
 def stream(tmp_path):
-    made = Stream(tmp_path)
-    for version in (1, 2):
-        made.add(version, model(1, steps=version - 1, elements=2000))
+    made = Stream(tmp_path).with_versions(2, elements=2000)
     made.commit(None, 1)
     made.commit(1, 2)
     return made

@@ -154,6 +154,12 @@ class Stream:
         self.trees[version] = tree
         return scan(write_tree(self.root / "trainer" / str(version), tree))
 
+    def with_versions(self, count: int, **options) -> Stream:
+        """Add versions 1 to `count`, one training step apart, with the options of `model`."""
+        for steps in range(count):
+            self.add(steps + 1, model(1, steps, **options))
+        return self
+
     def source(self, version: int) -> Source:
         """The trainer's directory of a version."""
         return scan(self.root / "trainer" / str(version))

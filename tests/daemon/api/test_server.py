@@ -4,6 +4,7 @@ import asyncio
 import http.client
 import socket
 import stat
+from unittest.mock import Mock
 
 import pytest
 from daemon.single import head_of
@@ -58,10 +59,7 @@ def test_an_unknown_parameter_is_refused_everywhere(api):
 
 
 def test_a_bug_in_the_service_is_a_problem_and_the_api_lives_on(api):
-    def broken():
-        raise ZeroDivisionError("inside")
-
-    api.service.peers = broken
+    api.service.peers = Mock(side_effect=ZeroDivisionError("inside"))
     answer = api.ask("GET", "/v1/peers")
     assert (answer.status, answer.problem) == (500, "internal-error")
     assert b"inside" not in answer.body

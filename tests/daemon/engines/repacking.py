@@ -1,5 +1,6 @@
 """An engine that post-processes its weights, and the conversions that real engines make."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -20,31 +21,38 @@ class Experts(torch.nn.Module):
         self.scale = torch.nn.Parameter(torch.zeros(EXPERTS, 2, 4), requires_grad=False)
 
 
-class Engine(torch.nn.Module, Repacker):
+class Converting(torch.nn.Module, Repacker):
+    """Layers from `new_layer`, which a subclass's `load_weights` fills and `convert` post-processes."""
+
+    def __init__(self, convert, tensors, new_layer):
+        torch.nn.Module.__init__(self)
+        Repacker.__init__(self)
+        self.convert, self.new_layer, self.passes = convert, new_layer, 0
+        self.layers = torch.nn.ModuleList(new_layer() for _ in range(LAYERS))
+        self.load_weights(tensors.items())
+        for layer in self.layers:
+            convert(layer)
+
+    def as_loaded(self, module):
+        return dict(self.new_layer().to("meta").named_parameters()) if isinstance(module, type(self.layers[0])) else {}
+
+    def process(self, module):
+        self.passes += 1
+        self.convert(module)
+
+
+class Engine(Converting):
     """Two layers of fused experts, which `convert` post-processes."""
 
     flags, rounding_flags = "--plain-kernels", "--any-scales"
 
     def __init__(self, convert, tensors):
-        torch.nn.Module.__init__(self)
-        Repacker.__init__(self)
-        self.convert, self.dtype, self.passes = convert, tensors["0.0.0.weight"].dtype, 0
-        self.layers = torch.nn.ModuleList(Experts(self.dtype) for _ in range(LAYERS))
-        self.load_weights(tensors.items())
-        for layer in self.layers:
-            convert(layer)
+        super().__init__(convert, tensors, partial(Experts, tensors["0.0.0.weight"].dtype))
 
     def load_weights(self, weights):
         for name, tensor in weights:
             layer, expert, half, kind = name.split(".")
             getattr(self.layers[int(layer)], kind).data[int(expert)].chunk(2)[int(half)].copy_(tensor)
-
-    def as_loaded(self, module):
-        return dict(Experts(self.dtype).to("meta").named_parameters()) if isinstance(module, Experts) else {}
-
-    def process(self, module):
-        self.passes += 1
-        self.convert(module)
 
     def bits(self):
         held = dict(self.named_parameters())

@@ -10,11 +10,11 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from daemon.engines.repacking import Converting  # noqa: E402
 from daemon.engines.rig import Repacking, flip  # noqa: E402
 
 from patchswarm.daemon.engines import relative  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
-from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
 from patchswarm.daemon.engines.sglang import reload  # noqa: E402
 from patchswarm.daemon.engines.worker import _looks_loaded  # noqa: E402
 
@@ -30,25 +30,14 @@ class Experts(torch.nn.Module):
             self.register_parameter(name, torch.nn.Parameter(torch.zeros(shape, dtype=dtype), requires_grad=False))
 
 
-class Engine(torch.nn.Module, Repacker):
+class Engine(Converting):
     def __init__(self, convert, tensors):
-        torch.nn.Module.__init__(self)
-        Repacker.__init__(self)
-        self.convert, self.layers = convert, torch.nn.ModuleList([Experts(), Experts()])
-        self.load_weights(tensors.items())
-        for layer in self.layers:
-            convert(layer)
+        super().__init__(convert, tensors, Experts)
 
     def load_weights(self, weights):
         for name, tensor in weights:
             layer, expert, half, kind = name.split(".")
             getattr(self.layers[int(layer)], kind).data[int(expert), int(half)].copy_(tensor)
-
-    def as_loaded(self, module):
-        return dict(Experts().to("meta").named_parameters()) if isinstance(module, Experts) else {}
-
-    def process(self, module):
-        self.convert(module)
 
     def values(self):
         return [[each.tolist() for each in (*layer.parameters(), layer.gain)] for layer in self.layers]

@@ -7,10 +7,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from daemon.engines.repacking import Converting  # noqa: E402
 from daemon.engines.rig import Repacking, flip  # noqa: E402
 
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
-from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
 
 FP8, ROWS = torch.float8_e4m3fn, 8
 
@@ -23,26 +23,16 @@ class Linear(torch.nn.Module):
             self.register_parameter(name, torch.nn.Parameter(torch.zeros(shape, dtype=dtype), requires_grad=False))
 
 
-class Engine(torch.nn.Module, Repacker):
+class Engine(Converting):
     """One of two ranks. The second holds the last rows of each matrix."""
 
     def __init__(self, convert, tensors, rank=1):
-        torch.nn.Module.__init__(self)
-        Repacker.__init__(self)
-        self.convert, self.rank, self.layers = convert, rank, torch.nn.ModuleList([Linear(), Linear()])
-        self.load_weights(tensors.items())
-        for layer in self.layers:
-            convert(layer)
+        self.rank = rank
+        super().__init__(convert, tensors, Linear)
 
     def load_weights(self, weights):
         for name, tensor in weights:
             self.layers.get_parameter(name).data.copy_(tensor.split(ROWS)[self.rank] if tensor.dim() == 2 else tensor)
-
-    def as_loaded(self, module):
-        return dict(Linear().to("meta").named_parameters()) if isinstance(module, Linear) else {}
-
-    def process(self, module):
-        self.convert(module)
 
     def bits(self):
         return [each.contiguous().view(torch.uint8).tolist() for each in self.parameters()]

@@ -1,5 +1,7 @@
 """What a worker logs when it cannot carry out a command."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
@@ -18,12 +20,9 @@ from patchswarm.daemon.engines.plugin_protocol import Reload
     "kind", [errors.UnavailableError, errors.UnknownVersionError, errors.VersionNotReadyError, errors.NotRunningError]
 )
 async def test_a_delta_that_the_daemon_cannot_give_is_a_reason_and_no_failure(rig, monkeypatch, caplog, kind):
-    def fetch(_):
-        raise kind("the step is not here")
-
     versions = drifting(checkpoint, 2)
     await rig.start(two_ranks(versions), versions)
-    monkeypatch.setattr(worker, "_fetch", fetch)
+    monkeypatch.setattr(worker, "_fetch", Mock(side_effect=kind("the step is not here")))
     plan = await rig.loader.plan(rig.files(1), 0)
     assert (plan.method, plan.reason) == ("full", "the delta is not available: rank 0: the step is not here")
     assert caplog.records == []

@@ -1,5 +1,7 @@
 """Each reloaded tensor has its true cause, and what a forward pass leaves behind is none."""
 
+from unittest.mock import Mock
+
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -57,16 +59,13 @@ def test_sglang_does_not_begin_a_reload_whose_conversion_works_only_once():
 
 
 def test_a_lack_of_memory_is_the_cause_only_while_it_lasts():
-    def fail(_):
-        raise error
-
-    tensors, error = checkpoint(0), MemoryError()
+    tensors = checkpoint(0)
     engine = Engine(rename, tensors)
-    engine.convert = fail
+    engine.convert = Mock(side_effect=MemoryError())
     weights = WeightMap(engine, tensors, engine)
     weights.calibrate(tensors)
     assert causes(weights) == {Cause.STARVED: tensors.keys()}
-    error = RuntimeError("this kernel needs the other ranks")
+    engine.convert.side_effect = RuntimeError("this kernel needs the other ranks")
     assert not weights.probe_again()
     assert causes(weights) == {Cause.UNPROBED: tensors.keys()}
 

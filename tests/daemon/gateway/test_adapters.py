@@ -11,11 +11,8 @@ from support.timing import PATIENCE_S
 
 @pytest.fixture
 async def gateway(open_gateway, node, engine):
-    await node.commit(1)
-    await node.commit(11, stream="poet")
-    running = await open_gateway(engine, adapters={"poet": "poet"})
+    running = await with_adapter(open_gateway, node, engine)
     await running.at(1)
-    await adapter_at(running, 11)
     return running
 
 
@@ -23,6 +20,14 @@ def adapter_at(gateway, version):
     return gateway.until(
         lambda s: s.streams[1].applied and s.streams[1].applied.version == version and s.state == "idle"
     )
+
+
+async def with_adapter(open_gateway, node, engine):
+    await node.commit(1)
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(engine, adapters={"poet": "poet"})
+    await adapter_at(gateway, 11)
+    return gateway
 
 
 async def test_an_adapter_is_loaded_under_its_name_and_replaced(gateway, node, engine):
@@ -45,10 +50,7 @@ async def test_requests_for_the_adapter_name_its_versions_others_the_models(gate
 
 async def test_an_adapter_that_an_earlier_gateway_loaded_is_replaced(open_gateway, node, engine):
     engine.adapters["poet"] = "/from/before"
-    await node.commit(1)
-    await node.commit(11, stream="poet")
-    gateway = await open_gateway(engine, adapters={"poet": "poet"})
-    await adapter_at(gateway, 11)
+    await with_adapter(open_gateway, node, engine)
     assert engine.adapters == {"poet": str(node.slots / "poet" / "v11")}
 
 
@@ -67,10 +69,7 @@ async def test_a_failed_adapter_leaves_the_model_serving(gateway, node, engine):
 
 
 async def test_lora_path_names_the_adapter_on_sglangs_own_route(open_gateway, node, sglang):
-    await node.commit(1)
-    await node.commit(11, stream="poet")
-    gateway = await open_gateway(sglang, adapters={"poet": "poet"})
-    await adapter_at(gateway, 11)
+    gateway = await with_adapter(open_gateway, node, sglang)
     answer = (await gateway.generate(lora_path="poet")).json()
     assert answer["meta_info"]["weight_version_end"] == 11
     assert set(answer["output_ids"]) == {11}
@@ -86,10 +85,7 @@ async def test_a_gateway_for_adapters_alone_notices_a_restart(open_gateway, node
 
 
 async def test_a_header_or_a_form_that_names_the_adapter_selects_its_stream(open_gateway, node, vllm):
-    await node.commit(1)
-    await node.commit(11, stream="poet")
-    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
-    await adapter_at(gateway, 11)
+    gateway = await with_adapter(open_gateway, node, vllm)
     header = {"X-Amzn-SageMaker-Adapter-Identifier": "poet"}
     assert (await gateway.ask("/invocations", {"model": "model"}, headers=header)).json()["weight_version"] == "11"
     assert (await gateway.ask("/v1/completions", {"model": "model"}, headers=header)).json()["weight_version"] == "1"
@@ -101,10 +97,7 @@ async def test_a_header_or_a_form_that_names_the_adapter_selects_its_stream(open
 
 
 async def test_vllm_is_not_given_an_adapter_whose_names_it_would_skip(open_gateway, node, vllm):
-    await node.commit(1)
-    await node.commit(11, stream="poet")
-    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
-    await adapter_at(gateway, 11)
+    gateway = await with_adapter(open_gateway, node, vllm)
     name = "base_model.model.model.layers.0.q_proj.lora_A.weight"
     for version, prefix in enumerate(["_orig_mod.", "module.", "base_model.model.", ""], start=12):
         (folder := node.slots / "poet" / f"v{version}").mkdir()
@@ -168,10 +161,7 @@ async def test_an_adapter_that_waits_for_a_long_request_delays_no_other_stream(t
 
 @simulated
 async def test_an_adapters_retry_leaves_the_embeddings_of_a_running_request(open_gateway, node, vllm):
-    await node.commit(1)
-    await node.commit(11, stream="poet")
-    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
-    await adapter_at(gateway, 11)
+    gateway = await with_adapter(open_gateway, node, vllm)
     await vllm.allow(0)
     image = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:,"}}]}]
     request = asyncio.create_task(gateway.generate("/v1/completions", model="model", messages=image))

@@ -6,6 +6,7 @@ The daemons and the plugin's workers are real.
 import asyncio
 import contextlib
 import os
+from unittest.mock import Mock
 
 import pytest
 from daemon.single import EACH_STEP
@@ -280,12 +281,9 @@ async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_su
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("restart", [False, True])
 async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(vllm, monkeypatch, restart):
-    def full(*_):
-        raise NoSpaceError("the disk is full")
-
     async with fleet_of(vllm, **EACH_STEP) as fleet:
         await follow_by_deltas(fleet)
-        monkeypatch.setattr(VersionBuilder, "rebuild", full)
+        monkeypatch.setattr(VersionBuilder, "rebuild", Mock(side_effect=NoSpaceError("the disk is full")))
         async with commits_held(monkeypatch):
             with losing_chunks():
                 await fleet.publish(3)

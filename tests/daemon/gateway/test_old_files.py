@@ -2,6 +2,7 @@
 
 import contextlib
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -63,9 +64,7 @@ async def test_a_failed_catch_up_is_followed_by_a_load_of_the_current_version(id
 
 
 async def test_a_refused_catch_up_is_followed_by_a_load_of_the_current_version(idle, monkeypatch):
-    async def refuse(*_arguments, **_options):
-        raise VersionRefusedError("--update delta is not possible")
-
+    refuse = AsyncMock(side_effect=VersionRefusedError("--update delta is not possible"))
     await idle.miss(2)
     monkeypatch.setattr(Loader, "plan_without_files", refuse)
     await idle.start()

@@ -6,6 +6,7 @@ import itertools
 import json
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -289,10 +290,7 @@ async def test_a_mismatch_counts_although_another_rank_fails_first(fleet, monkey
 
 
 async def test_an_engine_that_follows_by_absolute_deltas_is_verified_against_the_files(fleet, monkeypatch):
-    def refuse(*_):
-        raise LoadInFullError("the patch has several bands")
-
-    monkeypatch.setattr(RelativeSteps, "make", refuse)
+    monkeypatch.setattr(RelativeSteps, "make", Mock(side_effect=LoadInFullError("the patch has several bands")))
     assert (report := await fleet.step(2)).method == "delta"
     assert not report.relative
     monkeypatch.delattr(Loader, "compare_sums")  # the next delta would end such a pass

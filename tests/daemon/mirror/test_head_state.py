@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock
 
 import pytest
 from daemon.mirror.mirrored import STREAM, has_problem, mirrored_up_to, published, session
@@ -179,9 +180,6 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
     def objects():
         return sorted(path for path in heads.place.folder.glob("pins/*/*") if "#" not in path.name)
 
-    async def not_retained(*_):
-        raise UnknownVersionError("no longer retained")
-
     async with heads.running() as head:
         history = head.node.service.history
         await history.pin(STREAM, await published(head, root, 0))
@@ -194,7 +192,7 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
         for path in (kept[0], *heads.place.folder.glob("state/*/*")):
             path.unlink(missing_ok=True)
         await until(lambda: objects() == kept and any(heads.place.folder.glob("state/*/" + "?" * 33)))
-    monkeypatch.setattr(CheckoutBuilder, "build", not_retained)
+    monkeypatch.setattr(CheckoutBuilder, "build", AsyncMock(side_effect=UnknownVersionError("no longer retained")))
     async with heads.restore().running() as head:
         history, intact = head.node.service.history, kept[0].read_bytes()
         await head.committed(STREAM, 2)
@@ -235,11 +233,7 @@ async def test_a_lost_state_costs_no_pin_and_revives_no_token_silently(heads, ro
         await until(lambda: has_problem(head, "may be valid again") and has_problem(head, "without a key"))
         (pin,) = mirror.of(STREAM)
         assert read_tree((await mirror.download(pin, root / "copy", 1)).files) == read_tree(root / "trainer" / "0")
-
-        async def full(*_, **__):
-            raise BucketError("no space left on device")
-
-        monkeypatch.setattr(Bucket, "put", full)
+        monkeypatch.setattr(Bucket, "put", AsyncMock(side_effect=BucketError("no space left on device")))
         await mirror.remove(pin)
         await until(lambda: list(stray.parent.iterdir()) == [stray])
 

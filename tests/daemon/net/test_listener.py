@@ -112,15 +112,6 @@ async def test_garbage_is_disconnected_and_does_no_harm(port, tmp_path, said):
 
 
 @pytest.mark.virtual_clock
-async def test_a_silent_client_is_disconnected(port, tmp_path):
-    reader, writer = await port.dial()
-    with takes(module.FIRST_BYTES_S):
-        assert await closed(reader)
-    writer.close()
-    assert await works(port, tmp_path)
-
-
-@pytest.mark.virtual_clock
 async def test_an_endless_preamble_is_disconnected(port):
     reader, writer = await port.dial()
     writer.write(encode_preamble(LANE, KEY)[:20])
@@ -131,9 +122,10 @@ async def test_an_endless_preamble_is_disconnected(port):
 
 
 @pytest.mark.virtual_clock
-async def test_an_endless_handshake_is_disconnected(port, tmp_path):
+@pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01\x02\x00\x01"], ids=["silence", "endless handshake"])
+async def test_a_stalled_client_is_disconnected(port, tmp_path, sent):
     reader, writer = await port.dial()
-    writer.write(b"\x16\x03\x01\x02\x00\x01")
+    writer.write(sent)
     with takes(module.FIRST_BYTES_S):
         assert await closed(reader)
     writer.close()

@@ -9,6 +9,7 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -427,11 +428,7 @@ def test_a_message_out_of_turn_is_refused(head, message):
 
 def test_an_invite_is_spent_before_the_certificate_exists(head, monkeypatch):
     asking = Asking(head)
-
-    def crash(*_args, **_options):
-        raise SystemError("the power goes out")
-
-    monkeypatch.setattr(ca, "issue", crash)
+    monkeypatch.setattr(ca, "issue", Mock(side_effect=SystemError("the power goes out")))
     with pytest.raises(SystemError):
         asking.answer(asking.request())
     assert uses_left(head) == [0]

@@ -99,17 +99,12 @@ async def test_a_client_with_another_alpn_protocol_is_refused(head, protocols):
     assert await verdict(head, context) == tls.Refused("unsupported ALPN protocol")
 
 
-async def test_a_certificate_of_another_cluster_does_not_pass(head, tmp_path):
+@pytest.mark.parametrize("role", ["member", "joiner"])
+async def test_a_certificate_of_another_cluster_does_not_pass(head, tmp_path, role):
     foreign = make_head(tmp_path / "foreign")
     context = tls.joiner_context(None)  # trusts any server
-    context.set_alpn_protocols([tls.ALPN])
-    context.load_cert_chain(foreign.home.keys / "node.crt", foreign.home.keys / "node.key")
-    assert await verdict(head, context) is None
-
-
-async def test_a_foreign_certificate_does_not_pass_as_a_joiner_either(head, tmp_path):
-    foreign = make_head(tmp_path / "foreign")
-    context = tls.joiner_context(None)
+    if role == "member":
+        context.set_alpn_protocols([tls.ALPN])
     context.load_cert_chain(foreign.home.keys / "node.crt", foreign.home.keys / "node.key")
     assert await verdict(head, context) is None
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import shutil
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -42,14 +42,11 @@ async def serves(rig, version, files):
 
 
 async def test_failed_publishes_cost_no_version(rig, monkeypatch):
-    def still_written(_):
-        raise StorageError("the checkpoint has changed")
-
     async with rig.running() as head:
         await step(rig)
         files, openings = await step(rig), head.driver.swarm.gossip.openings
         with monkeypatch.context() as patch:
-            patch.setattr(PatchEncoder, "run", still_written)
+            patch.setattr(PatchEncoder, "run", Mock(side_effect=StorageError("the checkpoint has changed")))
             for _ in range(2):
                 with pytest.raises(StorageError, match="has changed"):
                     await step(rig)

@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import threading
+from unittest.mock import Mock
 
 import pytest
 from daemon.single import EACH_STEP, each_step, head_of, member_of
@@ -249,12 +250,8 @@ async def test_a_commit_that_fails_leaves_no_version_not_even_after_a_restart(ro
         await publish(head, root, 0)
         await head.settled(STREAM)
         before = set(head.store.names())
-
-        def failing(*_arguments, **_options):
-            raise error
-
         with monkeypatch.context() as patch:
-            patch.setattr(StreamSlots, "commit_building", failing)
+            patch.setattr(StreamSlots, "commit_building", Mock(side_effect=error))
             with pytest.raises(type(error)):
                 await publish(head, root, 1)
         await until(lambda: set(head.store.names()) == before)

@@ -1,6 +1,7 @@
 """Patches applied while they are still arriving are verified and committed, or rolled back if abandoned."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from daemon.single import each_step
@@ -75,12 +76,8 @@ async def test_a_first_version_is_applied_during_encoding(head, member, root, al
 
 async def test_an_abandoned_publish_is_rolled_back(head, member, root, almost, monkeypatch):
     await ready(head, member, root, almost)
-
-    def no_room(*_arguments, **_options):
-        raise NoSpaceError("no room for the signature")
-
     with monkeypatch.context() as patched:
-        patched.setattr(VersionEncoder, "_describe", no_room)
+        patched.setattr(VersionEncoder, "_describe", Mock(side_effect=NoSpaceError("no room for the signature")))
         publishing = asyncio.create_task(head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1))))
         await applied(member)
         almost.set()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from functools import partial
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -199,12 +200,9 @@ async def test_a_wrong_block_that_a_peer_has_met_is_not_forgotten_in_a_restart(p
 
 
 async def test_a_doubt_that_a_full_disk_kept_out_of_the_catalog_outlasts_a_restart(pair_of):
-    def full(*_):
-        raise NoSpaceError("the disk is full")
-
     pair = await pair_of()
     await pair.read(pair.version)
-    pair.host.catalog.put = full
+    pair.host.catalog.put = Mock(side_effect=NoSpaceError("the disk is full"))
     pair.flip(1)
     await pair.service.verify(STREAM, repair=True)
     await pair.restart()

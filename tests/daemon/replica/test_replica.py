@@ -248,32 +248,22 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
 @pytest.mark.virtual_clock
 async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, root, monkeypatch):
     await head.publish_step(0)
-    failures = []
-
-    def failing(*_arguments, **_options):
-        failures.append(1)
-        raise CatalogError("the catalog cannot be used: disk I/O error")
-
+    failing = Mock(side_effect=CatalogError("the catalog cannot be used: disk I/O error"))
     with monkeypatch.context() as patch:
         patch.setattr(Leases, "expire", failing)
         patch.setattr("patchswarm.daemon.replica.upkeep.retention.delete_chunks", failing)
         await asyncio.sleep(maintenance.RETENTION_S + 1)
-    assert len(failures) > 3
+    assert failing.call_count > 3
     made = await head.publish_step(1)
     assert made.slot.version == 2
 
 
 async def test_chunks_that_cannot_be_deleted_do_not_end_the_daemon(head, root, monkeypatch):
-    tried = []
-
-    def failing(name):
-        tried.append(name)
-        raise PermissionError("read-only file system")
-
+    failing = Mock(side_effect=PermissionError("read-only file system"))
     with monkeypatch.context() as patch:
         patch.setattr(head.store, "remove", failing)
         head.node._take(Dropped(bytes(16), (bytes(32),)))
-        await until(lambda: tried)
+        await until(lambda: failing.called)
     assert (await head.publish_step(0)).slot.version == 1
 
 

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from daemon.replica.hosts import left_behind
-from daemon.single import EACH_STEP, Single, head_of, member_of
+from daemon.single import EACH_STEP, head_of, member_of
 from support.timing import MS, until
 
 from patchswarm.daemon.net.driver import SwarmDriver
@@ -49,22 +49,20 @@ async def test_an_up_to_date_member_deletes_orphans_and_keeps_complete_patches(h
         assert all(again.store.has(name) for each in patch for name, _ in (*each.meta, *each.chunks.values()))
 
 
-async def test_a_node_that_knows_of_no_stream_yet_keeps_what_it_has_for_a_while(root, monkeypatch):
-    async with head_of(root) as head:
-        home, config = head.home, head.config
-    orphans = left_behind(home)
-    async with Single(home, config).running() as again:
+async def test_a_node_that_knows_of_no_stream_yet_keeps_what_it_has_for_a_while(head, monkeypatch):
+    await head.stop()
+    orphans = left_behind(head.home)
+    async with head.again() as again:
         await again.node._chores._retention.sweep()
         assert orphans <= set(again.store.names())
         monkeypatch.setattr(retention, "SWEEP_S", 0.0)
         await until(lambda: not orphans & set(again.store.names()))
 
 
-async def test_a_full_disk_sweeps_at_once(root):
-    async with head_of(root) as head:
-        home, config = head.home, head.config
-    orphans = left_behind(home)
-    async with Single(home, config).running() as again:
+async def test_a_full_disk_sweeps_at_once(head):
+    await head.stop()
+    orphans = left_behind(head.home)
+    async with head.again() as again:
         await again.node._chores._retention.sweep(at_once=True)
         assert not orphans & set(again.store.names())
 

@@ -148,13 +148,9 @@ async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypa
     head, host, history = fleet.head, fleet.host, fleet.head.node.service.history
     if trainer == "gone":
         await fleet.trainer.stop()
-
-    def full_disk(_):
-        raise NoSpaceError("full")
-
     stored = set(head.store.names())
     with monkeypatch.context() as patched:
-        patched.setattr(head.store, "sync", full_disk)
+        patched.setattr(head.store, "sync", Mock(side_effect=NoSpaceError("full")))
         with pytest.raises(NoSpaceError):
             await history.rollback("s", 2, "")
     assert set(head.store.names()) == stored

@@ -41,6 +41,12 @@ def listed(delta):
     }
 
 
+@pytest.fixture
+async def fleet():
+    async with fleet_of() as running:
+        yield running
+
+
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
@@ -85,30 +91,29 @@ async def test_a_waiting_readers_delta_is_made_before_the_commit_and_offered_aft
         assert ((await waiting).version, len(made)) == (2, 1)
 
 
-async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock(monkeypatch):
-    async with fleet_of() as fleet:
-        go, finish, decoded = asyncio.Event(), VersionEncoder._finish, []
-        decode = relative_steps.decode_steps
+async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock(monkeypatch, fleet):
+    go, finish, decoded = asyncio.Event(), VersionEncoder._finish, []
+    decode = relative_steps.decode_steps
 
-        async def held(*given, **options):
-            await go.wait()
-            return await finish(*given, **options)
+    async def held(*given, **options):
+        await go.wait()
+        return await finish(*given, **options)
 
-        monkeypatch.setattr(VersionEncoder, "_finish", held)
-        monkeypatch.setattr("patchswarm.daemon.service.delta_cache.EARLY_BYTES", 1)
-        monkeypatch.setattr(relative_steps, "decode_steps", lambda c, *rest: decoded.append(c) or decode(c, *rest))
-        async with fleet.replica.building_lock:
-            waiting = asyncio.create_task(fleet.client.next_delta(STREAM, 1, 60, relative=True))
-            publishing = asyncio.create_task(fleet.step())
-            await until(lambda: decoded)
-            assert not waiting.done()
-            go.set()
-            await publishing
-            ready = await waiting
-            assert (ready.version, ready.relative, ready.changed_files) == (2, True, ["config.json"])
-            check(fleet, await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
-        assert len(decoded) == len(set(map(bytes, decoded)))
-        assert await fleet.client.next_delta(STREAM, 2, 0.01, relative=True) is None
+    monkeypatch.setattr(VersionEncoder, "_finish", held)
+    monkeypatch.setattr("patchswarm.daemon.service.delta_cache.EARLY_BYTES", 1)
+    monkeypatch.setattr(relative_steps, "decode_steps", lambda c, *rest: decoded.append(c) or decode(c, *rest))
+    async with fleet.replica.building_lock:
+        waiting = asyncio.create_task(fleet.client.next_delta(STREAM, 1, 60, relative=True))
+        publishing = asyncio.create_task(fleet.step())
+        await until(lambda: decoded)
+        assert not waiting.done()
+        go.set()
+        await publishing
+        ready = await waiting
+        assert (ready.version, ready.relative, ready.changed_files) == (2, True, ["config.json"])
+        check(fleet, await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
+    assert len(decoded) == len(set(map(bytes, decoded)))
+    assert await fleet.client.next_delta(STREAM, 2, 0.01, relative=True) is None
 
 
 async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
@@ -126,72 +131,67 @@ async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
                 await ask
 
 
-async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypatch):
-    async with fleet_of() as fleet:
-        await fleet.step()
-        with monkeypatch.context() as patched:
-            patched.setattr(relative_steps, "decode_steps", lambda *_, **__: ())
-            with pytest.raises(LoadInFullError, match="no patch changes the tensor"):
-                await fleet.client.delta(STREAM, 1, relative=True)
-        monkeypatch.setattr(fleet.host.node.driver.view, "complete_among", lambda _: [])
-        with pytest.raises(LoadInFullError, match="are not stored here"):
+async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypatch, fleet):
+    await fleet.step()
+    with monkeypatch.context() as patched:
+        patched.setattr(relative_steps, "decode_steps", lambda *_, **__: ())
+        with pytest.raises(LoadInFullError, match="no patch changes the tensor"):
             await fleet.client.delta(STREAM, 1, relative=True)
-
-
-async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_those_are_full_too(monkeypatch):
-    async with fleet_of() as fleet:
-        for _ in range(2):
-            await fleet.step()
-        fleet.replica.steps.budget = relative_steps.DeltaBudget(0)
-        full = {fleet.replica.store.root.parent}
-        disks = SimpleNamespace(disk_usage=lambda folder: SimpleNamespace(free=0 if folder in full else 1 << 40))
-        monkeypatch.setattr("patchswarm.storage.patch.delta_buffer.shutil", disks)
-        check(fleet, await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
-        full.add(fleet.replica.slots.directory)
-        with pytest.raises(LoadInFullError, match="free space"):
-            await fleet.client.delta(STREAM, 2, 3, relative=True)
-        assert "free space" in (await fleet.client.status(STREAM)).last_error.detail
-        async with fleet.client.lease(STREAM):
-            reason = (await fleet.client.status(STREAM)).files.rebuild_reason
-        assert re.match(r"a lease by .+, after the relative delta to version 3 fits neither", reason)
-
-
-async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch):
-    async with fleet_of() as fleet:
-        await fleet.step()
-        await fleet.step()
-        await fleet.client.delta(STREAM, 1, 2, relative=True)
-        monkeypatch.setattr(VersionBuilder, "_matches", lambda *_: False)
-        rebuilding = asyncio.create_task(fleet.host.node.service.lease(STREAM, 3, 60))
-        await until(lambda: fleet.replica.slots.doubts.all)
-        rebuilding.cancel()
-        with pytest.raises(LoadInFullError, match="weights of version 2 from this host may be wrong"):
-            await fleet.client.delta(STREAM, 2, 3, relative=True)
-        with pytest.raises(LoadInFullError):
-            await fleet.client.delta(STREAM, 1, 2, relative=True)
-
-
-async def test_a_bypassed_pending_step_is_no_reason_for_doubt():
-    async with fleet_of() as fleet:
-        await fleet.step()
+    monkeypatch.setattr(fleet.host.node.driver.view, "complete_among", lambda _: [])
+    with pytest.raises(LoadInFullError, match="are not stored here"):
         await fleet.client.delta(STREAM, 1, relative=True)
-        deltas, slot = fleet.replica.deltas, fleet.replica.newest()
-        deltas.resume(fleet.replica.pending.steps)
-        deltas.doubt_bypassed(slot)
-        assert not fleet.replica.slots.doubts.all
 
 
-async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps():
-    async with fleet_of() as fleet:
-        for start in (1, 2):
-            waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=PATIENCE_S))
-            await fleet.step()
-            check(fleet, await waiting, start, start + 1)
-        for _ in range(4):
-            await fleet.step()
-        check(fleet, await fleet.client.delta(STREAM, 4, 5), 4, 5)
-        check(fleet, await fleet.client.delta(STREAM, 5), 5, 7)
-        assert not fleet.replica.slots.doubts.all
+async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_those_are_full_too(monkeypatch, fleet):
+    for _ in range(2):
+        await fleet.step()
+    fleet.replica.steps.budget = relative_steps.DeltaBudget(0)
+    full = {fleet.replica.store.root.parent}
+    disks = SimpleNamespace(disk_usage=lambda folder: SimpleNamespace(free=0 if folder in full else 1 << 40))
+    monkeypatch.setattr("patchswarm.storage.patch.delta_buffer.shutil", disks)
+    check(fleet, await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
+    full.add(fleet.replica.slots.directory)
+    with pytest.raises(LoadInFullError, match="free space"):
+        await fleet.client.delta(STREAM, 2, 3, relative=True)
+    assert "free space" in (await fleet.client.status(STREAM)).last_error.detail
+    async with fleet.client.lease(STREAM):
+        reason = (await fleet.client.status(STREAM)).files.rebuild_reason
+    assert re.match(r"a lease by .+, after the relative delta to version 3 fits neither", reason)
+
+
+async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch, fleet):
+    await fleet.step()
+    await fleet.step()
+    await fleet.client.delta(STREAM, 1, 2, relative=True)
+    monkeypatch.setattr(VersionBuilder, "_matches", lambda *_: False)
+    rebuilding = asyncio.create_task(fleet.host.node.service.lease(STREAM, 3, 60))
+    await until(lambda: fleet.replica.slots.doubts.all)
+    rebuilding.cancel()
+    with pytest.raises(LoadInFullError, match="weights of version 2 from this host may be wrong"):
+        await fleet.client.delta(STREAM, 2, 3, relative=True)
+    with pytest.raises(LoadInFullError):
+        await fleet.client.delta(STREAM, 1, 2, relative=True)
+
+
+async def test_a_bypassed_pending_step_is_no_reason_for_doubt(fleet):
+    await fleet.step()
+    await fleet.client.delta(STREAM, 1, relative=True)
+    deltas, slot = fleet.replica.deltas, fleet.replica.newest()
+    deltas.resume(fleet.replica.pending.steps)
+    deltas.doubt_bypassed(slot)
+    assert not fleet.replica.slots.doubts.all
+
+
+async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps(fleet):
+    for start in (1, 2):
+        waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=PATIENCE_S))
+        await fleet.step()
+        check(fleet, await waiting, start, start + 1)
+    for _ in range(4):
+        await fleet.step()
+    check(fleet, await fleet.client.delta(STREAM, 4, 5), 4, 5)
+    check(fleet, await fleet.client.delta(STREAM, 5), 5, 7)
+    assert not fleet.replica.slots.doubts.all
 
 
 @pytest.mark.parametrize(
@@ -206,15 +206,14 @@ def test_an_older_daemon_is_named_as_the_cause(answer):
         raise answer
 
 
-async def test_both_deltas_between_two_versions_have_their_own_etag():
-    async with fleet_of() as fleet:
-        await fleet.step()
-        tags = set()
-        for relative in (True, False):
-            async with fleet.client._connection.exchange(calls.delta(STREAM, 1, 2, relative=relative)) as response:
-                assert (b"patchswarm relative delta 1" in await response.read()) == relative
-                tags.add(response.headers["ETag"])
-        assert len(tags) == 2
+async def test_both_deltas_between_two_versions_have_their_own_etag(fleet):
+    await fleet.step()
+    tags = set()
+    for relative in (True, False):
+        async with fleet.client._connection.exchange(calls.delta(STREAM, 1, 2, relative=relative)) as response:
+            assert (b"patchswarm relative delta 1" in await response.read()) == relative
+            tags.add(response.headers["ETag"])
+    assert len(tags) == 2
 
 
 async def mapped(fleet, start):
@@ -226,32 +225,30 @@ async def mapped(fleet, start):
         return delta, os.fstat(opened.descriptor).st_ino, Path(f"/proc/self/fd/{opened.descriptor}").readlink()  # noqa: ASYNC240
 
 
-async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it():
-    async with fleet_of() as fleet:
-        for _ in range(4):
-            await fleet.step()
-        held, first, _ = await mapped(fleet, 1)
-        later = {(await mapped(fleet, start))[1] for start in (2, 3, 4)}
-        assert len(later) == 1
-        assert first not in later
-        check(fleet, held, 1, 2)
-        ready = await fleet.client.next_delta(STREAM, 4, PATIENCE_S, relative=True)
-        assert ready.size_bytes == (await fleet.client.delta(STREAM, 4, relative=True)).size_bytes
+async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it(fleet):
+    for _ in range(4):
+        await fleet.step()
+    held, first, _ = await mapped(fleet, 1)
+    later = {(await mapped(fleet, start))[1] for start in (2, 3, 4)}
+    assert len(later) == 1
+    assert first not in later
+    check(fleet, held, 1, 2)
+    ready = await fleet.client.next_delta(STREAM, 4, PATIENCE_S, relative=True)
+    assert ready.size_bytes == (await fleet.client.delta(STREAM, 4, relative=True)).size_bytes
 
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("lack", ["nothing", "limit", "free memory", "a right guess"])
-async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, lack):
-    async with fleet_of() as fleet:
-        await fleet.step()
-        if lack == "free memory":
-            monkeypatch.setattr(relative_steps, "free_memory_bytes", lambda: 1000)
-        elif lack != "nothing":
-            fleet.replica.steps.budget = relative_steps.DeltaBudget(2000)
-            monkeypatch.setattr(relative_steps, "DECODED_PER_PATCH_BYTE", 5 * (lack == "limit"))
-        delta, _, name = await mapped(fleet, 1)
-        assert name.parent == (Path("/") if lack == "nothing" else fleet.replica.store.root.parent)
-        check(fleet, delta, 1, 2)
+async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, fleet, lack):
+    await fleet.step()
+    if lack == "free memory":
+        monkeypatch.setattr(relative_steps, "free_memory_bytes", lambda: 1000)
+    elif lack != "nothing":
+        fleet.replica.steps.budget = relative_steps.DeltaBudget(2000)
+        monkeypatch.setattr(relative_steps, "DECODED_PER_PATCH_BYTE", 5 * (lack == "limit"))
+    delta, _, name = await mapped(fleet, 1)
+    assert name.parent == (Path("/") if lack == "nothing" else fleet.replica.store.root.parent)
+    check(fleet, delta, 1, 2)
 
 
 async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypatch):
@@ -269,23 +266,22 @@ async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypa
 
 
 @pytest.mark.parametrize("then", ["outgrows its memory", "is cancelled"])
-async def test_a_step_that_was_begun_ahead_stops_in_time(monkeypatch, then):
-    async with fleet_of() as fleet:
-        await fleet.step(2)
-        steps, (start, patch) = fleet.replica.steps, fleet.replica.pending.steps
-        steps.budget = relative_steps.DeltaBudget(2000)
-        with monkeypatch.context() as guess:
-            guess.setattr(steps, "_expected_bytes", lambda _: 0)
-            steps.decode(patch, [])
-        buffer = steps.ahead.begun.log.buffer
-        if then == "is cancelled":
-            with monkeypatch.context() as idle, pytest.raises(StorageError, match="cancelled"):  # noqa: PT012
-                idle.setattr(relative_steps, "decode_steps", None)
-                steps.make(start, [patch], patch, {}, Mock(side_effect=StorageError("cancelled")), fleet.root)
-        monkeypatch.setattr(steps._memory, "take", None)  # memory is not tried again
-        check(fleet, (await mapped(fleet, 2))[0], 2, 3)
-        assert buffer.folder is None
-        assert buffer.used_bytes <= 1000
+async def test_a_step_that_was_begun_ahead_stops_in_time(monkeypatch, fleet, then):
+    await fleet.step(2)
+    steps, (start, patch) = fleet.replica.steps, fleet.replica.pending.steps
+    steps.budget = relative_steps.DeltaBudget(2000)
+    with monkeypatch.context() as guess:
+        guess.setattr(steps, "_expected_bytes", lambda _: 0)
+        steps.decode(patch, [])
+    buffer = steps.ahead.begun.log.buffer
+    if then == "is cancelled":
+        with monkeypatch.context() as idle, pytest.raises(StorageError, match="cancelled"):  # noqa: PT012
+            idle.setattr(relative_steps, "decode_steps", None)
+            steps.make(start, [patch], patch, {}, Mock(side_effect=StorageError("cancelled")), fleet.root)
+    monkeypatch.setattr(steps._memory, "take", None)  # memory is not tried again
+    check(fleet, (await mapped(fleet, 2))[0], 2, 3)
+    assert buffer.folder is None
+    assert buffer.used_bytes <= 1000
 
 
 def delta_memories():
@@ -293,39 +289,35 @@ def delta_memories():
     return set(map(int, re.findall(r" (\d+) +/memfd:patchswarm-delta", Path("/proc/self/maps").read_text())))
 
 
-async def test_only_the_daemons_user_can_reopen_a_deltas_memory():
-    async with fleet_of() as fleet:
-        await fleet.step()
-        async with fleet.host.node.service.open_delta(STREAM, 1, 2, relative=True, mapped=True) as opened:
-            assert os.fstat(opened.descriptor).st_ino in delta_memories()
-            assert os.fstat(opened.descriptor).st_mode & 0o777 == 0o600
+async def test_only_the_daemons_user_can_reopen_a_deltas_memory(fleet):
+    await fleet.step()
+    async with fleet.host.node.service.open_delta(STREAM, 1, 2, relative=True, mapped=True) as opened:
+        assert os.fstat(opened.descriptor).st_ino in delta_memories()
+        assert os.fstat(opened.descriptor).st_mode & 0o777 == 0o600
 
 
-async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch):
-    async with fleet_of() as fleet:
-        await fleet.step()
-        inode = (await mapped(fleet, 1))[1]
-        assert inode in delta_memories()
-        monkeypatch.setattr("patchswarm.daemon.service.delta_cache.IDLE_S", 10 * MS)
-        await fleet.client.next_delta(STREAM, 1, PATIENCE_S, relative=True)
-        await until(lambda: inode not in delta_memories())
+async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch, fleet):
+    await fleet.step()
+    inode = (await mapped(fleet, 1))[1]
+    assert inode in delta_memories()
+    monkeypatch.setattr("patchswarm.daemon.service.delta_cache.IDLE_S", 10 * MS)
+    await fleet.client.next_delta(STREAM, 1, PATIENCE_S, relative=True)
+    await until(lambda: inode not in delta_memories())
 
 
-async def test_the_memory_is_freed_when_its_stream_stops():
-    async with fleet_of() as fleet:
-        await fleet.step()
-        inode, replica = (await mapped(fleet, 1))[1], fleet.replica
-        assert inode in delta_memories()
-        await fleet.host.node.stop_replica(replica.stream)
-        await until(lambda: inode not in delta_memories())
+async def test_the_memory_is_freed_when_its_stream_stops(fleet):
+    await fleet.step()
+    inode, replica = (await mapped(fleet, 1))[1], fleet.replica
+    assert inode in delta_memories()
+    await fleet.host.node.stop_replica(replica.stream)
+    await until(lambda: inode not in delta_memories())
 
 
-async def test_a_stream_that_stops_as_its_first_reader_comes_gives_back_its_share():
-    async with fleet_of() as fleet:
-        replica = fleet.replica
-        fleet.service.deltas.of(replica, relative=True)._note_reader()
-        await fleet.host.node.stop_replica(STREAM)
-        assert not replica.steps.budget.streams
+async def test_a_stream_that_stops_as_its_first_reader_comes_gives_back_its_share(fleet):
+    replica = fleet.replica
+    fleet.service.deltas.of(replica, relative=True)._note_reader()
+    await fleet.host.node.stop_replica(STREAM)
+    assert not replica.steps.budget.streams
 
 
 async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
@@ -345,28 +337,26 @@ async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
         await until(lambda: seen.isdisjoint(delta_memories()))
 
 
-async def test_only_streams_with_readers_share_the_memory():
-    async with fleet_of() as fleet:
-        await fleet.step()
-        for number in 1, 2:
-            await fleet.head.publish("other", fleet.root / f"trainer/{number}")
-        await fleet.client.wait("other", 2, PATIENCE_S)
-        await mapped(fleet, 1)
-        assert fleet.replica.steps.budget.streams == {STREAM}
-        await fleet.client.delta("other", 1, 2, relative=True)
-        assert [len(each.steps.budget.streams) for each in fleet.host.node.replicas.values()] == [2, 2]
-        waiting = asyncio.create_task(fleet.host.node.service.next_delta("other", 2, None, 60, relative=True))
-        await asyncio.sleep(0)
-        await fleet.host.node.stop_replica("other")
-        with pytest.raises(UnknownStreamError, match="no longer follows"):
-            await waiting
-        assert fleet.replica.steps.budget.streams == {STREAM}
+async def test_only_streams_with_readers_share_the_memory(fleet):
+    await fleet.step()
+    for number in 1, 2:
+        await fleet.head.publish("other", fleet.root / f"trainer/{number}")
+    await fleet.client.wait("other", 2, PATIENCE_S)
+    await mapped(fleet, 1)
+    assert fleet.replica.steps.budget.streams == {STREAM}
+    await fleet.client.delta("other", 1, 2, relative=True)
+    assert [len(each.steps.budget.streams) for each in fleet.host.node.replicas.values()] == [2, 2]
+    waiting = asyncio.create_task(fleet.host.node.service.next_delta("other", 2, None, 60, relative=True))
+    await asyncio.sleep(0)
+    await fleet.host.node.stop_replica("other")
+    with pytest.raises(UnknownStreamError, match="no longer follows"):
+        await waiting
+    assert fleet.replica.steps.budget.streams == {STREAM}
 
 
-async def test_a_copy_for_an_earlier_plugin_counts_towards_the_memory_limit():
-    async with fleet_of() as fleet:
-        await fleet.step()
-        steps, layout = fleet.replica.steps, fleet.replica.slots.slots()[0].layout
-        steps.budget = relative_steps.DeltaBudget(1 << 20)
-        copy = await fleet.client.delta(STREAM, 1, 2, relative=True)
-        assert steps._room_bytes(layout) == (1 << 19) - copy.size_bytes
+async def test_a_copy_for_an_earlier_plugin_counts_towards_the_memory_limit(fleet):
+    await fleet.step()
+    steps, layout = fleet.replica.steps, fleet.replica.slots.slots()[0].layout
+    steps.budget = relative_steps.DeltaBudget(1 << 20)
+    copy = await fleet.client.delta(STREAM, 1, 2, relative=True)
+    assert steps._room_bytes(layout) == (1 << 19) - copy.size_bytes

@@ -5,6 +5,7 @@ import fcntl
 import json
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -336,11 +337,8 @@ def test_a_staging_folder_that_cannot_be_used_is_named(head, random):
 
 
 def test_a_full_staging_folder_is_named_and_emptied(publisher, head, staging, random, monkeypatch):
-    def full(*_):
-        raise OSError(errno.ENOSPC, "No space left on device")
-
     with monkeypatch.context() as patch:
-        patch.setattr("os.pwrite", full)
+        patch.setattr("os.pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
         with pytest.raises(StagingError, match=r"No space.*; free"):
             publisher.publish(weights(random, up=(3,)))
     assert head.labels() == []

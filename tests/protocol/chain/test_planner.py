@@ -17,40 +17,44 @@ def skip_to(world, head, start, target, chunks):
     return made
 
 
+@pytest.fixture
+def head(world):
+    made = world.add("head", seeds=())
+    made.say([world.publisher.record()])
+    return made
+
+
+def late_host(world, held):
+    late = world.add("late", "b")
+    late.store |= held.chunks | held.lists
+    late.hold(held.digest)
+    return late
+
+
 @pytest.mark.parametrize("kept", [0, 4], ids=["all", "most"])
-def test_a_step_whose_chunks_were_deleted_everywhere_is_gone_round_though_its_lists_are_offered(world, kept):
-    head = world.add("head", seeds=())
-    head.say([world.publisher.record()])
+def test_a_step_whose_chunks_were_deleted_everywhere_is_gone_round_though_its_lists_are_offered(head, world, kept):
     first, second, third = (world.publish(head) for _ in range(3))
     skip = skip_to(world, head, first, third, chunks=30)
     for name in list(second.chunks)[kept:]:
         del head.store[name]
     head.swarm.downloader.deleted(second.attempt)
-    late = world.add("late", "b")
-    late.store |= first.chunks | first.lists
-    late.hold(first.digest)
+    late = late_host(world, first)
     world.until(lambda: late.has(third) or skip.chunks.keys() <= late.store.keys(), 30, strict=False)
     assert skip.chunks.keys() <= late.store.keys()
 
 
-def test_chunks_that_a_peer_offered_and_has_not_any_more_are_gone_round_too(world):
-    head = world.add("head", seeds=())
-    head.say([world.publisher.record()])
+def test_chunks_that_a_peer_offered_and_has_not_any_more_are_gone_round_too(head, world):
     first, second, third = (world.publish(head) for _ in range(3))
     skip = skip_to(world, head, first, third, chunks=30)
     for name in second.chunks:
         del head.store[name]  # behind the core's back: it goes on to offer them
-    late = world.add("late", "b")
-    late.store |= first.chunks | first.lists
-    late.hold(first.digest)
+    late = late_host(world, first)
     world.until(lambda: skip.chunks.keys() <= late.store.keys(), 30, strict=False)
     assert skip.chunks.keys() <= late.store.keys()
 
 
 @pytest.mark.parametrize(("prefers", "chunks", "takes_steps"), [(False, 18, False), (True, 18, True), (True, 2, False)])
-def test_a_host_that_rebuilds_on_demand_pays_a_little_more_for_steps(world, prefers, chunks, takes_steps):
-    head = world.add("head", seeds=())
-    head.say([world.publisher.record()])
+def test_a_host_that_rebuilds_on_demand_pays_a_little_more_for_steps(head, world, prefers, chunks, takes_steps):
     first, _, third = (world.publish(head) for _ in range(3))
     skip_to(world, head, first, third, chunks=chunks)
     late = world.add("late", "b")
@@ -64,9 +68,7 @@ def test_a_host_that_rebuilds_on_demand_pays_a_little_more_for_steps(world, pref
     assert kinds == {Route.STEP if takes_steps else Route.SKIP}
 
 
-def test_a_cumulative_patch_is_taken_if_the_preferred_steps_do_not_fit(world):
-    head = world.add("head", seeds=())
-    head.say([world.publisher.record()])
+def test_a_cumulative_patch_is_taken_if_the_preferred_steps_do_not_fit(head, world):
     first, _, third = (world.publish(head) for _ in range(3))
     skip = skip_to(world, head, first, third, chunks=18)
     late = world.add("late", "b")
@@ -85,22 +87,16 @@ def test_a_longer_way_within_the_site_is_gone_rather_than_a_shorter_one_across_s
     mate = world.add("mate", "b")
     world.until(lambda: mate.has(third), 30)
     skip = skip_to(world, head, first, third, chunks=18)
-    late = world.add("late", "b")
-    late.store |= first.chunks | first.lists
-    late.hold(first.digest)
+    late = late_host(world, first)
     world.until(lambda: third.digest in late.held, 30)
     assert second.chunks.keys() | third.chunks.keys() <= late.store.keys(), "though the head was met first"
     assert not skip.chunks.keys() <= late.store.keys()
 
 
-def test_a_route_is_handed_over_again_when_its_start_is_back(world):
+def test_a_route_is_handed_over_again_when_its_start_is_back(head, world):
     """A slot was withdrawn and mended: nothing is missing of the way from it, and nothing would come any more."""
-    head = world.add("head", seeds=())
-    head.say([world.publisher.record()])
     first, second = (world.publish(head) for _ in range(2))
-    late = world.add("late", "b")
-    late.store |= first.chunks | first.lists
-    late.hold(first.digest)
+    late = late_host(world, first)
     world.until(lambda: second.digest in late.held, 30)
     late.held, fetch, handed = frozenset(), late.swarm.downloader, []
     for name in first.chunks:

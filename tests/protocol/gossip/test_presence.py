@@ -2,7 +2,6 @@
 
 import msgspec
 import pytest
-from support.protocol.swarm_world import World
 from support.protocol.versions import key_of, node_record, raw
 
 from patchswarm.protocol.gossip.presence import Presence
@@ -72,8 +71,7 @@ def test_stopped_nodes_take_no_place_in_a_large_topology(gossip):
 
 
 @pytest.mark.parametrize("chunks", [1, 40])
-def test_sites_that_crash_after_the_assignment_delay_nobody(chunks):
-    world = World()
+def test_sites_that_crash_after_the_assignment_delay_nobody(world, chunks):
     head, *hosts = world.fleet(b=1, c=1, d=1, e=2)
     world.run(6)
     for host in hosts[:3]:
@@ -84,8 +82,7 @@ def test_sites_that_crash_after_the_assignment_delay_nobody(chunks):
     assert world.until(lambda: world.all_have(version)) < 1.0
 
 
-def test_a_late_host_builds_the_last_whole_version_when_the_next_died_with_its_origin():
-    world = World()
+def test_a_late_host_builds_the_last_whole_version_when_the_next_died_with_its_origin(world):
     head, host = world.fleet(b=1)
     whole = world.publish(head)
     world.until(lambda: host.has(whole))

@@ -22,12 +22,6 @@ from patchswarm.protocol.scheduler.plan_parts import CLAIM_S, MAX_CLAIMS, Origin
 from patchswarm.protocol.scheduler.plans import REFUSED_S, DownloadPlan
 
 
-@pytest.fixture
-def plans():
-    """The plans of all relays of site a."""
-    return {me: plan_of("a", me) for me in RELAYS["a"]}
-
-
 def test_without_an_assignment_any_peer_may_be_asked():
     late = DownloadPlan(None, origin=Origin(frozenset({ORIGIN})))
     late.assign(ALL, frozenset(), 0.0)
@@ -37,8 +31,7 @@ def test_without_an_assignment_any_peer_may_be_asked():
     assert relieve(late, ALL, ALL, 0, 100.0) == []
 
 
-def test_a_thief_first_steals_from_the_backlog_of_its_own_column_at_another_site(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_thief_first_steals_from_the_backlog_of_its_own_column_at_another_site(plan):
     theirs = plan.mine & ~plan.owned
     stolen, claimed = steal(plan, theirs, random.Random(1), 0.0, {})
     assert not claimed
@@ -72,8 +65,7 @@ def test_claimed_chunks_and_the_last_few_of_other_columns_are_not_stolen(plans):
     assert steal(plan, theirs, random.Random(1), CLAIM_S, {}) != (None, False)
 
 
-def test_other_columns_are_not_stolen_from_while_much_is_left_at_the_origin(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_other_columns_are_not_stolen_from_while_much_is_left_at_the_origin(plan):
     plan.progress.last_arrival_s = 0.0
     others = list(iterate(ALL & ~plan.mine))
     assert steal(plan, bits_of(others), random.Random(1), 100.0, {}) == (None, False)
@@ -85,13 +77,11 @@ def test_a_node_that_is_no_relay_steals_nothing():
     assert steal(plan, ALL, random.Random(1), 0.0, {}) == (None, False)
 
 
-def test_a_relay_steals_nothing_while_the_origin_has_its_own_chunks(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_relay_steals_nothing_while_the_origin_has_its_own_chunks(plan):
     assert steal(plan, plan.mine, random.Random(1), 0.0, {}) == (None, False)
 
 
-def test_chunks_that_their_relay_will_soon_have_are_stolen_only_after_a_pause(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_chunks_that_their_relay_will_soon_have_are_stolen_only_after_a_pause(plan):
     last = plan.mine & ~plan.owned
     last &= -last
     plan.progress.last_arrival_s = 10.0
@@ -99,8 +89,7 @@ def test_chunks_that_their_relay_will_soon_have_are_stolen_only_after_a_pause(pl
     assert steal(plan, last, random.Random(1), 10.0 + ENDGAME_S, {})[0] is not None
 
 
-def test_a_thief_picks_the_relay_that_needs_longest_not_the_one_with_most_left(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_thief_picks_the_relay_that_needs_longest_not_the_one_with_most_left(plan):
     plan.progress.last_arrival_s = 10.0
     fast, slow = list(iterate(plan.mine & ~plan.owned)), list(range(COUNT, COUNT + 3))
     plan.imports = {b"fast": ALL, b"slow": bits_of([*slow, *range(COUNT + 3, COUNT + 8)])}
@@ -108,8 +97,7 @@ def test_a_thief_picks_the_relay_that_needs_longest_not_the_one_with_most_left(p
     assert steal(plan, bits_of(fast + slow), random.Random(1), 10.0, {})[0] in slow
 
 
-def test_stolen_chunks_do_not_count_towards_a_slow_relays_rate(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_stolen_chunks_do_not_count_towards_a_slow_relays_rate(plan):
     plan.progress.last_arrival_s = 10.0
     theirs = plan.mine & ~plan.owned
     last = 1 << theirs.bit_length() - 1
@@ -118,8 +106,7 @@ def test_stolen_chunks_do_not_count_towards_a_slow_relays_rate(plans):
     assert steal(plan, last, random.Random(1), 10.0, {OTHER: theirs & -theirs})[0] is not None
 
 
-def test_at_the_origins_site_an_idle_relay_takes_over_from_a_slow_one(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_at_the_origins_site_an_idle_relay_takes_over_from_a_slow_one(plan, plans):
     slow, quick = (plans[relay].mine for relay in RELAYS["a"][1:3])
     left = bits_of(list(iterate(slow))[1:]) | bits_of(list(iterate(quick))[-1:])
     assert relieve(plan, left, 0, left, 0.001) == [], "at this rate it finishes in a moment"
@@ -137,16 +124,14 @@ def test_at_the_origins_site_a_much_slower_relay_is_spared_less(plans, done, is_
     assert bool(relieve(plans[helper], left, 0, left, now_s)) == is_relieved
 
 
-def test_chunks_taken_over_do_not_count_towards_a_relays_rate(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_chunks_taken_over_do_not_count_towards_a_relays_rate(plan, plans):
     slow = plans[RELAYS["a"][1]].mine
     *theirs, last = iterate(slow)
     plan.claim(bits_of(theirs), 10.0, OTHER)
     assert relieve(plan, 1 << last, 0, 1 << last, 2 * ORIGIN_SPARED_S) == [last]
 
 
-def test_a_busy_relay_takes_over_nothing_and_claimed_chunks_are_left_alone(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_busy_relay_takes_over_nothing_and_claimed_chunks_are_left_alone(plan):
     others = ALL & ~plan.mine
     plan.claim(others, 10.0, OTHER)
     for now_s in (0.0, 5.0):
@@ -155,9 +140,8 @@ def test_a_busy_relay_takes_over_nothing_and_claimed_chunks_are_left_alone(plans
     assert relieve(plan, others, others, 0, 20.0), "the claimer did not deliver them"
 
 
-def test_a_chunk_at_its_claim_limit_is_not_taken_over(plans):
+def test_a_chunk_at_its_claim_limit_is_not_taken_over(plan):
     """Its claims would be ignored, so every neighbor would import it."""
-    plan = plans[RELAYS["a"][0]]
     others = ALL & ~plan.mine
     for count in range(1, MAX_CLAIMS + 1):
         plan.claim(others, count * CLAIM_S, OTHER)
@@ -173,8 +157,7 @@ def test_neighbors_share_a_slow_relays_chunks_without_coordination(plans):
     assert max(map(len, parts)) <= math.ceil(left.bit_count() / len(neighbors)) + 1
 
 
-def test_a_relay_as_fast_as_the_others_keeps_its_last_chunks(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_relay_as_fast_as_the_others_keeps_its_last_chunks(plan, plans):
     few = bits_of(list(iterate(plans[RELAYS["a"][1]].mine))[-SPARED_CHUNKS:])
     assert relieve(plan, few, few, 0, WARM_UP_S) == []
 
@@ -188,8 +171,7 @@ def test_a_relay_that_needed_help_takes_over_nothing(plans):
     assert steal(plans[slow], theirs, random.Random(1), WARM_UP_S, {}) == (None, False)
 
 
-def test_a_chunk_that_the_origin_refused_is_not_stolen_again_for_a_while(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_chunk_that_the_origin_refused_is_not_stolen_again_for_a_while(plan):
     theirs = plan.mine & ~plan.owned
     stolen, _ = steal(plan, theirs, random.Random(1), 0.0, {})
     assert stolen is not None
@@ -210,8 +192,7 @@ def test_one_of_two_concurrent_claims_wins(plans):
     assert not two.mine & both
 
 
-def test_only_a_chunk_that_was_taken_over_can_be_released_and_only_once(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_only_a_chunk_that_was_taken_over_can_be_released_and_only_once(plan, plans):
     slow = plans[RELAYS["a"][1]].mine
     assert not plan.release(next(iterate(plan.mine)))
     assert not plan.release(next(iterate(slow))), "it is requested from a neighbor like any other chunk"

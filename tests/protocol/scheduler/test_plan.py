@@ -21,12 +21,6 @@ from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_re
 from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S, PeerState
 
 
-@pytest.fixture
-def plans():
-    """The plans of all relays of site a."""
-    return {me: plan_of("a", me) for me in RELAYS["a"]}
-
-
 def test_every_chunk_is_imported_into_a_site_by_one_relay(plans):
     assert sum(plan.mine for plan in plans.values()) == ALL
     assert all(plan.mine for plan in plans.values())
@@ -37,18 +31,15 @@ def test_every_chunk_is_taken_from_the_origin_by_one_site():
     assert one.owned ^ other.owned == ALL
 
 
-def test_within_its_site_a_node_may_ask_anyone_for_anything(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_within_its_site_a_node_may_ask_anyone_for_anything(plan):
     assert plan.requestable_from(peer_of(RELAYS["a"][1]), "a") & ALL == ALL
 
 
-def test_a_relay_requests_only_its_assigned_chunks_from_other_sites(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_relay_requests_only_its_assigned_chunks_from_other_sites(plan):
     assert plan.requestable_from(peer_of(RELAYS["b"][0]), "a") == plan.mine
 
 
-def test_a_relay_requests_from_the_origin_only_what_its_site_owns(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_relay_requests_from_the_origin_only_what_its_site_owns(plan):
     assert plan.requestable_from(peer_of(ORIGIN), "a") == plan.mine & plan.owned
 
 
@@ -158,8 +149,7 @@ def test_only_the_next_rank_takes_over_from_a_penalized_relay_and_at_once(plans)
     assert not any(plans[me].health.take_failed() for me in others), "it is already penalized"
 
 
-def test_an_undelivered_claim_is_reported_once(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_an_undelivered_claim_is_reported_once(plan):
     mine = plan.mine
     plan.claim(mine, CLAIM_S, OTHER)
     list(plan.take_over_stalled(mine, ALL, CLAIM_S + 0.1))
@@ -184,8 +174,7 @@ def test_a_chunk_that_another_site_offers_is_not_taken_from_the_origin():
     assert waiting & plan.owned == 0
 
 
-def test_a_claim_reserves_a_chunk_until_it_expires(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_claim_reserves_a_chunk_until_it_expires(plan):
     mine = plan.mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
     assert plan.mine == 0
@@ -195,8 +184,7 @@ def test_a_claim_reserves_a_chunk_until_it_expires(plans):
     )
 
 
-def test_a_released_chunk_returns_at_once(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_released_chunk_returns_at_once(plan):
     mine = plan.mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
     plan.claim_released(mine, OTHER, 10.0)
@@ -242,8 +230,7 @@ def test_an_expired_claim_yields_to_a_new_one_whatever_the_ids(plans):
 
 
 @pytest.mark.parametrize(("times", "is_heeded"), [(2 * MAX_CLAIMS, True), (100, False)])
-def test_claims_released_at_once_count_as_a_fraction(plans, times, is_heeded):
-    plan = plans[RELAYS["a"][0]]
+def test_claims_released_at_once_count_as_a_fraction(plan, times, is_heeded):
     for _ in range(times):
         plan.claim(ALL, CLAIM_S, OTHER)
         plan.claim_released(ALL, OTHER, 0.0)
@@ -251,8 +238,7 @@ def test_claims_released_at_once_count_as_a_fraction(plans, times, is_heeded):
     assert (plan.mine == 0) == is_heeded
 
 
-def test_repeated_claims_delay_a_chunk_but_cannot_block_it(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_repeated_claims_delay_a_chunk_but_cannot_block_it(plan):
     mine, now_s = plan.mine, 0.0
     for _ in range(10):
         plan.claim(ALL, now_s + CLAIM_S, OTHER)
@@ -261,8 +247,7 @@ def test_repeated_claims_delay_a_chunk_but_cannot_block_it(plans):
     assert plan.mine & mine == mine
 
 
-def test_a_claim_on_unknown_chunks_is_ignored(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_claim_on_unknown_chunks_is_ignored(plan):
     plan.claim(1 << 500, 100.0, OTHER)
     assert plan.takeovers.claimed_until_s == {}
 
@@ -286,8 +271,7 @@ def test_chunks_are_prefetched_from_the_columns_relays_at_other_sites(plans):
         assert sum(map(bool, to_come)) == 1, "a column has one relay at each site"
 
 
-def test_a_redirected_chunk_is_prefetched_from_its_new_importer(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_redirected_chunk_is_prefetched_from_its_new_importer(plan):
     owner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
     ordinal = next(iterate(plan.prefetchable(owner)))
     plan.redirect(owner, ordinal, OTHER)
@@ -297,8 +281,7 @@ def test_a_redirected_chunk_is_prefetched_from_its_new_importer(plans):
     assert not plan.prefetchable(OTHER)
 
 
-def test_a_chunk_stolen_by_a_remote_relays_neighbor_is_still_prefetched_from_that_relay(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_chunk_stolen_by_a_remote_relays_neighbor_is_still_prefetched_from_that_relay(plan):
     owner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
     ordinal = next(iterate(plan.prefetchable(owner)))
     neighbor = next(node for node in RELAYS["b"] if node != owner)
@@ -307,8 +290,7 @@ def test_a_chunk_stolen_by_a_remote_relays_neighbor_is_still_prefetched_from_tha
     assert not plan.prefetchable(neighbor)
 
 
-def test_a_remote_relay_is_expected_to_get_its_neighbors_chunk_for_a_limited_time(plans):
-    plan = plans[RELAYS["a"][0]]
+def test_a_remote_relay_is_expected_to_get_its_neighbors_chunk_for_a_limited_time(plan):
     partner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
     neighbor = next(node for node in RELAYS["b"] if node != partner)
     few = bits_of(list(iterate(plan.prefetchable(partner)))[:3])

@@ -27,8 +27,7 @@ from patchswarm.protocol.wire.messages import (
 # -- delivering a version ------------------------------------------------------------------------------------
 
 
-def test_a_version_published_on_one_reaches_all():
-    world = World()
+def test_a_version_published_on_one_reaches_all(world):
     head, *_ = world.fleet(a=2, b=3, c=3)
     world.run(5)
     version = world.publish(head, chunks=24)
@@ -37,8 +36,7 @@ def test_a_version_published_on_one_reaches_all():
     assert world.unanswered() == 0
 
 
-def test_no_chunk_is_requested_twice_without_need():
-    world = World()
+def test_no_chunk_is_requested_twice_without_need(world):
     head, *others = world.fleet(a=2, b=3, c=3)
     world.run(5)
     version = world.publish(head, chunks=48)
@@ -48,8 +46,7 @@ def test_no_chunk_is_requested_twice_without_need():
     assert sum(host.swarm.downloader.duplicate_bytes for host in others) == 0
 
 
-def test_each_chunk_crosses_into_a_site_about_once():
-    world = World()
+def test_each_chunk_crosses_into_a_site_about_once(world):
     head, *_ = world.fleet(b=4, c=4)
     world.run(5)
     crossings = dict.fromkeys("bc", 0)
@@ -67,8 +64,7 @@ def test_each_chunk_crosses_into_a_site_about_once():
     assert all(48 <= count <= 52 for count in crossings.values()), crossings
 
 
-def test_peers_fetch_while_the_head_still_encodes():
-    world = World()
+def test_peers_fetch_while_the_head_still_encodes(world):
     head, *others = world.fleet(a=1, b=2)
     world.run(5)
     version = world.draft(head, chunks=16)
@@ -83,8 +79,7 @@ def test_peers_fetch_while_the_head_still_encodes():
     world.until(lambda: world.all_have(version), 10)
 
 
-def test_the_head_leaves_after_one_copy_is_out_and_the_others_finish():
-    world = World()
+def test_the_head_leaves_after_one_copy_is_out_and_the_others_finish(world):
     head, *others = world.fleet(a=1, b=3, c=3)
     world.run(5)
     version = world.publish(head, chunks=40)
@@ -113,8 +108,7 @@ def test_a_download_continues_within_a_second_after_its_relay_stops(seed):
     assert {world.received[late.name, name] for name in version.chunks} == {1}
 
 
-def test_a_late_joiner_gets_everything():
-    world = World()
+def test_a_late_joiner_gets_everything(world):
     head, *_ = world.fleet(a=2, b=2)
     world.run(5)
     versions = [world.publish(head, chunks=6) for _ in range(5)]
@@ -124,8 +118,7 @@ def test_a_late_joiner_gets_everything():
     assert late.held == {version.digest for version in versions}, "from the snapshot through every patch"
 
 
-def test_a_node_that_was_away_catches_up_by_itself():
-    world = World()
+def test_a_node_that_was_away_catches_up_by_itself(world):
     head, away, *_ = world.fleet(a=2, b=2)
     world.run(5)
     first = world.publish(head)
@@ -138,8 +131,7 @@ def test_a_node_that_was_away_catches_up_by_itself():
     assert not any(world.received[away.name, name] > 1 for name in first.chunks), "what it had was not fetched again"
 
 
-def test_a_node_behind_nat_downloads_and_uploads_over_its_outgoing_connections():
-    world = World()
+def test_a_node_behind_nat_downloads_and_uploads_over_its_outgoing_connections(world):
     head = world.add("head", "a", seeds=())
     head.say([world.publisher.record()])
     world.add("nat", "b", dialable=False)
@@ -154,8 +146,7 @@ def test_a_node_behind_nat_downloads_and_uploads_over_its_outgoing_connections()
     world.until(lambda: late.has(version), 60)
 
 
-def test_only_missing_metadata_and_patches_are_fetched():
-    world = World()
+def test_only_missing_metadata_and_patches_are_fetched(world):
     head, follower = world.fleet(a=1)
     world.run(2)
     one = world.publish(head)
@@ -170,8 +161,7 @@ def test_only_missing_metadata_and_patches_are_fetched():
 # -- publish attempts ----------------------------------------------------------------------------------------
 
 
-def test_a_retry_drops_the_earlier_attempt_completely():
-    world = World()
+def test_a_retry_drops_the_earlier_attempt_completely(world):
     head, *others = world.fleet(a=1, b=2)
     world.run(5)
     world.publish(head)
@@ -189,8 +179,7 @@ def test_a_retry_drops_the_earlier_attempt_completely():
         assert host.swarm.downloader.plans.get(failed.attempt) is None
 
 
-def test_a_chunk_that_arrives_after_its_attempt_was_dropped_is_not_kept():
-    world = World()
+def test_a_chunk_that_arrives_after_its_attempt_was_dropped_is_not_kept(world):
     head, follower = world.fleet(b=1)
     head.uplink = 100_000.0
     world.run(5)
@@ -206,9 +195,8 @@ def test_a_chunk_that_arrives_after_its_attempt_was_dropped_is_not_kept():
     assert any(world.received[follower.name, name] for name in failed.chunks), "none arrived late"
 
 
-def test_a_version_whose_record_is_late_survives_the_next_announcement():
+def test_a_version_whose_record_is_late_survives_the_next_announcement(world):
     """The publisher may announce version 2 while the patch record of version 1 is still on its way to a host."""
-    world = World()
     head, follower = world.fleet(a=1)
     world.run(2)
     one = world.draft(head, chunks=8)
@@ -370,8 +358,7 @@ def test_every_request_is_answered_once_while_connections_break_and_everyone_fin
         assert host.swarm.downloader.uploader.idle, host
 
 
-def test_corruption_on_a_data_connection_is_retried_over_tls_without_a_penalty():
-    world = World()
+def test_corruption_on_a_data_connection_is_retried_over_tls_without_a_penalty(world):
     head, follower = world.fleet(b=1)
     head.liar = CorruptDataConnections()
     world.run(5)
@@ -383,8 +370,7 @@ def test_corruption_on_a_data_connection_is_retried_over_tls_without_a_penalty()
     assert {world.received[follower.name, name] for name in version.chunks} == {2}
 
 
-def test_a_peer_that_sends_wrong_bytes_is_penalized_and_others_are_asked():
-    world = World()
+def test_a_peer_that_sends_wrong_bytes_is_penalized_and_others_are_asked(world):
     head, liar, *_ = world.fleet(b=3)
     world.run(5)
     liar.liar = WrongBytes()
@@ -398,8 +384,7 @@ def test_a_peer_that_sends_wrong_bytes_is_penalized_and_others_are_asked():
     assert set(strikes.values()) == {0}
 
 
-def test_a_peer_with_false_offers_is_soon_no_longer_asked():
-    world = World()
+def test_a_peer_with_false_offers_is_soon_no_longer_asked(world):
     head, liar, *_ = world.fleet(b=3)
     world.run(5)
     version = world.draft(head, chunks=40)
@@ -412,8 +397,7 @@ def test_a_peer_with_false_offers_is_soon_no_longer_asked():
     assert world.asked_of[liar.name] - asked_before < 400
 
 
-def test_a_silent_peer_delays_its_chunks_and_nothing_else():
-    world = World()
+def test_a_silent_peer_delays_its_chunks_and_nothing_else(world):
     head, silent, *_ = world.fleet(b=3)
     world.run(5)
     silent.liar = Silence()
@@ -422,8 +406,7 @@ def test_a_silent_peer_delays_its_chunks_and_nothing_else():
     assert took < 20
 
 
-def test_a_member_that_runs_no_daemon_gets_no_chunks_assigned():
-    world = World()
+def test_a_member_that_runs_no_daemon_gets_no_chunks_assigned(world):
     head, mute, *honest = world.fleet(b=4)
     mute.liar = Mute()
     world.run(5)
@@ -432,8 +415,7 @@ def test_a_member_that_runs_no_daemon_gets_no_chunks_assigned():
     assert world.until(lambda: world.all_have(version, honest), 30) < 1.5
 
 
-def test_an_idle_relay_delays_its_site_at_most_three_times():
-    world = World()
+def test_an_idle_relay_delays_its_site_at_most_three_times(world):
     head, lazy, *honest = world.fleet(b=4)
     world.run(5)
     lazy.liar = Lazy()
@@ -446,8 +428,7 @@ def test_an_idle_relay_delays_its_site_at_most_three_times():
     assert took[-1] < 2, took
 
 
-def test_a_false_round_trip_does_not_extend_deadlines():
-    world = World()
+def test_a_false_round_trip_does_not_extend_deadlines(world):
     head, *_ = world.fleet(b=1)
     slow = world.add("slow", "c")
     slow.liar = SlowClock()
@@ -459,8 +440,7 @@ def test_a_false_round_trip_does_not_extend_deadlines():
 
 
 @pytest.mark.parametrize("sites", [{"b": 3}, {"b": 2, "c": 2}])
-def test_a_peer_that_claims_everything_and_imports_nothing_only_causes_delay(sites):
-    world = World()
+def test_a_peer_that_claims_everything_and_imports_nothing_only_causes_delay(world, sites):
     head, liar, *_ = world.fleet(**sites)
     world.run(5)
     version = world.draft(head, chunks=40)
@@ -485,8 +465,7 @@ def test_requested_bytes_stay_within_the_memory_limit():
     assert 100_000 <= most < 100_000 + 40_000  # one chunk more
 
 
-def test_a_peer_that_answers_nothing_for_long_is_disconnected():
-    world = World()
+def test_a_peer_that_answers_nothing_for_long_is_disconnected(world):
     head, follower = world.fleet(a=1)
     world.run(5)
     head.liar = Silence()
@@ -499,8 +478,7 @@ def test_a_peer_that_answers_nothing_for_long_is_disconnected():
 # -- connections ---------------------------------------------------------------------------------------------
 
 
-def test_simultaneous_dials_end_in_one_connection():
-    world = World()
+def test_simultaneous_dials_end_in_one_connection(world):
     head = world.add("head", seeds=())
     other = world.add("other", seeds=())
     world.connect(head, other, "other:1")
@@ -512,8 +490,7 @@ def test_simultaneous_dials_end_in_one_connection():
     assert world.hangups["head"] + world.hangups["other"] <= 4
 
 
-def test_two_nodes_that_list_each_other_as_seeds_keep_one_connection():
-    world = World()
+def test_two_nodes_that_list_each_other_as_seeds_keep_one_connection(world):
     world.add("head", seeds=("other:1",))
     world.add("other", seeds=("head:1",))
     world.run(5)
@@ -523,8 +500,7 @@ def test_two_nodes_that_list_each_other_as_seeds_keep_one_connection():
     assert world.hosts["head"].peers() == {"other"}
 
 
-def test_a_silent_connection_is_closed_within_seconds():
-    world = World()
+def test_a_silent_connection_is_closed_within_seconds(world):
     head, _ = world.fleet(a=1)
     world.run(3)
     (wire,) = head.wires.values()
@@ -533,8 +509,7 @@ def test_a_silent_connection_is_closed_within_seconds():
     assert not wire.open
 
 
-def test_a_connection_that_is_only_slow_stays_open():
-    world = World()
+def test_a_connection_that_is_only_slow_stays_open(world):
     head, other = world.fleet(a=1)
     world.run(3)
     world.delay_s = lambda wire: 2.0  # a stall, of the path or of the host
@@ -543,8 +518,7 @@ def test_a_connection_that_is_only_slow_stays_open():
 
 
 @pytest.mark.extended
-def test_an_idle_fleet_sends_few_messages():
-    world = World()
+def test_an_idle_fleet_sends_few_messages(world):
     hosts = world.fleet(a=7, b=7, c=7)
     world.run(60)
     words = Counter()
@@ -561,16 +535,14 @@ def test_an_idle_fleet_sends_few_messages():
     assert all(len(host.peers()) == peers for host in hosts), "every connection stays open"
 
 
-def test_a_fleet_is_fully_connected_within_seconds():
-    world = World()
+def test_a_fleet_is_fully_connected_within_seconds(world):
     hosts = world.fleet(a=3, b=3, c=3)
     world.run(5)
     names = {host.name for host in hosts}
     assert all(host.peers() == names - {host.name} for host in hosts)
 
 
-def test_nodes_find_each_other_again_after_the_only_seed_was_away():
-    world = World()
+def test_nodes_find_each_other_again_after_the_only_seed_was_away(world):
     head, *others = world.fleet(a=1, b=2)
     world.run(5)
     for host in others:
@@ -584,8 +556,7 @@ def test_nodes_find_each_other_again_after_the_only_seed_was_away():
     world.until(lambda: all(len(host.peers()) == 3 for host in world.hosts.values()), 40)
 
 
-def test_a_restarted_node_takes_its_old_place_at_once():
-    world = World()
+def test_a_restarted_node_takes_its_old_place_at_once(world):
     head, other = world.fleet(a=1)
     world.run(3)
     other.alive = False  # killed: its peers do not notice
@@ -596,8 +567,7 @@ def test_a_restarted_node_takes_its_old_place_at_once():
     assert sum(peer.node == other.node for peer in head.swarm.connected()) == 1
 
 
-def test_an_older_incarnation_is_refused_and_sent_the_newer_record():
-    world = World()
+def test_an_older_incarnation_is_refused_and_sent_the_newer_record(world):
     _, other = world.fleet(a=1)
     world.run(3)
     other.serial = -1
@@ -628,8 +598,7 @@ def test_an_older_incarnation_is_refused_and_sent_the_newer_record():
         Have(bytes(16), ((2**31, 2**31 + 5000),)),
     ],
 )
-def test_a_protocol_violation_closes_the_senders_connection(message):
-    world = World()
+def test_a_protocol_violation_closes_the_senders_connection(world, message):
     _, other = world.fleet(a=1)
     world.run(3)
     (wire,) = other.wires.values()
@@ -644,8 +613,7 @@ def test_a_protocol_violation_closes_the_senders_connection(message):
         assert [(who, whom) for who, whom, _ in world.offences] == [("head", other.name)]
 
 
-def test_a_requester_is_told_busy_when_four_copies_are_under_way_and_gets_it_later():
-    world = World()
+def test_a_requester_is_told_busy_when_four_copies_are_under_way_and_gets_it_later(world):
     head = world.add("head", seeds=(), uplink=100_000.0)
     head.say([world.publisher.record()])
     for number in range(8):
@@ -656,9 +624,8 @@ def test_a_requester_is_told_busy_when_four_copies_are_under_way_and_gets_it_lat
     assert digest(next(iter(version.chunks.values()))) in version.chunks
 
 
-def test_chunks_that_a_busy_neighbor_rejected_are_retried_together_after_a_delay(monkeypatch):
+def test_chunks_that_a_busy_neighbor_rejected_are_retried_together_after_a_delay(world, monkeypatch):
     """Another peer may offer them meanwhile, and a full scan after every reject would mostly find nothing."""
-    world = World()
     head = world.add("head", seeds=(), uplink=100_000.0)
     head.say([world.publisher.record()])
     for number in range(8):
@@ -681,8 +648,7 @@ def test_chunks_that_a_busy_neighbor_rejected_are_retried_together_after_a_delay
     assert refused > 16
 
 
-def test_a_neighbor_that_is_always_busy_is_waited_for_only_a_limited_time():
-    world = World()
+def test_a_neighbor_that_is_always_busy_is_waited_for_only_a_limited_time(world):
     head, liar, *honest = world.fleet(b=3)
     world.run(5)
     first = world.publish(head, chunks=24)
@@ -696,8 +662,7 @@ def test_a_neighbor_that_is_always_busy_is_waited_for_only_a_limited_time():
     assert world.until(lambda: world.all_have(version, honest), 30) < REFUSING_S + 5
 
 
-def test_a_peer_that_ignores_the_request_for_tls_is_penalized_for_corrupt_data():
-    world = World()
+def test_a_peer_that_ignores_the_request_for_tls_is_penalized_for_corrupt_data(world):
     head, liar, *honest = world.fleet(b=3)
     world.run(5)
     version = world.draft(head, chunks=40)
@@ -712,8 +677,7 @@ def test_a_peer_that_ignores_the_request_for_tls_is_penalized_for_corrupt_data()
     assert any(peer.strikes for host in honest for peer in host.swarm.connected() if peer.node == liar.node)
 
 
-def test_a_head_recovers_the_chunks_it_has_lost():
-    world = World()
+def test_a_head_recovers_the_chunks_it_has_lost(world):
     head, *_ = world.fleet(a=2, b=2)
     world.run(5)
     version = world.publish(head, chunks=12)
@@ -748,8 +712,7 @@ def test_a_node_that_wants_only_metadata_retries_after_a_reject(monkeypatch):
     world.until(lambda: all(version.lists.keys() <= host.store.keys() for host in hosts), 60)
 
 
-def test_the_metadata_of_a_failed_publish_stays_until_all_records_are_here():
-    world = World()
+def test_the_metadata_of_a_failed_publish_stays_until_all_records_are_here(world):
     (head,) = world.fleet()
     one = world.draft(head)
     head.say(one.end()[:2])
@@ -766,8 +729,7 @@ def test_the_metadata_of_a_failed_publish_stays_until_all_records_are_here():
     assert layout not in head.store
 
 
-def test_a_late_announcement_of_a_failed_publish_does_not_hide_the_offers_of_the_next():
-    world = World()
+def test_a_late_announcement_of_a_failed_publish_does_not_hide_the_offers_of_the_next(world):
     head, member = world.fleet(a=1)
     world.until(lambda: bool(member.peers()))
     failed, version = world.draft(head, chunks=2), world.draft(head, chunks=8)

@@ -95,8 +95,7 @@ def test_offers_of_chunks_that_do_not_exist_are_no_progress():
 
 
 @pytest.mark.parametrize("site", ["a", "b"], ids=["the head's site", "another site"])
-def test_a_node_that_wants_only_metadata_gets_it_although_no_relay_wants_the_patch(site):
-    world = World()
+def test_a_node_that_wants_only_metadata_gets_it_although_no_relay_wants_the_patch(world, site):
     head, *relays = world.fleet(**{site: 2})
     world.run(5)
     version = world.draft(head, chunks=CHUNKS)
@@ -112,8 +111,7 @@ def test_a_node_that_wants_only_metadata_gets_it_although_no_relay_wants_the_pat
 
 
 @pytest.mark.parametrize(("site", "hosts"), [("a", 1), ("a", 24), ("b", 2), ("b", 24)])
-def test_a_trainer_node_soon_offers_its_chunks_however_many_relays_do_not_fetch_its_index(site, hosts):
-    world = World()
+def test_a_trainer_node_soon_offers_its_chunks_however_many_relays_do_not_fetch_its_index(world, site, hosts):
     head, *others = world.fleet(**{site: hosts})
     world.run(5)
     version = world.draft(head, chunks=CHUNKS)

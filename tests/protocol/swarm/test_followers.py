@@ -1,7 +1,7 @@
 """A stream spreads among its followers, whatever the other nodes follow."""
 
 import pytest
-from support.protocol.swarm_world import Liar, World
+from support.protocol.swarm_world import Liar
 
 from patchswarm.protocol.gossip.anti_entropy import PULL_RETRY_S
 from patchswarm.protocol.wire.messages import Have, Headers, ObjectKind, Page
@@ -17,8 +17,7 @@ class Recorder(Liar):
 
 
 @pytest.mark.extended
-def test_a_few_followers_in_a_large_fleet_reach_each_other():
-    world = World()
+def test_a_few_followers_in_a_large_fleet_reach_each_other(world):
     (head,) = world.fleet()
     head.record_fields["issuer_proof"] = b"proof"
     head._announce()
@@ -39,8 +38,7 @@ def test_a_few_followers_in_a_large_fleet_reach_each_other():
 
 
 @pytest.mark.parametrize("is_pushed", [False, True])
-def test_a_header_that_comes_first_from_another_streams_host_delays_nobody(is_pushed):
-    world = World()
+def test_a_header_that_comes_first_from_another_streams_host_delays_nobody(world, is_pushed):
     (head,) = world.fleet()
     one, two = (world.add(name, "a", follow=("other",)) for name in ("one", "two"))
     far, last = world.add("far", "b"), world.add("last", "a")
@@ -57,8 +55,7 @@ def test_a_header_that_comes_first_from_another_streams_host_delays_nobody(is_pu
     world.until(lambda: last.swarm.gossip.knows(version.digest), 5 * world.wan_s)
 
 
-def test_the_pages_of_a_patch_reach_a_follower_behind_other_streams_hosts():
-    world = World()
+def test_the_pages_of_a_patch_reach_a_follower_behind_other_streams_hosts(world):
     (head,) = world.fleet()
     for number in range(3):
         world.add(f"o{number}", "b", follow=("other",))
@@ -72,8 +69,7 @@ def test_the_pages_of_a_patch_reach_a_follower_behind_other_streams_hosts():
 
 @pytest.mark.parametrize("missed", [0, 2])
 @pytest.mark.parametrize("revision", [2, 3])
-def test_a_running_node_starts_stops_and_resumes_following(missed, revision):
-    world = World()
+def test_a_running_node_starts_stops_and_resumes_following(world, missed, revision):
     world.revision = revision
     (head,) = world.fleet()
     host = world.add("host", follow=())

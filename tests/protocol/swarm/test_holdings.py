@@ -1,14 +1,11 @@
 """What a node concludes from the records of others."""
 
-from support.protocol.swarm_world import World
-
 from patchswarm.protocol.chain.durability import Holding
 from patchswarm.protocol.swarm.holdings import Holdings
 from patchswarm.protocol.wire.manifest import Head
 
 
-def test_a_head_that_was_restored_without_its_chunks_is_no_copy():
-    world = World()
+def test_a_head_that_was_restored_without_its_chunks_is_no_copy(world):
     head, host = world.fleet(a=1)
     version = world.publish(head, chunks=1)
     world.until(lambda: host.has(version))
@@ -25,8 +22,7 @@ def test_a_head_that_was_restored_without_its_chunks_is_no_copy():
     assert after_restart() is None
 
 
-def test_an_outdated_copy_is_needed_while_nothing_else_leads_to_the_latest_version():
-    world = World()
+def test_an_outdated_copy_is_needed_while_nothing_else_leads_to_the_latest_version(world):
     head, host = world.fleet(a=1)
     first, second = (world.publish(head, chunks=1) for _ in range(2))
     world.until(lambda: host.has(second))

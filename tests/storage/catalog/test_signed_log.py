@@ -1,6 +1,7 @@
 """The signed log: what was signed is not forgotten with the catalog, whatever becomes of either."""
 
 import errno
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -235,10 +236,7 @@ def test_a_node_whose_disk_is_full_starts_all_the_same(catalog, path):
 
 
 def test_a_failed_write_does_not_take_back_what_an_earlier_one_made_durable(catalog, path, monkeypatch):
-    def full(*_):
-        raise NoSpaceError("no space left")
-
-    monkeypatch.setattr(Files, "commit", full)
+    monkeypatch.setattr(Files, "commit", Mock(side_effect=NoSpaceError("no space left")))
     with pytest.raises(NoSpaceError):
         catalog.put_objects([signed(2), signed(3)])
     logged = SignedLog(log_path(path), Files()).read().values()

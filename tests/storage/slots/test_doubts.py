@@ -1,5 +1,7 @@
 """The doubts of a stream are bounded and durable, and none is lost."""
 
+from unittest.mock import Mock
+
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.slots.doubts import MAX_DOUBTS, DoubtLog
 
@@ -23,12 +25,9 @@ def test_old_doubts_are_merged_instead_of_forgotten(catalog):
 
 
 def test_a_doubt_holds_on_a_full_disk_and_is_saved_later(catalog, monkeypatch):
-    def full(*_):
-        raise NoSpaceError("the disk is full")
-
     log = DoubtLog("qwen", catalog)
     with monkeypatch.context() as patch:
-        patch.setattr(catalog, "put", full)
+        patch.setattr(catalog, "put", Mock(side_effect=NoSpaceError("the disk is full")))
         log.add((0, 0), (1, 5), "wrong")
     assert log.covering((1, 5))
     assert DoubtLog("qwen", catalog).all == ()

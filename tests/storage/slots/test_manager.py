@@ -2,6 +2,7 @@
 
 import shutil
 import threading
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
@@ -34,14 +35,19 @@ from patchswarm.storage.verify import block_digests
 
 @pytest.fixture
 def stream(tmp_path):
-    made = Stream(tmp_path)
-    for version in range(1, 8):
-        made.add(version, model(1, steps=version - 1))
-    return made
+    return Stream(tmp_path).with_versions(7)
 
 
 def names(stream):
     return sorted(path.name for path in stream.slots.directory.iterdir())
+
+
+@pytest.fixture
+def twinned(stream):
+    """Both slots hold version 2."""
+    stream.commit(None, 1)
+    stream.commit(1, 2)
+    stream.twin(1, 2)
 
 
 def test_a_full_transition_makes_the_first_slot(stream):
@@ -124,10 +130,7 @@ def test_a_new_layout_copies_what_is_the_same(stream):
     assert stream.holds(stream.commit(8, 9), 9)
 
 
-def test_a_route_crosses_a_change_of_layout(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_a_route_crosses_a_change_of_layout(stream, twinned):
     stream.add(8, resharded(1, 2))
     stream.add(9, model(1, steps=3))
     building = stream.slots.begin(stream.source(8).layout, stream.slots.current())
@@ -163,10 +166,7 @@ def test_tensors_of_one_name_in_two_files_follow_the_layouts_own_matching(stream
 
 
 @pytest.mark.parametrize("touched", [0, 1, 3])
-def test_an_aborted_building_becomes_the_twin_it_was(stream, touched):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_an_aborted_building_becomes_the_twin_it_was(stream, touched, twinned):
     building = stream.slots.begin(stream.source(3).layout, stream.slots.current())
     for chunk in transition(stream.source(2), stream.source(3))[:touched]:
         building.apply(chunk)
@@ -177,10 +177,7 @@ def test_an_aborted_building_becomes_the_twin_it_was(stream, touched):
     assert stream.holds(stream.commit(2, 3), 3)
 
 
-def test_an_aborted_change_of_layout_becomes_the_twin_it_was(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_an_aborted_change_of_layout_becomes_the_twin_it_was(stream, twinned):
     stream.add(8, resharded(1, 3))
     stream.build(2, 8).abort()
     assert read_tree(stream.slots.directory / ".twin-2") == stream.trees[2]
@@ -194,10 +191,7 @@ def test_a_building_whose_old_bytes_are_nowhere_else_is_dropped_when_aborted(str
     assert names(stream) == ["v2"]
 
 
-def test_a_chunk_against_another_base_leaves_only_abort(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_a_chunk_against_another_base_leaves_only_abort(stream, twinned):
     building = stream.slots.begin(stream.source(3).layout, stream.slots.current())
     chunk = stream.chunks(4, 5)[0]
     with pytest.raises(BaseMismatchError):
@@ -389,9 +383,7 @@ def test_a_held_slot_is_not_written(stream):
 
 
 def test_three_slots_keep_a_pinned_version(stream, tmp_path):
-    head = Stream(tmp_path / "head", count=3)
-    for version in range(1, 6):
-        head.add(version, model(1, steps=version - 1))
+    head = Stream(tmp_path / "head", count=3).with_versions(5)
     frozen = head.commit(None, 1)
     head.slots.inventory.pin(frozen)
     for version in range(2, 6):
@@ -407,11 +399,7 @@ def test_three_slots_keep_a_pinned_version(stream, tmp_path):
 def test_a_version_is_withdrawn_though_the_catalog_cannot_be_written(stream, monkeypatch):
     slot = stream.commit(None, 1)
     lease = stream.slots.leases.take(None, 60, 0)
-
-    def full(*_):
-        raise NoSpaceError("no room")
-
-    monkeypatch.setattr(stream.slots._book._catalog, "put_lease", full)
+    monkeypatch.setattr(stream.slots._book._catalog, "put_lease", Mock(side_effect=NoSpaceError("no room")))
     stream.slots.withdraw(slot)
     assert stream.slots.current() is None
     with pytest.raises(LeaseVoidedError, match="was voided"):
@@ -457,19 +445,13 @@ def test_verification_names_the_bad_blocks(stream):
 # opening
 
 
-def test_slots_are_there_after_a_restart(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_slots_are_there_after_a_restart(stream, twinned):
     before = stream.slots.slots()
     assert stream.reopen().slots() == before
     assert stream.holds(stream.commit(2, 3), 3)
 
 
-def test_a_restart_in_the_middle_of_a_building_restores_the_twin(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_a_restart_in_the_middle_of_a_building_restores_the_twin(stream, twinned):
     stream.build(2, 3)
     assert names(stream) == [".building", "v2"]
     stream.reopen()
@@ -623,10 +605,7 @@ def test_the_only_slot_that_vanishes_while_it_is_changed_is_made_again(tmp_path)
 
 
 @pytest.mark.parametrize("over_a_restart", [False, True])
-def test_a_twin_takes_the_place_of_its_version_when_that_vanishes(stream, over_a_restart):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_a_twin_takes_the_place_of_its_version_when_that_vanishes(stream, over_a_restart, twinned):
     shutil.rmtree(stream.slots.directory / "v2")
     if over_a_restart:
         stream.reopen()
@@ -671,10 +650,7 @@ def test_a_commit_stands_even_when_the_catalog_cannot_be_written_and_its_mark_fo
     assert stream.catalog.mark("qwen") == (1, 1, manifest_of(1))
 
 
-def test_after_a_restart_the_version_is_served_before_the_spare_is_brought_back(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_after_a_restart_the_version_is_served_before_the_spare_is_brought_back(stream, twinned):
     stream.build(2, 3)
     slots = StreamSlots(stream.slots.directory, "qwen", stream.catalog, threads=2)
     slots.open()
@@ -688,10 +664,7 @@ def test_after_a_restart_the_version_is_served_before_the_spare_is_brought_back(
     assert names(stream) == ["v2", "v3"]
 
 
-def test_readers_are_served_while_a_long_abort_copies(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_readers_are_served_while_a_long_abort_copies(stream, twinned):
     copying, go_on = threading.Event(), threading.Event()
 
     class Slow(Files):
@@ -728,10 +701,7 @@ class Stuck(Files):
         super().rename(source, target)
 
 
-def test_a_spare_that_cannot_be_given_back_now_is_brought_back_by_the_next_building(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_a_spare_that_cannot_be_given_back_now_is_brought_back_by_the_next_building(stream, twinned):
     stream.files = files = Stuck()
     stream.reopen()
     spare = inodes_in(stream.slots.directory / ".twin-2")
@@ -750,10 +720,7 @@ def inodes_in(directory):
     return {path.stat().st_ino for path in directory.rglob("*.safetensors")}
 
 
-def test_a_spare_that_waits_to_be_brought_back_is_room_for_the_next_version(stream):
-    stream.commit(None, 1)
-    stream.commit(1, 2)
-    stream.twin(1, 2)
+def test_a_spare_that_waits_to_be_brought_back_is_room_for_the_next_version(stream, twinned):
     stream.build(2, 3)
     slots = StreamSlots(stream.slots.directory, "qwen", stream.catalog, files=Full(), threads=2)
     slots.open()

@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pytest
 from support.storage.crashing import LaterBoot
-from support.streams import Stream, flip, manifest_of, model, resharded
+from support.streams import Stream, flip, manifest_of, resharded
 
 from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.storage.checkpoint.sigbus import outlive_cut_files
@@ -15,9 +15,7 @@ from patchswarm.storage.verify import block_digests
 
 @pytest.fixture
 def stream(tmp_path):
-    made = Stream(tmp_path)
-    for version in (1, 2, 3):
-        made.add(version, model(1, steps=version - 1))
+    made = Stream(tmp_path).with_versions(3)
     made.commit(None, 1)
     made.commit(1, 2)
     return made
@@ -46,8 +44,12 @@ def test_a_wrong_block_is_mended_from_the_twin(stream):
     assert stream.holds(stream.slots.current(), 2)
 
 
-def test_a_wrong_block_is_mended_from_what_a_peer_gives(stream):
+@pytest.mark.parametrize("has_twin", [False, True], ids=["no twin", "a twin that is cut short"])
+def test_a_wrong_block_is_mended_from_what_a_peer_gives(stream, has_twin):
+    twin = has_twin and stream.twin(1, 2)
     slot, bad = flipped(stream)
+    if has_twin:
+        cut(twin.path)
     with stream.source(2) as source:
         blocks = list(source.layout.blocks())
         left = stream.slots.repairer.repair(
@@ -174,26 +176,12 @@ def test_a_version_that_is_cut_short_is_found_out_and_mended(stream):
     assert stream.holds(stream.slots.verifier.mark_proven(slot), 2)
 
 
-def test_a_twin_that_is_cut_short_mends_nothing_and_keeps_nobody_else_from_it(stream):
-    twin = stream.twin(1, 2)
-    slot, bad = flipped(stream)
-    cut(twin.path)
-    with stream.source(2) as source:
-        blocks = list(source.layout.blocks())
-        left = stream.slots.repairer.repair(
-            slot, bad, digests(stream, 2), lambda number: source.read(*blocks[number]).tobytes()
-        )
-    assert left == []
-
-
 # one slot
 
 
 @pytest.fixture
 def single(tmp_path):
-    made = Stream(tmp_path / "single", count=1)
-    for version in (1, 2, 3):
-        made.add(version, model(1, steps=version - 1))
+    made = Stream(tmp_path / "single", count=1).with_versions(3)
     made.commit(None, 1)
     return made
 

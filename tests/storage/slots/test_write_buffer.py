@@ -2,6 +2,7 @@
 
 import errno
 import mmap
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -66,10 +67,7 @@ def test_unchanged_blocks_are_not_written(files):
 
 
 def test_without_address_space_writes_go_to_the_files(files, monkeypatch):
-    def refuse(*_):
-        raise OSError(errno.ENOMEM, "Cannot allocate memory")
-
-    monkeypatch.setattr(mmap, "mmap", refuse)
+    monkeypatch.setattr(mmap, "mmap", Mock(side_effect=OSError(errno.ENOMEM, "Cannot allocate memory")))
     buffer = WriteBuffer(files, 4 * BLOCK_BYTES, 1, is_blank=True)
     buffer.hold(ALL)
     buffer.writable(2)[0] = 1

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import urllib.parse
+from unittest.mock import AsyncMock
 
 import pytest
 from support.daemons.local_service import RESULT
@@ -82,10 +83,7 @@ def test_a_publish_without_progress_still_has_its_result(api):
     ],
 )
 def test_what_fails_at_once_has_its_own_status(api, error, status, slug):
-    async def publishing(request, progress):
-        raise error
-
-    api.service.publishing = publishing
+    api.service.publishing = AsyncMock(side_effect=error)
     answer = api.ask("POST", VERSIONS, {"directory": "/m"})
     assert (answer.status, answer.problem) == (status, slug)
     assert str(error).startswith(answer.json()["detail"])
@@ -107,10 +105,7 @@ def test_what_fails_later_is_the_last_line(api):
 
 
 def test_a_bug_is_told_without_its_inside(api):
-    async def publishing(request, progress):
-        raise RuntimeError("secret inside")
-
-    api.service.publishing = publishing
+    api.service.publishing = AsyncMock(side_effect=RuntimeError("secret inside"))
     answer = api.ask("POST", VERSIONS, {"directory": "/m"})
     assert (answer.status, answer.problem) == (500, "internal-error")
     assert b"secret inside" not in answer.body
