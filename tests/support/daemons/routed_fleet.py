@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.routers import require_haproxy
-from daemon.single import head_of, member_of, short_path
+from daemon.single import EACH_STEP, head_of, member_of, short_path
 from local_fleet import COMMAND, free_port
 
 from daemon.gateway import host
@@ -68,7 +68,7 @@ async def routed_fleet(make_engine, east, west):
         stack.push_async_callback(route.communicate)
         stack.callback(route.terminate)
         for name, settings in (("east", east), ("west", west)):
-            socket = (await stack.enter_async_context(member_of(head, root, name))).config.local.socket
+            socket = (await stack.enter_async_context(member_of(head, root, name, **EACH_STEP))).config.local.socket
             engine = await stack.enter_async_context(make_engine())
             gateway = await stack.enter_async_context(
                 host.gateway(socket, engine="vllm", engine_url=engine.url, **settings)
