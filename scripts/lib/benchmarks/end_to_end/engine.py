@@ -108,7 +108,7 @@ def _logprobs(url: str, constraint: dict[str, Any]) -> object:
 
 def _memory_bytes(pid: int) -> int:
     """Return the memory of a process and its descendants that no file on a disk backs."""
-    return sum(proc_bytes(each, "smaps_rollup", "Pss_Anon", "Pss_Shmem") for each in family(pid))
+    return int(total(lambda each: proc_bytes(each, "smaps_rollup", "Pss_Anon", "Pss_Shmem"), family(pid)))
 
 
 def _theirs(stack: contextlib.ExitStack, root: Path, model: Path) -> _Side:
