@@ -122,7 +122,7 @@ def the_source_of_an_old_version_vanishes(s):
     s.lose(*s.trainer.nodes)
     for read in (s.fleet.pull, s.pin):
         s.sleep(16)
-        with s.watching(s.head, lambda _: s.isolate(host), ("create model",)):
+        with s.watching(s.head, lambda _: s.isolate(host), ("rename to model",)):
             assert not read(s.head, 2), "it has read a version without any copy"
         assert s.world.network.isolated, s.head.failure
         s.isolate()
