@@ -1,15 +1,11 @@
 """Compute a delta along a chain of patches without building the later versions.
 
-A window slides through a copy of the first version's tensors. Each chunk is applied to it once, with its checksums
-checked, and the bytes that leave the window are compared with the original. Offsets count through the joined tensors.
-
-`Replay` keeps no bytes between windows. It would apply the records at their edges again, and need more memory.
+A `Walk` patches a private copy of the bytes that its records touch, with their checksums checked. Bytes that are final
+are compared with the original and dropped. Addresses count through the joined tensors.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -18,15 +14,17 @@ from typing import Final
 
 import numpy as np
 
-from ...protocol.codec.chunk import apply_chunk, covered_ranges
+from ...protocol.codec.chunk import apply_chunk
 from ...protocol.wire.layout import Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor
+from .replay import Walk, Window
+from .spans import Numbers, Spans, between, merged, overlaps, size_of, without
 from .tensor_delta import Work, changes_of, tensor_regions
 
 MAX_WINDOW_BYTES: Final = 1 << 30
-"""The window grows to hold whole chunks, up to this size."""
+"""A window has a sixteenth of this size. It may grow by this much, for bytes that await a later window's records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,66 +35,65 @@ class Leg:
     chunks: Iterable[Callable[[], memoryview]]
 
 
-@dataclass(frozen=True, slots=True)
-class _Placed:
-    """A chunk and the range in which it writes."""
-
-    first: int
-    end: int
-    apply: Callable[[], None]
-
-
-class _Window:
-    """A writable copy of the first version's tensors from `base` on."""
+class _Copy:
+    """A writable copy of some bytes of the first version's tensors."""
 
     def __init__(self, tensors: Sequence[Tensor], old: MappedFiles) -> None:
         self._tensors = tensors
         self._old = old
         self._starts = [0, *accumulate(tensor.size_bytes for tensor in tensors)]
-        self.base = 0
-        self._copy: Bytes = np.empty(0, np.uint8)
+        self._spans = between(np.array(self._starts))
+        self._held = merged()
+        self._window = Window(self._held)
 
-    def place(self, leg: Leg) -> Iterator[_Placed]:
-        """Yield a patch's chunks that write tensors."""
-        regions = tensor_regions(self._old.layout, leg.layout).tolist()
-        numbers = {region: number for number, region in enumerate(regions)}
+    def follow(self, leg: Leg, walk: Walk) -> None:
+        """Add to a walk the records of a patch that write tensors."""
+        regions = tensor_regions(self._old.layout, leg.layout)
+        numbers = {region: number for number, region in enumerate(regions.tolist())}
 
         def bounds(region: int, offset: int, size: int) -> tuple[int, int]:
-            if region not in numbers or offset + size > self._tensors[numbers[region]].size_bytes:
-                raise LoadInFullError(f"a chunk writes both tensors and other bytes (of region {region}): load in full")
+            if region not in numbers:
+                return 0, 0
+            if offset + size > self._tensors[numbers[region]].size_bytes:
+                raise LoadInFullError(f"a chunk writes beyond the tensor in region {region}: load in full")
             width, first = self._tensors[numbers[region]].width, self._starts[numbers[region]] + offset
             return first - offset % width, first + size + -(offset + size) % width  # a chunk may split a complex number
 
+        def place(segments: Numbers) -> Spans:
+            return np.array([bounds(*each) for each in segments.tolist()], np.int64).reshape(-1, 2)
+
         def resolve(region: int, offset: int, size: int) -> Bytes:
-            return self._copy[self._starts[numbers[region]] + offset - self.base :][:size]
+            if region not in numbers:
+                raise LoadInFullError(f"a chunk writes both tensors and other bytes (of region {region}): load in full")
+            first = self._starts[numbers[region]] + offset
+            return self._window.view(first, first + size)
 
-        def apply(read: Callable[[], memoryview]) -> None:
-            apply_chunk(read(), resolve, numbers)
+        walk.add(leg.chunks, place, partial(apply_chunk, resolve=resolve))
 
-        for read in leg.chunks:
-            if edges := [edge for each in covered_ranges(read(), numbers) if each[2] for edge in bounds(*each)]:
-                yield _Placed(min(edges), max(edges), partial(apply, read))
-
-    def cover(self, end: int) -> None:
-        """Grow as far as `end`. Raises LoadInFullError if that takes too much memory."""
-        if end - self.base > MAX_WINDOW_BYTES:
+    def hold(self, spans: Spans, limit_bytes: int) -> None:
+        """Load more bytes. Raises LoadInFullError if that takes too much memory."""
+        if size_of(wanted := merged(self._held, spans)) > limit_bytes:
             raise LoadInFullError("the patches overlap too much to be combined: load in full")
-        if more := [data for *_, data in self._original(self.base + len(self._copy), end)]:
-            self._copy = np.concatenate([self._copy, *more])
+        if len(missing := without(spans, self._held)):
+            window = Window(wanted)
+            for start, end in self._held.tolist():
+                window.view(start, end)[:] = self._window.view(start, end)
+            self._window, self._held = window, wanted
+            for *_, original, copy in self._pieces(missing):
+                copy[:] = original
 
-    def slide(self, base: int) -> Iterator[Work]:
-        """Move on to `base`, and yield work that compares the bytes that leave the window."""
-        for number, offset, before in self._original(self.base, min(base, self.base + len(self._copy))):
-            after, self._copy = self._copy[: len(before)], self._copy[len(before) :]
-            yield partial(changes_of, number, self._tensors[number], offset, before, after)
-        self.base = base
+    def release(self, end: int) -> Iterator[Work]:
+        """Drop the bytes below `end`, and yield work that compares them with the original."""
+        yield from (partial(changes_of, *piece) for piece in self._pieces(self._held.clip(max=end)))
+        self._held = merged(self._held.clip(end))
 
-    def _original(self, first: int, end: int) -> Iterator[tuple[int, int, Bytes]]:
-        """Cut a range at the tensors' borders. Yield each piece's tensor, its offset there, and its old bytes."""
-        for number in range(bisect_right(self._starts, first) - 1, bisect_left(self._starts, end)):
-            tensor, offset = self._tensors[number], max(first - self._starts[number], 0)
-            if (size := min(end - self._starts[number], tensor.size_bytes) - offset) > 0:
-                yield number, offset, self._old.view(*self._old.table.place(tensor.old, offset, size), size)
+    def _pieces(self, spans: Spans) -> Iterator[tuple[int, Tensor, int, Bytes, Bytes]]:
+        """Cut ranges at the tensors' borders, into arguments for `changes_of`."""
+        _, numbers, common = overlaps(spans, self._spans)
+        for number, (start, end) in zip(numbers.tolist(), common.tolist(), strict=True):
+            tensor, offset = self._tensors[number], start - self._starts[number]
+            original = self._old.region(tensor.old, offset, end - start)
+            yield number, tensor, offset, original, self._window.view(start, end)
 
 
 def compose_legs(tensors: Sequence[Tensor], old: MappedFiles, legs: Sequence[Leg]) -> Iterator[Work]:
@@ -104,17 +101,11 @@ def compose_legs(tensors: Sequence[Tensor], old: MappedFiles, legs: Sequence[Leg
 
     Raises BaseMismatchError, LoadInFullError, CodecError, and what reading a chunk raises.
     """
-    window = _Window(tensors, old)
-    queues = [deque(sorted(window.place(leg), key=lambda chunk: chunk.first)) for leg in legs]
-    while heads := [queue[0] for queue in queues if queue]:
-        yield from window.slide(min(chunk.first for chunk in heads))
-        end, due = max(chunk.end for chunk in heads if chunk.first == window.base), list[_Placed]()
-        for queue in reversed(queues):  # all earlier patches must be applied as far as a chunk writes
-            own = []
-            while queue and queue[0].first < end:
-                own.append(queue.popleft())
-            end, due = max([end, *(chunk.end for chunk in own)]), own + due
-        window.cover(end)
-        for chunk in due:
-            chunk.apply()
-    yield from window.slide(old.layout.size)
+    window_bytes = MAX_WINDOW_BYTES // 16
+    copy, walk = _Copy(tensors, old), Walk(old.layout.size, window_bytes, 1)
+    for leg in legs:
+        copy.follow(leg, walk)
+    for window in walk.windows:
+        copy.hold(walk.reach(window), window_bytes + MAX_WINDOW_BYTES)
+        walk.apply(window)
+        yield from copy.release(walk.frontier(window))

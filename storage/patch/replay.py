@@ -1,4 +1,6 @@
-"""Make any byte range of one version from a copy of another version and the patches between them. Calls block.
+"""Make one version from a copy of another and the patches between them. Calls block.
+
+`Walk` goes forwards through a whole version and applies each record once. `Replay` makes any range on its own:
 
 | Record | Forwards | Backwards |
 |---|---|---|
@@ -9,13 +11,15 @@
 Each region has an *address* that it keeps from one layout to the next, so bytes never move in memory on the way. The
 addresses of the first version count through its files, and a region without a partner gets new ones.
 
-Nothing here is verified. The caller checks the result against what the publisher signed.
+No result is verified here. The caller checks it against what the publisher signed.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -36,7 +40,20 @@ from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, RegionTable
 from ..parallel import for_each
 from .renumbering import Lineage
-from .spans import Consecutive, Numbers, Spans, coarse, merged, overlaps, runs, size_of, spans_of, without
+from .spans import (
+    Consecutive,
+    Numbers,
+    Spans,
+    between,
+    coarse,
+    members,
+    merged,
+    overlaps,
+    runs,
+    size_of,
+    spans_of,
+    without,
+)
 
 Extent = tuple[int, int, int]
 """A file's number, an offset in it, and a size."""
@@ -75,17 +92,18 @@ class _Geometry:
         self.files = spans_of(np.cumsum(file_sizes) - file_sizes, file_sizes)
 
 
-class _Window:
+class Window:
     """The bytes at some addresses."""
 
     def __init__(self, spans: Spans) -> None:
         self.spans = spans
+        self._starts = spans[:, 0].tolist()
         self.data = np.zeros(size_of(spans), np.uint8)
         self._shifts = np.cumsum(spans[:, 1] - spans[:, 0]) - spans[:, 1]
 
     def view(self, start: int, end: int) -> Bytes:
         """Return a range that lies within the window."""
-        shift = int(self._shifts[np.searchsorted(self.spans[:, 0], start, "right") - 1])
+        shift = self._shifts.item(bisect_right(self._starts, start) - 1)
         return self.data[start + shift : end + shift]
 
     def _pieces(self, segments: Spans) -> tuple[Numbers, Numbers, Numbers]:
@@ -140,24 +158,115 @@ class _Records:
         self._index = index = index_chunk(chunk())
         rows = index.records
         self.regions = index.segments[:, 0]
-        self._segments = place(index.segments)
-        self._owners = np.repeat(np.arange(len(rows)), rows[:, END] - rows[:, FIRST])
+        self.segments = place(index.segments)
+        self.owners = np.repeat(np.arange(len(rows)), rows[:, END] - rows[:, FIRST])
         sparse = (rows[:, TYPE] == SPARSE) & (rows[:, EVENTS] > 0)
         self.banded = sparse & (rows[:, BANDS] > 1)
         self.steps = sparse & ~self.banded | (rows[:, TYPE] == STEPS)
         self.values = (rows[:, TYPE] != SPARSE) & (rows[:, TYPE] != STEPS)
 
     def touching(self, spans: Spans) -> NDArray[np.bool_]:
-        return np.bincount(self._owners[overlaps(self._segments, spans)[0]], minlength=len(self.steps)) > 0
+        return np.bincount(self.owners[overlaps(self.segments, spans)[0]], minlength=len(self.steps)) > 0
 
     def spans(self, mask: NDArray[np.bool_]) -> Spans:
-        return self._segments[mask[self._owners]]
+        return self.segments[mask[self.owners]]
 
-    def only(self, mask: NDArray[np.bool_]) -> bytes:
+    def cut(self, mask: NDArray[np.bool_]) -> Spans:
+        """Return the ranges of the chunk that hold its header and these records."""
+        edges = np.append(self._index.records[:, START], self._index.data.size)
+        return np.append(0, edges[np.diff(np.concatenate(([True], mask, [False])))]).reshape(-1, 2)
+
+    def only(self, mask: NDArray[np.bool_]) -> memoryview:
         """Return a chunk with only these records."""
-        data = self._index.data.data
-        edges = [*self._index.records[:, START].tolist(), len(data)]
-        return b"".join([data[: edges[0]], *(data[edges[each] : edges[each + 1]] for each in np.flatnonzero(mask))])
+        return _excerpt(self._index.data.data, self.cut(mask))
+
+
+def _excerpt(data: memoryview, spans: Spans) -> memoryview:
+    parts = [data[start:end] for start, end in spans.tolist()]
+    return parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
+
+
+@dataclass(frozen=True, slots=True)
+class _Piece:
+    """Some records of a chunk: their `cut` of it, and the addresses that they read or change."""
+
+    chunk: Chunk
+    cut: Spans
+    reach: Spans
+    apply: Callable[[memoryview], object]
+
+
+class Walk:
+    """Orders the records of a chain into windows over the addresses below `size`, whose unit the caller chooses.
+
+    A record belongs to the window of its last address, or to a later one in which an earlier patch touches one of its
+    addresses. Each address therefore gets its patches in order. Negative addresses begin in the first window.
+    """
+
+    def __init__(self, size: int, window_size: int, threads: int) -> None:
+        self._threads = threads
+        self._edges = np.array([np.iinfo(np.int64).min, *range(window_size, size, window_size), size], np.int64)
+        self.windows = range(len(self._edges) - 1)
+        self._last = np.array(self.windows)  # the last window that writes between two edges
+        self._patches: list[dict[int, list[_Piece]]] = []
+
+    def add(
+        self, chunks: Iterable[Chunk], place: Callable[[Numbers], Spans], apply: Callable[[memoryview], object]
+    ) -> None:
+        """Plan the next patch. `place` gives the addresses of (region, offset, size) rows.
+
+        `apply` later gets chunks with one window's records, except those that change nothing or have no address.
+        """
+        pieces: dict[int, list[_Piece]] = defaultdict(list)
+        ranges = between(self._edges)
+
+        def plan(chunk: Chunk) -> None:
+            records = _Records(chunk, place)
+            segments, rows, _ = overlaps(records.segments, ranges)
+            windows = np.full(len(records.steps), -1)
+            np.maximum.at(windows, records.owners[segments], self._last[rows])
+            windows[~(records.steps | records.banded | records.values)] = -1
+            for window in set(windows.tolist()) - {-1}:
+                own = windows == window
+                pieces[window].append(_Piece(chunk, records.cut(own), merged(records.spans(own)), apply))
+
+        for_each(plan, chunks, self._threads)
+        self._patches.append(pieces)
+        self._postpone({window: _reach(pieces[window]) for window in sorted(pieces)})
+
+    def _postpone(self, reaches: dict[int, Spans]) -> None:
+        """Note the addresses that a patch writes in each window, in rising order of the windows."""
+        edges = np.unique(np.concatenate([self._edges, *reaches.values()], axis=None))
+        last = self._last[np.searchsorted(self._edges, edges[:-1], "right") - 1]
+        for window, spans in reaches.items():
+            last[members(np.searchsorted(edges, spans))] = window
+        differs = np.diff(last, prepend=-1) != 0
+        self._edges, self._last = edges[np.append(differs, True)], last[differs]
+
+    def reach(self, window: int) -> Spans:
+        """Return the addresses that a window's records read or change."""
+        return _reach(piece for patch in self._patches for piece in patch.get(window, ()))
+
+    def apply(self, window: int, hold: Callable[[Spans], None] | None = None) -> None:
+        """Apply the next window's records, patch by patch. `hold` first gets the addresses that each patch needs."""
+        for patch in self._patches:
+            if pieces := patch.pop(window, None):
+                if hold:
+                    hold(_reach(pieces))
+                for_each(lambda piece: piece.apply(_excerpt(piece.chunk(), piece.cut)), pieces, self._threads)
+
+    def finished(self, window: int) -> Spans:
+        """Return the addresses that become final in a window."""
+        spans: Spans = between(self._edges)[self._last == window]
+        return spans
+
+    def frontier(self, window: int) -> int:
+        """Return the address below which all are final after a window."""
+        return int(self._edges[np.append(self._last > window, True).argmax()])
+
+
+def _reach(pieces: Iterable[_Piece]) -> Spans:
+    return merged(*(piece.reach for piece in pieces))
 
 
 def is_reversible(chunk: Chunk) -> bool:
@@ -228,7 +337,7 @@ class _Patch:
         self._visit(look, wanted, with_steps=False)
         return merged(without(wanted, merged(*spared)), *added) if spared else wanted
 
-    def apply(self, window: _Window, wanted: Spans, known: Spans) -> Spans:
+    def apply(self, window: Window, wanted: Spans, known: Spans) -> Spans:
         """Move the window's `known` bytes across this hop, and return which of the `wanted` ones are known then."""
         gained: list[Spans] = []
         lost: list[Spans] = []
@@ -304,7 +413,7 @@ class Replay:
         """
         owners, pieces, wanted = self._locate(extents)
         plan = self._plan(wanted)
-        window, found = _Window(merged(*plan)), list[tuple[int, int]]()
+        window, found = Window(merged(*plan)), list[tuple[int, int]]()
         for_each(partial(_fill, window, read, found), self._reads(plan[0]), self._threads)
         known = merged(np.array(found, np.int64).reshape(-1, 2))
         for patch, spans in zip(self._patches, plan[1:], strict=True):
@@ -370,7 +479,7 @@ def within_blocks(file: int, offset: int, size: int) -> list[Extent]:
     return [(file, start, end - start) for start, end in pairwise(edges) if end > start]
 
 
-def _fill(window: _Window, read: Read, found: list[tuple[int, int]], what: tuple[int, Extent]) -> None:
+def _fill(window: Window, read: Read, found: list[tuple[int, int]], what: tuple[int, Extent]) -> None:
     address, (file, offset, size) = what
     data = read(file, offset, size)
     if data is not None and len(data) == size:
@@ -378,7 +487,7 @@ def _fill(window: _Window, read: Read, found: list[tuple[int, int]], what: tuple
         found.append((address, address + size))
 
 
-def _gather(window: _Window, pieces: Numbers) -> Bytes:
+def _gather(window: Window, pieces: Numbers) -> Bytes:
     if len(pieces) and (pieces[1:, 0] == pieces[:-1, 1]).all():
         return window.view(pieces[0, 0], pieces[-1, 1])
     return np.concatenate([window.data[:0], *(window.view(start, end) for start, end, _ in pieces)])

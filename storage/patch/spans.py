@@ -17,6 +17,11 @@ def spans_of(starts: Numbers, sizes: Numbers) -> Spans:
     return np.column_stack((starts, starts + sizes))
 
 
+def between(edges: Numbers) -> Spans:
+    """Return the range from each edge to the next."""
+    return np.stack((edges[:-1], edges[1:])).T
+
+
 def size_of(spans: Spans) -> int:
     """Return the sum of the ranges' sizes."""
     return int((spans[:, 1] - spans[:, 0]).sum())
@@ -43,6 +48,11 @@ def runs(firsts: Numbers, counts: Numbers) -> Numbers:
     """Concatenate `counts[i]` consecutive numbers from each `firsts[i]`."""
     numbers: Numbers = np.repeat(firsts - (np.cumsum(counts) - counts), counts) + np.arange(counts.sum())
     return numbers
+
+
+def members(spans: Spans) -> Numbers:
+    """Return every number in the ranges."""
+    return runs(spans[:, 0], spans[:, 1] - spans[:, 0])
 
 
 def overlaps(spans: Spans, others: Spans) -> tuple[Numbers, Numbers, Spans]:

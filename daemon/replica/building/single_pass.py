@@ -1,9 +1,7 @@
 """Apply several patches in a single pass over the files. The functions block.
 
-The files are cut into *windows* that fit the memory. A window takes its records from every patch in turn, in a
-`WriteBuffer` if the files are on a disk. It is then written and hashed before the next one is touched. A record belongs
-to the window of its last byte, or to a later one if an earlier patch has a record there that touches one of its blocks.
-Each block therefore gets its patches in order.
+A `Walk` over the blocks cuts the files into *windows* that fit the memory. A window takes its records in a
+`WriteBuffer` if the files are on a disk. It is then written and hashed before the next one is touched.
 
 The files have the last patch's layout from the start, so no byte moves twice, however many layouts lie between.
 """
@@ -18,8 +16,6 @@ from typing import Final
 import numpy as np
 
 from ....protocol.codec.decode.batches import Batch, decode_chunk
-from ....protocol.codec.decode.chunk_index import END, EVENTS, FIRST, START, TYPE, index_chunk
-from ....protocol.codec.format.record import SPARSE
 from ....protocol.codec.kernels.memory import address_of
 from ....protocol.errors import BaseMismatchError
 from ....protocol.wire.layout import BLOCK_BYTES, Layout
@@ -29,7 +25,8 @@ from ....storage.files import Files
 from ....storage.memory_map import prefault
 from ....storage.parallel import for_each
 from ....storage.patch.renumbering import Dropped, Lineage, Renumbered
-from ....storage.patch.spans import Numbers, merged, runs
+from ....storage.patch.replay import Walk
+from ....storage.patch.spans import Numbers, Spans, members, spans_of
 from ....storage.slots.change_log import ChangeRecorder, budget_bytes
 from ....storage.slots.disk.relayout import matching_pieces
 from ....storage.slots.doubts import IN_WEIGHTS
@@ -38,7 +35,7 @@ from ....storage.slots.write_buffer import WriteBuffer
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import ByteSource
 from .fault_check import WrongBytesError
-from .patch_reader import Chunk, chunk_readers
+from .patch_reader import chunk_readers
 
 _THREAD_BYTES: Final = 256 << 20
 _MEMORY_SHARE: Final = 8
@@ -58,29 +55,12 @@ def wanted_buffer_bytes(window_bytes: int, layout: Layout) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class _Piece:
-    """Some records of a chunk. `spans` are the (start, end) of the chunk's header and of each run of these records."""
-
-    chunk: Chunk
-    spans: tuple[tuple[int, int], ...]
-    blocks: tuple[int, ...]
-    """The first number and the end of each run of blocks that the records read or change."""
-
-    def read(self) -> bytes | memoryview:
-        """Return a chunk that has only these records."""
-        data = self.chunk()
-        parts = [data[start:end] for start, end in self.spans]
-        return parts[0] if len(parts) == 1 else b"".join(parts)
-
-
-@dataclass(frozen=True, slots=True)
 class _Planned:
-    """A patch, with the files under its region numbers, its change log, and its records by window."""
+    """A patch, with the files under its region numbers, and its change log."""
 
     patch: Transition
     memory: Renumbered
     recorder: ChangeRecorder
-    pieces: dict[int, list[_Piece]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,11 +105,9 @@ class SinglePass:
         is_blank = origin is not None or not (chain.lineage.layouts[0].files or writer.keep_old)
         self._buffer = WriteBuffer(writer.mapped, buffer_bytes, threads, is_blank=is_blank)
         self._firsts = np.array(first_blocks(writer.layout), np.int64)
-        # By block: the last window that writes to it, as far as the patches have been planned. Each dropped region
-        # counts as one more block, at its negative number.
-        windows = np.arange(self._firsts[-1], dtype=np.int64) // max(window_bytes // BLOCK_BYTES, 1)
-        self._windows: Numbers = np.pad(windows, (0, len(self._dropped)))
-        self._copies = self._plan_copies()
+        window_blocks = max(window_bytes // BLOCK_BYTES, 1)
+        self._walk = Walk(int(self._firsts[-1]), window_blocks, threads)
+        self._copies = self._plan_copies(window_blocks)
         self._log_bytes_left = budget_bytes(writer.layout)
 
     def run(self, *, hashing: bool) -> None:
@@ -143,15 +121,13 @@ class SinglePass:
             for patch, layout, ids in zip(self._patches, self._lineage.layouts[1:], self._lineage.ids[1:], strict=True):
                 memory = Renumbered(self._buffer, ids, self._dropped)
                 recorder = ChangeRecorder(self._store.root.parent if kept.is_recording else None)
-                plans.append(_Planned(patch, memory, recorder, self._plan(patch, memory)))
+                plans.append(_Planned(patch, memory, recorder))
+                chunks = chunk_readers(self._store, patch)
+                self._walk.add(chunks, partial(self._blocks_of, memory), partial(self._apply, plans[-1]))
                 recorder.begin_patch(layout)
                 recorder.end_patch(patch)
-            for window in range(int(self._windows.max(initial=0)) + 1):
-                self._finish_window(window, plans)
-                finished = np.flatnonzero(self._windows[: self._firsts[-1]] == window)
-                self._buffer.flush(finished)
-                if hashing:
-                    self._writer.hash_finished(finished)
+            for window in self._walk.windows:
+                self._finish_window(window, hashing=hashing)
         finally:
             self._buffer.close()
             logs = [log for plan in plans for log in plan.recorder.finish()]
@@ -161,16 +137,16 @@ class SinglePass:
             kept.begin_patch(log.layout)
             kept.adopt(log)
 
-    def _finish_window(self, window: int, plans: list[_Planned]) -> None:
+    def _finish_window(self, window: int, *, hashing: bool) -> None:
         if self._origin is not None:
             places = np.array(self._copies[window], np.int64).reshape(-1, 5)[:, (0, 1, 4)]
-            self._buffer.hold(runs(*self._blocks_at(places)))
+            self._buffer.hold(members(self._blocks_at(places)))
             for_each(partial(self._copy, self._origin), self._copies[window], self._threads)
-        for plan in plans:
-            if pieces := plan.pieces.pop(window, None):
-                firsts, ends = np.array([n for piece in pieces for n in piece.blocks], np.int64).reshape(-1, 2).T
-                self._buffer.hold(runs(firsts, ends - firsts))
-                for_each(partial(self._apply, plan), pieces, self._threads)
+        self._walk.apply(window, lambda blocks: self._buffer.hold(members(blocks.clip(0))))
+        finished = members(self._walk.finished(window).clip(0))
+        self._buffer.flush(finished)
+        if hashing:
+            self._writer.hash_finished(finished)
 
     def _copy(self, origin: ByteSource, piece: _Copy) -> None:
         """Copy through the mapping. The slot's watch would take a system call for another process's write."""
@@ -180,9 +156,9 @@ class SinglePass:
         for at in range(0, size, BLOCK_BYTES):
             target[at : at + BLOCK_BYTES] = origin.read(old_file, old_offset + at, min(BLOCK_BYTES, size - at))
 
-    def _apply(self, plan: _Planned, piece: _Piece) -> None:
+    def _apply(self, plan: _Planned, records: memoryview) -> None:
         try:
-            for batch in decode_chunk(piece.read(), plan.memory):
+            for batch in decode_chunk(records, plan.memory):
                 self._writer.replay(plan.memory.divide(batch), logged=True, buffer=self._buffer)
                 self._log(plan.recorder, batch)
         except BaseMismatchError as error:
@@ -196,51 +172,22 @@ class SinglePass:
             recorder.discard()
         recorder.append(batch)
 
-    def _plan_copies(self) -> dict[int, list[_Copy]]:
+    def _plan_copies(self, window_blocks: int) -> dict[int, list[_Copy]]:
         """Assign each piece of the origin to the window of its first byte."""
         copies, layout = defaultdict(list), self._writer.layout
         for piece in matching_pieces(self._origin.layout, layout, range(len(layout.files))) if self._origin else ():
-            copies[int(self._windows[self._firsts[piece[0]] + piece[1] // BLOCK_BYTES])].append(piece)
+            copies[int(self._firsts[piece[0]] + piece[1] // BLOCK_BYTES) // window_blocks].append(piece)
         return copies
 
-    def _plan(self, patch: Transition, memory: Renumbered) -> dict[int, list[_Piece]]:
-        """Assign each record of a patch to a window. The records of one patch do not depend on each other."""
-        pieces: dict[int, list[_Piece]] = defaultdict(list)
-        moved: list[tuple[Numbers, Numbers]] = []
+    def _blocks_of(self, memory: Renumbered, segments: Numbers) -> Spans:
+        """Return the blocks of each segment. A dropped region counts as one block, at its negative number."""
+        segments = memory.translate(segments)
+        blocks, own = segments[:, :1] + (0, 1), segments[:, 0] >= 0
+        blocks[own] = self._blocks_at(self._writer.mapped.table.places(segments[own]))
+        return blocks
 
-        def plan(chunk: Chunk) -> None:
-            index = index_chunk(chunk())
-            if not len(index.records):
-                return
-            owners = np.repeat(np.arange(len(index.records)), index.records[:, END] - index.records[:, FIRST])
-            segments, blocks = self._blocks_of(memory.translate(index.segments))
-            windows = np.zeros(len(index.records), np.int64)
-            np.maximum.at(windows, owners[segments], self._windows[blocks])
-            moved.append((blocks, windows[owners[segments]]))
-            has_changes = (index.records[:, TYPE] != SPARSE) | (index.records[:, EVENTS] > 0)
-            used_in = np.where(has_changes, windows, -1)[owners[segments]]
-            edges = np.append(index.records[:, START], index.data.size)
-            for window in np.unique(windows).tolist():
-                # The header counts as a chosen record. A span begins or ends wherever the choice changes.
-                changes = np.diff(np.concatenate(([True], windows == window, [False])))
-                bounds = [0, *edges[changes].tolist()]
-                spans = tuple(zip(bounds[::2], bounds[1::2], strict=True))
-                used = merged(blocks[(used_in == window) & (blocks >= 0), None] + (0, 1))
-                pieces[window].append(_Piece(chunk, spans, tuple(used.ravel().tolist())))
-
-        for_each(plan, chunk_readers(self._store, patch), self._threads)
-        for blocks, windows in moved:
-            np.maximum.at(self._windows, blocks, windows)
-        return pieces
-
-    def _blocks_of(self, segments: Numbers) -> tuple[Numbers, Numbers]:
-        """Return each pair of a segment and a block that it touches, as two arrays of numbers."""
-        firsts, counts, own = segments[:, 0].copy(), np.ones(len(segments), np.int64), segments[:, 0] >= 0
-        firsts[own], counts[own] = self._blocks_at(self._writer.mapped.table.places(segments[own]))
-        return np.repeat(np.arange(len(segments)), counts), runs(firsts, counts)
-
-    def _blocks_at(self, places: Numbers) -> tuple[Numbers, Numbers]:
-        """Return the first block of each (file, offset, size) row, and the number of its blocks."""
+    def _blocks_at(self, places: Numbers) -> Spans:
+        """Return the blocks of each (file, offset, size) row."""
         files, offsets, sizes = places.T
         counts = np.where(sizes > 0, (offsets + sizes - 1) // BLOCK_BYTES - offsets // BLOCK_BYTES + 1, 0)
-        return self._firsts[files] + offsets // BLOCK_BYTES, counts
+        return spans_of(self._firsts[files] + offsets // BLOCK_BYTES, counts)
