@@ -108,7 +108,7 @@ def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_
     wait_until(lambda: heir.client.status(run.stream).progress)
     take_over(run, heir)
     run.check(heir, 4)
-    assert heir.client.publish(tmp_path / "3", stream=run.stream).changed_fraction < 0.01
+    assert heir.client.publish(tmp_path / "trainer/3", stream=run.stream).changed_fraction < 0.01
 
 
 @pytest.mark.extended

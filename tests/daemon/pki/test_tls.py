@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import ssl
+from functools import partial
 
 import pytest
 import uvloop
@@ -197,7 +198,7 @@ def test_classify_needs_no_event_loop(head):
     "handshake",
     [
         test_two_members_prove_their_keys_to_each_other,
-        test_a_certificate_of_another_cluster_does_not_pass,
+        partial(test_a_certificate_of_another_cluster_does_not_pass, role="member"),
         test_a_member_does_not_talk_to_a_server_of_another_cluster,
     ],
 )
