@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any, Final
 
 import numpy as np
@@ -14,12 +15,13 @@ from ...protocol.codec.encode.dense import DenseRecord, encode_record, is_dense_
 from ...protocol.codec.encode.joining import joined
 from ...protocol.codec.encode.spans import CodecOptions, EncodedChunk, Span, SpanGroup, bounded_groups
 from ...protocol.codec.encode.sparse import HEADER_BYTES
-from ...protocol.codec.format.huffman import GAP_BUCKETS, STEP_CLASSES
+from ...protocol.codec.format.huffman import ESCAPE, GAP_BUCKETS, STEP_CLASSES, build_encoder
 from ...protocol.codec.format.record import MAGIC, MAX_TABLES, SPARSE, VERSION, Reader, Segment, Table, varint
 from ...protocol.codec.format.ulp import bytes_of, order_of
-from ...protocol.dtypes import BITS, Kind
+from ...protocol.dtypes import BITS, Kind, width_bytes
 
 RECORD_BYTES: Final = GROUP_BYTES
+_CHUNK_OVERHEAD_BYTES: Final = 1024  # for the header and the tables
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,12 +108,21 @@ class Histograms:
 
 
 class KindEncoder:
-    """Encodes spans with a `ChunkBuilder`, and returns the separate records."""
+    """Encodes spans with a `ChunkBuilder`, and returns the separate records.
+
+    `cuts`, `table` and `codes` describe the last sparse record. The builder has its own buffers, and ignores `scratch`.
+    """
 
     record_bytes = RECORD_BYTES
 
     def __init__(self, kind: Kind, options: CodecOptions, max_size: int) -> None:
-        self.kind, self.options, self._max_size = kind, options, max_size
+        self.kind, self.options = kind, options
+        self.order, self.width = order_of(kind), width_bytes(kind)
+        self.room = max_size - _CHUNK_OVERHEAD_BYTES
+        self.scratch = SimpleNamespace(marks=np.empty(4096, np.uint32), values=np.empty((4096, 2), self.order.dtype))
+        self.cuts: NDArray[np.uint8] = np.zeros(1, np.uint8)
+        self.table = b""
+        self.codes = np.empty((0, ESCAPE + 1), np.uint32)
 
     def encode_full(self, spans: Sequence[Span]) -> list[EncodedRecord]:
         """Return the records for spans without a parent."""
@@ -119,18 +130,22 @@ class KindEncoder:
 
     def encode_changes(self, spans: Sequence[Span]) -> list[EncodedRecord]:
         """Return the records for the changes in spans."""
-        builder = _SparseBuilder(self.options, self._max_size)
+        builder = _SparseBuilder(self.options, self.room + _CHUNK_OVERHEAD_BYTES)
         builder.add_left(spans)
-        records = builder.dense
+        records, table = builder.dense, None
         for chunk in builder.take(flush=True):
             reader = Reader(chunk.data)
             tables = reader.tables()
             while not reader.done:
                 start, record = reader.offset + 2, reader.record(tables)  # after the type and the table's number
                 counts = record.size * 8 // BITS[record.kind], sum(record.counts), record.size, len(record.payload)
-                records.append(
-                    EncodedRecord(write_table(tables[record.table]), chunk.data[start : reader.offset], *counts)
-                )
+                table = tables[record.table]
+                self.cuts, self.table = table.cuts, write_table(table)
+                records.append(EncodedRecord(self.table, chunk.data[start : reader.offset], *counts))
+        if table is not None:
+            self.codes = np.empty((len(table.bands), ESCAPE + 1), np.uint32)
+            for band, codes in zip(table.bands, self.codes, strict=True):
+                build_encoder(band.gaps, band.steps, codes)
         return records
 
 

@@ -154,7 +154,8 @@ class _OldMember:
     def _of_class(self, owner: Any) -> Any:
         """Return the unbound method, or this descriptor for a data attribute."""
         part, _, name = self._current.rpartition(".")
-        holder = vars(sys.modules[self._owner.__module__])[self._owner.__annotations__[part]] if part else owner
+        class_name = self._owner.__annotations__.get(part, "")  # only a part with moved methods needs an annotation
+        holder = vars(sys.modules[self._owner.__module__]).get(class_name) if part else owner
         function = getattr(holder, name, None)
         if not isinstance(function, FunctionType):
             return self
@@ -403,7 +404,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.net.data.congestion": {
         "Uplink": _Old(
             members="bear_loss=mark_lossy recant=retract_witness",
-            extras="daemon.compat.tcp_tuning.UplinkMembers is_crowded met_queue",
+            extras="daemon.compat.tcp_tuning.UplinkMembers is_crowded is_quiet met_queue",
         ),
         "Congestion": _Old(members="begin_anew=restart_bbr"),
     },
@@ -451,6 +452,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             members="peers=by_number tally=stats traffic=chunk_io intake=receiver lane_watch=monitor lane_desk=pool "
             "meet=run_peer lanes=data_connections carry_out=run_effect",
             arguments="carry_out=run_effects",
+            extras="daemon.compat.tcp_tuning.PeersMembers warming",
         ),
     },
     "daemon.net.data.pool_size": {
@@ -538,6 +540,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.service.views": {
         "peer_statuses": _Old(arguments="fleet=driver"),
     },
+    "daemon.sharded.part": {"Part": _Old(members="slot=recovery.slot")},
     "daemon.telemetry.alerts": {
         "Alerts": _Old(arguments="fleet=driver"),
     },

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from typing import Final
+from functools import cached_property
+from typing import Any, Final
 
 CROWDED_S: Final = 2.0
 ENOUGH_SHARE: Final = 0.1
@@ -78,8 +79,24 @@ class UplinkMembers:
 
     is_crowded: Final = False
 
+    @property
+    def is_quiet(self: Any) -> bool:
+        """Whether this host has neither sent nor received data yet. `_found` is a method of its `Peers`, if any."""
+        stats = getattr(getattr(self._found, "__self__", None), "stats", None)
+        return stats is None or not any((*stats.sent_bytes.values(), *stats.received_bytes.values()))
+
+    @is_quiet.setter
+    def is_quiet(self, value: bool) -> None:
+        vars(self)["is_quiet"] = value
+
     def met_queue(self) -> None:
         """Do nothing."""
+
+
+class PeersMembers:
+    """The member of `Peers` that served warming."""
+
+    warming = cached_property(lambda _: Warming(None))
 
 
 class ConnectionMembers:

@@ -137,7 +137,11 @@ def test_a_tile_lists_its_changes_and_a_sample_places_the_cuts():
 def test_separate_records_pack_into_chunks(kind, share):
     old = random_bytes(kind, 1_500_000, seed=1)
     new = changed_copy(kind, old, share, seed=2)
-    records = encoding.KindEncoder(kind, CodecOptions(), 32 << 10).encode_changes([Span(0, kind, 0, old, new)])
+    encoder = encoding.KindEncoder(kind, CodecOptions(), 32 << 10)
+    records = encoder.encode_changes([Span(0, kind, 0, old, new)])
+    assert (encoder.order, encoder.width, encoder.room) == (order_of(kind), encoder.scratch.values.itemsize, 31 << 10)
+    assert encoder.table == (records[-1].table or b"")
+    assert encoder.codes.any(axis=1).sum() == (encoder.cuts.size if encoder.table else 0)
     (copy,), resolve = copy_of([old])
     groups = encoding.split_into_chunks(records, 32 << 10)
     for chunk in map(encoding.pack_chunk, groups):

@@ -17,6 +17,7 @@ from patchswarm.daemon.compat import renamed
 from patchswarm.daemon.net.bans import BanList
 from patchswarm.daemon.net.data.congestion import Uplink
 from patchswarm.daemon.publish.context import PublishContext
+from patchswarm.daemon.sharded.part import Part
 from patchswarm.protocol.scheduler.plans import DownloadPlan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, relay_count
 from patchswarm.protocol.swarm.core import Settings, Swarm
@@ -136,6 +137,16 @@ def test_a_lent_member_works_warns_and_can_be_patched():
         with mock.patch.object(uplink, "is_crowded", True):
             assert uplink.is_crowded
         assert not uplink.is_crowded
+
+
+@old_names
+async def test_released_instance_attributes_follow_the_current_state(head):
+    contacts, part = head.node.fleet.contacts, Part(mock.Mock(threads=1), None, None, None)
+    assert (part.slot, contacts.uplink.is_quiet, contacts.warming.add(None)) == (None, True, None)
+    part.slot, contacts.tally.sent_bytes["wan"] = "parent", 1
+    assert (part.recovery.slot, contacts.uplink.is_quiet, hasattr(Part, "slot")) == ("parent", False, True)
+    contacts.uplink.is_quiet = True  # released programs may assign it
+    part.queue.close()
 
 
 def test_every_lent_member_exists_and_hides_none():
