@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
+from math import isqrt
 from typing import Final
 
 import numpy as np
 
 from ...protocol.codec.chunk import apply_chunk
-from ...protocol.wire.layout import Layout
+from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor
@@ -24,7 +25,10 @@ from .spans import Numbers, Spans, between, merged, overlaps, size_of, without
 from .tensor_delta import Work, changes_of, tensor_regions
 
 MAX_WINDOW_BYTES: Final = 1 << 30
-"""A window has a sixteenth of this size. It may grow by this much, for bytes that await a later window's records."""
+"""A window has at least a sixteenth of this size. It may grow by this much, for bytes that await a later window."""
+
+_PLAN_BYTES: Final = 512
+"""A walk's plan takes about this much for each patch in each window. Windows are at least as large as the plan."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,11 +49,14 @@ class _Copy:
         self._spans = between(np.array(self._starts))
         self._held = merged()
         self._window = Window(self._held)
+        self._numbers: dict[bytes, dict[int, int]] = {}  # patches share these, since one can take 15 MB
 
     def follow(self, leg: Leg, walk: Walk) -> None:
         """Add to a walk the records of a patch that write tensors."""
         regions = tensor_regions(self._old.layout, leg.layout)
-        numbers = {region: number for number, region in enumerate(regions.tolist())}
+        if (key := regions.tobytes()) not in self._numbers:
+            self._numbers[key] = {region: number for number, region in enumerate(regions.tolist())}
+        numbers = self._numbers[key]
 
         def bounds(region: int, offset: int, size: int) -> tuple[int, int]:
             if region not in numbers:
@@ -88,12 +95,13 @@ class _Copy:
         self._held = merged(self._held.clip(end))
 
     def _pieces(self, spans: Spans) -> Iterator[tuple[int, Tensor, int, Bytes, Bytes]]:
-        """Cut ranges at the tensors' borders, into arguments for `changes_of`."""
+        """Cut ranges into arguments for `changes_of`. Their size is limited, since each thread keeps two results."""
         _, numbers, common = overlaps(spans, self._spans)
         for number, (start, end) in zip(numbers.tolist(), common.tolist(), strict=True):
-            tensor, offset = self._tensors[number], start - self._starts[number]
-            original = self._old.region(tensor.old, offset, end - start)
-            yield number, tensor, offset, original, self._window.view(start, end)
+            for at in range(start, end, BLOCK_BYTES):
+                tensor, offset, size = self._tensors[number], at - self._starts[number], min(BLOCK_BYTES, end - at)
+                original = self._old.region(tensor.old, offset, size)
+                yield number, tensor, offset, original, self._window.view(at, at + size)
 
 
 def compose_legs(tensors: Sequence[Tensor], old: MappedFiles, legs: Sequence[Leg]) -> Iterator[Work]:
@@ -101,7 +109,7 @@ def compose_legs(tensors: Sequence[Tensor], old: MappedFiles, legs: Sequence[Leg
 
     Raises BaseMismatchError, LoadInFullError, CodecError, and what reading a chunk raises.
     """
-    window_bytes = MAX_WINDOW_BYTES // 16
+    window_bytes = max(MAX_WINDOW_BYTES // 16, isqrt(_PLAN_BYTES * len(legs) * old.layout.size))
     copy, walk = _Copy(tensors, old), Walk(old.layout.size, window_bytes, 1)
     for leg in legs:
         copy.follow(leg, walk)

@@ -173,6 +173,8 @@ def test_a_chain_gives_what_the_slots_give(stream, tmp_path, monkeypatch):
 
 def test_a_small_window_keeps_patches_in_order_even_around_an_empty_one(stream, tmp_path, monkeypatch):
     monkeypatch.setattr(delta_chain, "MAX_WINDOW_BYTES", 90_000)
+    monkeypatch.setattr(delta_chain, "_PLAN_BYTES", 0)
+    monkeypatch.setattr(delta_chain, "BLOCK_BYTES", 1024)
     for version in (1, 2, 3):
         stream.add(version, model(1, version, share=0.1))
     slot, legs = stream.commit(None, 1), []
@@ -183,7 +185,8 @@ def test_a_small_window_keeps_patches_in_order_even_around_an_empty_one(stream, 
     stream.commit(None, 3)
     tensors = common_tensors(slot.layout, slot.layout)
     with stream.slots.hold(slot) as held:
-        works = compose_legs(tensors, held, legs)
+        works = list(compose_legs(tensors, held, legs))
+        assert all(np.ptp(change.positions) < 512 for work in works for change in work())
         with write_delta(tensors, works, tmp_path, {}, 2) as file, between_slots(stream, tmp_path, 1, 3) as expected:
             assert read(file)[2] == read(expected)[2]
 
