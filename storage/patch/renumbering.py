@@ -99,9 +99,6 @@ class Dropped:
                 size = min(BLOCK_BYTES, int(table.size[region]) - at)
                 self.resolve(number, at, size)[:] = start.read(*table.place(region, at, size), size)
 
-    def __len__(self) -> int:
-        return len(self._sizes)
-
     def resolve(self, number: int, offset: int, size: int) -> Bytes:
         """Return a range of one region, for writing. Raises CodecError if it lies outside."""
         if offset + size > self._sizes[number]:

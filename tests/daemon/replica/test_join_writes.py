@@ -14,6 +14,7 @@ from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.checkpoint.base import BaseSource
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
+from patchswarm.storage.patch import replay
 from patchswarm.storage.slots.write_buffer import WriteBuffer
 from patchswarm.storage.slots.writer import SlotWriter
 
@@ -46,7 +47,7 @@ async def pair(root, monkeypatch):
     monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 20 * MS)
     monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
     monkeypatch.setattr(builder, "window_bytes", lambda _: BLOCK_BYTES)
-    for module in builder, single_pass:
+    for module in builder, single_pass, replay:
         monkeypatch.setattr(module, "for_each", lambda work, items, _: list(map(work, items)))
     async with head_of(root) as head:
         pair = Pair(head, head, root)
