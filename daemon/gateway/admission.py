@@ -291,7 +291,7 @@ class AdmissionGate:
             await self.wait()
 
     def leave(self, admission: Admission) -> None:
-        """Remove a request that has ended, both in the gateway and in the engine."""
+        """Remove a request once it has ended both in the gateway and in the engine."""
         self._inside.discard(admission)
         has_emptied = not self._inside and (self.state.holds or self.stopping or self.blocked)
         if has_emptied or self._awaiting(admission.stream, admission.constraint):

@@ -566,7 +566,7 @@ class NodeService:
         )
 
     async def accept(self, kind: str, data: bytes) -> bool:
-        """Store a CA-signed record durably, gossip it, and return whether it was new."""
+        """Store a signed stream record or revocation durably, gossip it, and return whether it was new."""
         try:
             return await self._driver.accept(ObjectKind[kind.upper()], data)
         except ProtocolError as error:
