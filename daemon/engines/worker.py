@@ -652,7 +652,7 @@ class Worker(ABC):
                 with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
                     self.reload(path, None)
         _refuse(mismatched.result())
-        differing = stale_modules(patched, fingerprints(self.model, self.kv_addresses))
+        differing = stale_modules(patched, fingerprints(self.model, self.kv_addresses), self._map.trace.sources)
         record = partial(self._check.record, staged.uncompared, differing, derived)
         self._probe_again(self._map)
         return calibrate(self.open(path), command.manifest, record)
@@ -689,7 +689,7 @@ class Worker(ABC):
             # The engine itself has derived what a reloaded module holds, and its scales often stay the same.
             fresh = {name.rpartition(".")[0] for name, fed in weights.trace.sources.items() if fed <= staged.reloaded}
             odd = layers.exception(before, patched, single | {key for key in held if key.module in fresh})
-            if stale := stale_modules(patched, reloaded) or (odd and {odd}):
+            if stale := stale_modules(patched, reloaded, weights.trace.sources) or (odd and {odd}):
                 raise UpdateRefusedError(f"the delta check found that a delta may leave {min(stale)!r} stale")  # noqa: TRY301
         except Exception:
             check.distrust_samples(held)

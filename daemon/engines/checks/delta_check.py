@@ -35,6 +35,8 @@ _CODE: Final = blake3(b"".join(map(Path.read_bytes, sorted(Path(__file__).parent
 _DISPATCHER: Final = re.compile(r"(prepare_finalize|dispatcher)\.")
 """Where vLLM and SGLang keep the object that sends tokens to experts, whatever its backend is."""
 _WORKSPACE: Final = re.compile(r"(workspace|scratch)\w*(\.\d+)*$")
+_OPTIONAL_SCALES: Final = frozenset({"w13_input_global_scale", "w2_input_global_scale"})
+"""vLLM gives these even to NVFP4A16 experts. A start leaves them uninitialized, and a layerwise reload zeroes them."""
 
 
 class _Findings(msgspec.Struct):
@@ -58,18 +60,19 @@ def is_scratch(key: Key) -> bool:
     return bool(_DISPATCHER.search(key.attribute) or _WORKSPACE.search(key.attribute))
 
 
-def stale_modules(patched: Mapping[Key, int], reloaded: Mapping[Key, int]) -> set[str]:
+def stale_modules(patched: Mapping[Key, int], reloaded: Mapping[Key, int], loaded: Collection[str]) -> set[str]:
     """Return the modules that a delta left stale, given the fingerprints after it and after a full reload.
 
     A tensor that the reload drops may be a cache of the weights, which a request fills again. A dispatcher cannot fill
     one, because a forward pass gives it no weights, so only the tensors that a load puts there count. Kernels write a
-    workspace before they read it.
+    workspace before they read it. An optional scale counts only if it is among the `loaded` parameters.
     """
     stale = {
         key
         for key, _ in patched.items() ^ reloaded.items()
         if (key in reloaded or not _DISPATCHER.search(key.attribute)) and not _WORKSPACE.search(key.attribute)
     }
+    stale -= {key for key in stale if key.attribute in _OPTIONAL_SCALES and ".".join(key) not in loaded}
     if stale:
         names = ", ".join(".".join(filter(None, key)) for key in sorted(stale)[:5])
         _log.warning("patchswarm: a delta left %s different from a reload", names)

@@ -105,7 +105,15 @@ def test_only_what_can_follow_from_the_weights_is_stale(helper, reloaded, stale)
     setattr(engine.layers[1].quant_method, helper, state)
     assert (derived_tensors(engine, weights) > derived) == (stale and helper != "dispatcher")
     patched, state[name or "last"] = fingerprints(engine), reloaded
-    assert stale_modules(patched, fingerprints(engine)) == ({"layers.1"} if stale else set())
+    assert stale_modules(patched, fingerprints(engine), ()) == ({"layers.1"} if stale else set())
+
+
+def test_an_input_scale_that_a_reload_zeroes_is_stale_only_if_the_checkpoint_has_it():
+    model = torch.nn.Sequential(torch.nn.ParameterDict({"w2_input_global_scale": torch.ones(4)}))
+    patched = fingerprints(model)
+    model[0].w2_input_global_scale.data.zero_()
+    assert stale_modules(patched, fingerprints(model), ()) == set()
+    assert stale_modules(patched, fingerprints(model), dict(model.named_parameters())) == {"0"}
 
 
 def test_calibration_and_the_check_of_a_skipped_module_download_one_byte_for_each_placement():
