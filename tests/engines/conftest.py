@@ -289,9 +289,12 @@ class Rig:
     def __init__(self, head, setup, engine, checkpoints, fresh):
         self.setup = setup
         self.head, self.engine, self.checkpoints, self.fresh = head, engine, checkpoints, fresh
-        self.stack = contextlib.AsyncExitStack()
+        self.stack, self.gateway = contextlib.AsyncExitStack(), None
 
     async def restart_gateway(self, **settings):
+        if self.gateway:  # a move is listed before its calibration ends, and abandoning that costs a reload
+            async with self.gateway.updater.context.model_lock:
+                pass
         await self.stack.aclose()
         settings = {"engine": self.engine.kind, "engine_url": self.engine.url, "engine_keys": (KEY,)} | settings
         self.gateway = await self.stack.enter_async_context(
