@@ -13,6 +13,8 @@ if not (os.environ.get("PATCHSWARM_TEST_TRAINER") and (CHECKOUT := os.environ.ge
 
 from support.trainers import slime_jobs as jobs
 
+from patchswarm.daemon.client.engine_settings import Declaration
+
 pytestmark = pytest.mark.timeout(3 * jobs.TIMEOUT_S)
 
 PAGE = "docs/frameworks/miles.md"
@@ -57,6 +59,7 @@ def first_run(fleet):
         running.kill_while_generating(victim, 1)
         running.wait()
     victim.start()
+    assert running.log.read_text().count("'patchswarm/sample_lag_max': 1.0") == 3
     check(fleet, {0: 1, 1: 1, 2: 2, 3: 3}, {1: -1, 2: 0, 3: 1})
 
 
@@ -66,7 +69,9 @@ def resumed_run(fleet):
     check(fleet, {4: 0, 5: 0, 6: 1}, {0: 3, 1: 4})
 
 
-def test_a_run_from_shards_loses_a_host_and_resumes_with_the_hook(root):
+def test_a_run_from_shards_loses_a_host_and_resumes_with_the_hook(root, monkeypatch):
+    monkeypatch.setenv("PATCHSWARM_ENGINE_SETTINGS", "1")
     with jobs.run_fleet(root, PAGE) as fleet:  # a short path, for Ray's sockets
         first_run(fleet)
         resumed_run(fleet)
+        assert Declaration.decode(fleet.cluster.head.client.versions(jobs.STREAM)[0].engine_settings).binding
