@@ -18,6 +18,7 @@ async def test_a_full_reload_equals_a_fresh_engine_and_keeps_its_name(rig):
     assert (await rig.ask("/v1/models")).json()["data"][0]["id"] == "model"
     answer = await rig.ask("/v1/responses", generation_requests(rig.engine.kind)["/v1/responses"])
     assert answer.json()["model"] == "model"
+    await rig.ask_engine("/server_info")  # vLLM's first answer surveys the system, and the gateway would give up
     info = (await rig.ask("/server_info")).json()
     assert info["applied"]["version"] == 2
     assert ("vllm_config" if rig.engine.kind == "vllm" else "tp_size") in info
