@@ -79,6 +79,9 @@ class DecodeAhead(Generic[L]):
         except (StorageError, ProtocolError, OSError) as error:
             _log.debug("patch not staged", stream=of.stream, version=of.version, reason=str(error))
             self.take(of.attempt)
+        except BaseException:
+            self.take(of.attempt)  # the log may have chunks that `decoded` lacks, and would get them twice
+            raise
 
     def take(self, attempt: bytes) -> L | None:
         """Stop decoding a patch, and hand over its log if it has one."""

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import IO, Final
 
 import numpy as np
-import structlog
 from numpy.typing import NDArray
 
 from ....protocol.chain.snapshot_policy import size_of
@@ -37,8 +36,6 @@ from ...client.schemas import TensorSums
 from .builder import DECODED_PER_PATCH_BYTE
 from .decode_ahead import Arrived, DecodeAhead
 from .patch_reader import Chunk, chunk_readers, read_layout, read_sums
-
-_log: Final = structlog.get_logger(__name__)
 
 MEMORY: Final = Path("/dev/shm")  # noqa: S108 -- only for unlinked files
 

@@ -284,6 +284,22 @@ async def test_a_step_that_was_begun_ahead_stops_in_time(monkeypatch, fleet, the
     assert buffer.used_bytes <= 1000
 
 
+async def test_a_step_that_was_begun_ahead_is_decoded_afresh_after_any_error(monkeypatch, fleet):
+    await fleet.step(2)
+    steps, (start, patch), decode = fleet.replica.steps, fleet.replica.pending.steps, relative_steps.decode_steps
+
+    def failing(*arguments):
+        yield from decode(*arguments)
+        raise MemoryError
+
+    steps.decode(patch, [])
+    monkeypatch.setattr(relative_steps, "decode_steps", failing)
+    with pytest.raises(MemoryError):
+        steps.make(start, [patch], patch, {}, Mock(), fleet.root)
+    monkeypatch.setattr(relative_steps, "decode_steps", decode)
+    check(fleet, (await mapped(fleet, 2))[0], 2, 3)
+
+
 def delta_memories():
     """The inodes of the memory for deltas that this process has mapped."""
     return set(map(int, re.findall(r" (\d+) +/memfd:patchswarm-delta", Path("/proc/self/maps").read_text())))
