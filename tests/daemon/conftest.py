@@ -31,8 +31,7 @@ class Fleet(LocalFleet):
     def check(self, node, stream, version, truth):
         """Wait until `node` has the version, and compare its files."""
         node.reach(stream, version, WAIT_S)
-        with node.client.lease(stream, version) as lease:
-            assert files_of(lease.path) == truth, node.name
+        assert node.holds(stream, version, truth), node.name
 
     def running(self):
         """Nodes whose daemons run."""

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
+import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from local_fleet import COMMAND, clean_environment
 from msgspec.structs import replace
 from support.checkpoints import Training, files_of
 from support.streams import model, write_tree
@@ -29,6 +31,7 @@ from patchswarm.daemon.pki import invites
 from patchswarm.daemon.pki.enrollment import Issuer
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.publish_right import PublishRight
+from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.slots.disk.root import open_slot_dir
@@ -71,6 +74,25 @@ class Single(Head):
         """Publish `model(1, steps)` from the folder trainer/STEPS beside the home."""
         folder = write_tree(self.home.root.parent / "trainer" / str(steps), model(1, steps))
         return await self.publish(stream, folder, **options)
+
+    async def command(self, *words):
+        """Return the finished process. Click's test runner would mix the daemons' log lines into the output."""
+        own = {"PATCHSWARM_HOME": str(self.home.root), "PATCHSWARM_SOCKET": str(self.socket)}
+        line, environment = [COMMAND, *map(str, words)], clean_environment() | own
+        return await asyncio.to_thread(subprocess.run, line, env=environment, capture_output=True, text=True)
+
+    def problems(self) -> str:
+        return "\n".join(self.node.service.node().problems)
+
+    def snapshots(self, stream=STREAM) -> list[int]:
+        """Return the versions for which a snapshot has been announced."""
+        return sorted(each.version for each in self.driver.swarm.gossip.routes(stream) if each.kind is Route.FULL)
+
+    def vouched(self):
+        return self.node.service.hosts.vouches().vouched
+
+    def is_linked_to(self, other: Single) -> bool:
+        return any(link.node == other.driver.node for link in self.driver.swarm.connected())
 
     def home_for_releases(self) -> Path:
         """Remove the keys that older releases refuse from config.toml, and return the home's path."""

@@ -1,14 +1,12 @@
 """Leases of an engine that is spread over several hosts: all of them have the version, or nobody loads it."""
 
 import pytest
-from daemon.single import each_step, member_of
+from daemon.single import STREAM, each_step, member_of
 from support.streams import model, read_tree, write_tree
 from support.timing import until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import InvalidRequestError, VersionNotReadyError
-
-STREAM = "qwen"
 
 
 def knows(single, other, version):

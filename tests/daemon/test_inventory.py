@@ -17,10 +17,9 @@ from patchswarm.daemon.trainer import staging
 
 
 @pytest.fixture
-async def cluster(root):
-    async with Cluster(root) as running:
-        await running.join("trainer")
-        yield running
+async def cluster(cluster):
+    await cluster.join("trainer")
+    return cluster
 
 
 def only_copy(cluster, name):

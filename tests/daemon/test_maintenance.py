@@ -3,7 +3,6 @@
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import head_of
 from support.checkpoints import model, write
 from support.timing import until
 
@@ -13,13 +12,12 @@ from patchswarm.storage.errors import StorageError
 @pytest.mark.virtual_clock
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("failing", ["maintain", "maintained"])
-async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(root, tmp_path, monkeypatch, failing):
-    async with head_of(root) as head:
-        for stream in ("one", "two"):
-            await head.publish(stream, write(tmp_path / stream, model()))
-            await head.committed(stream, 1)
-        one, two = (head.node.replicas[stream].monitor for stream in ("one", "two"))
-        looked_after, go_on = [], two.maintained
-        monkeypatch.setattr(one, failing, Mock(side_effect=StorageError("the disk does not answer")))
-        monkeypatch.setattr(two, "maintained", lambda gone: (looked_after.append(gone), go_on(gone)))
-        await until(lambda: len(looked_after) >= 3)
+async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_path, monkeypatch, failing, head):
+    for stream in ("one", "two"):
+        await head.publish(stream, write(tmp_path / stream, model()))
+        await head.committed(stream, 1)
+    one, two = (head.node.replicas[stream].monitor for stream in ("one", "two"))
+    looked_after, go_on = [], two.maintained
+    monkeypatch.setattr(one, failing, Mock(side_effect=StorageError("the disk does not answer")))
+    monkeypatch.setattr(two, "maintained", lambda gone: (looked_after.append(gone), go_on(gone)))
+    await until(lambda: len(looked_after) >= 3)

@@ -19,3 +19,12 @@ def _silence_is_allowed(monkeypatch):
 def checkpoints(tmp_path):
     """Directories of a little model, each a step from the one before."""
     return iter(Training(tmp_path, model(layers=1, width=64), fraction=0.01, shards=1).save, None)
+
+
+@pytest.fixture
+async def member(head, checkpoints):
+    """A member that has the first of the checkpoints."""
+    await head.publish("qwen", next(checkpoints))
+    member = await head.add()
+    await member.committed("qwen", 1)
+    return member

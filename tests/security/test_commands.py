@@ -14,9 +14,8 @@ def peers_of(node):
 
 
 def same(node, stream, version, directory):
-    assert node.client.wait(stream, version, PATIENCE_S) is not None, node.log.read_text()[-3000:]
-    with node.client.lease(stream, version) as lease:
-        return files_of(lease.path) == files_of(directory)
+    node.reach(stream, version, PATIENCE_S)
+    return node.holds(stream, version, files_of(directory))
 
 
 def test_a_cluster_with_its_ca_on_a_stick_from_init_over_revoke_to_adopt(root, tmp_path):

@@ -14,7 +14,6 @@ from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.route.routers import router_of
 from daemon.single import Single
 from local_fleet import free_port
-from security.command import run
 from support.timing import until
 
 from daemon.gateway import host
@@ -37,8 +36,7 @@ BODY = {"abort_all": True, "target_version": 1}
 @pytest.fixture
 async def site(head, root):
     """A head with version 1, a rollout host, and a rented member that can be dialed."""
-    write_weights(root / "v1", 1)
-    await head.publish(host.STREAM, root / "v1", label="weight_v000001")
+    await head.publish(host.STREAM, write_weights(root / "v1", 1), label="weight_v000001")
     rollout, rented = await head.add("rollout"), await head.add("rented", listen=f"127.0.0.1:{free_port()}")
     enter = head.enter
     session, engine = await enter(aiohttp.ClientSession()), await enter(ContractSglang())
@@ -52,10 +50,6 @@ async def site(head, root):
     return SimpleNamespace(
         rollout=rollout, rented=rented, engine=engine, gateway=gateway, router=router, session=session
     )
-
-
-async def control(node, *arguments):
-    return await run(node, "control", *arguments)
 
 
 def has_right(observer, node):
@@ -73,9 +67,7 @@ async def test_a_members_router_controls_generation_only_while_the_head_grants_i
         return (await theirs.generate()).status == 200
 
     async def assert_refused():
-        await site.engine.allow(0)
-        running = asyncio.create_task(ours.generate())
-        await site.engine.until(lambda: site.engine.running)
+        running = await site.engine.start_stalled(ours.generate())
         for path in (*CALLS, "/patchswarm/verify", "/freeze_gc"):
             answer = await theirs.ask(path, BODY)
             assert answer.status == 403, path
@@ -86,11 +78,11 @@ async def test_a_members_router_controls_generation_only_while_the_head_grants_i
 
     await assert_refused()
     assert [(await ours.ask(path, BODY)).status for path in CALLS] == [200] * len(CALLS)
-    assert (await control(head, "grant", name[:10])).returncode == 0
+    assert (await head.command("control", "grant", name[:10])).returncode == 0
     dialer, node = site.rollout.node._routing._dialer, site.rented.identity.node_id
     await until(lambda: node in dialer._entitled)
     assert [(await theirs.ask(path, BODY)).status for path in CALLS] == [200] * len(CALLS)
-    assert (await control(head, "withdraw", name[:10])).returncode == 0
+    assert (await head.command("control", "withdraw", name[:10])).returncode == 0
     await until(lambda: node not in dialer._entitled and node not in dialer._trusted)
     await until(is_served)  # a tunnel that was used with the right is cut, and dialed again
     await assert_refused()
@@ -134,11 +126,11 @@ async def test_a_tunnel_is_not_local_and_loses_its_open_connections_with_the_rig
     for headers in ({}, {"X-Patchswarm-Node": head.identity.node_id.hex()}):
         assert (await theirs.ask("/abort_request", BODY, headers=headers | {"Connection": "close"})).status == 403
     dialer = site.rollout.node._routing._dialer
-    await control(head, "grant", name.hex())
+    await head.command("control", "grant", name.hex())
     await until(lambda: name in dialer._entitled)
     assert (await theirs.ask("/abort_request", BODY)).status == 200
     tunnel = dialer.tunnels[name]
-    await control(head, "withdraw", name.hex())
+    await head.command("control", "withdraw", name.hex())
     await until(lambda: dialer.tunnels.get(name) is not tunnel)
 
 
@@ -162,7 +154,7 @@ async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_re
     first, second = await head.add("first"), await head.add("second")
     name = second.identity.node_id
     await until(lambda: name in first.driver.swarm.gossip.nodes)
-    refused = await control(first, "grant", name.hex())
+    refused = await first.command("control", "grant", name.hex())
     assert (refused.returncode != 0, "on the head" in refused.stderr) == (True, True)
     await first.driver.set_grants((name, first.identity.node_id))  # as a modified daemon would
     await until(lambda: head.driver.swarm.gossip.nodes[first.identity.node_id].controllers)
@@ -174,12 +166,12 @@ async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_re
         (("withdraw", name.hex()[:10]), "made no grant"),
         (("withdraw", head.identity.node_id.hex()), "keeps the right (issuer)"),
     ):
-        result = await control(head, *arguments)
+        result = await head.command("control", *arguments)
         assert (result.returncode != 0, text in result.stderr) == (True, True), result.stderr
-    await control(head, "grant", name.hex())
+    await head.command("control", "grant", name.hex())
     await head.stop()
     async with head.again() as again:
-        listed = json.loads((await control(again, "list", "--json")).stdout)["controllers"]
+        listed = json.loads((await again.command("control", "list", "--json")).stdout)["controllers"]
         assert {each["node"]: each["addresses"] for each in listed} == {
             head.identity.node_id.hex(): [head.config.node.listen],
             name.hex(): [],
@@ -193,8 +185,7 @@ async def test_a_node_that_adopts_a_stream_has_the_right_for_that_stream(head, r
     await member.stop()
     rotation.adopt(member.home, member.identity, head.identity.ca_key, "own")
     async with member.again() as publisher:
-        write_weights(root / "v1", 1)
-        await publisher.publish("own", root / "v1")
+        await publisher.publish("own", write_weights(root / "v1", 1))
         await head.committed("own", 1)
         found = controllers(head.driver.swarm.gossip)[member.identity.node_id]
         assert (found.controls({"own"}), found.controls({host.STREAM})) == (True, False)

@@ -28,10 +28,6 @@ def beacon(at, *, key=None, epoch=1, version=1, stream="qwen"):
     return ObjectKind.BEACON, sign(Beacon(stream, epoch, version, NAME, at), key or key_of(f"publisher {epoch}"))
 
 
-def problems(node):
-    return " ".join(node.node.service.node().problems)
-
-
 @pytest.fixture
 def gossip():
     made = Gossip(raw(key_of("ca")))
@@ -66,27 +62,21 @@ def test_beacon_of_a_key_that_was_rotated_away_counts_no_more(gossip):
     assert gossip.learn(*beacon(NOW, epoch=2)) is not None
 
 
-async def test_frozen_head_is_seen_by_its_age(head, checkpoints, monkeypatch):
-    await head.publish("qwen", next(checkpoints))
-    member = await head.add()
-    await member.committed("qwen", 1)
+async def test_frozen_head_is_seen_by_its_age(head, member, monkeypatch):
     Heartbeat(head.node.publisher, head.driver, head.identity.publisher_key).say(int(time.time()))
     await until(lambda: member.node.service.status("qwen").head_age_s is not None)
     assert member.node.service.status("qwen").head_age_s < 30
-    assert problems(member) == ""
+    assert member.problems() == ""
     await head.stop()  # or the path to it is cut, or somebody holds its words back
     later = time.time() + alerts.FROZEN_S + 5
     monkeypatch.setattr(alerts, "time", SimpleNamespace(time=lambda: later, monotonic=time.monotonic))
     assert member.node.service.status("qwen").head_age_s > alerts.FROZEN_S
-    assert re.search(r"publisher.*last heard", problems(member))
+    assert re.search(r"publisher.*last heard", member.problems())
 
 
-async def test_version_that_is_held_back_is_missed(head, checkpoints):
-    await head.publish("qwen", next(checkpoints))
-    member = await head.add()
-    await member.committed("qwen", 1)
+async def test_version_that_is_held_back_is_missed(head, member):
     member.driver.publish(*beacon(int(time.time()) + 5, key=head.identity.publisher_key, version=7))
-    assert re.search(r"version 7.*manifest", problems(member))
+    assert re.search(r"version 7.*manifest", member.problems())
 
 
 # -- what only a stolen key says -----------------------------------------------------------------------------
@@ -115,16 +105,13 @@ def test_alarms(headers, said):
     assert all(re.match(start, each) for each, start in zip(found, said, strict=True))
 
 
-async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equivocation_by_all(head, checkpoints):
-    await head.publish("qwen", next(checkpoints))
-    member = await head.add()
-    await member.committed("qwen", 1)
+async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equivocation_by_all(head, member):
     key = head.identity.publisher_key
     member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 1, NAME), key))
-    await until(lambda: re.search(r"version 1 .*signed 2 times", problems(head)))
-    assert re.search(r"version 1 .*signed 2 times", problems(member))
+    await until(lambda: re.search(r"version 1 .*signed 2 times", head.problems()))
+    assert re.search(r"version 1 .*signed 2 times", member.problems())
     member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 2, NAME), key))
-    await until(lambda: re.search(r"signed.*node's publisher key", problems(head)))
+    await until(lambda: re.search(r"signed.*node's publisher key", head.problems()))
     before = head.driver.swarm.gossip.beacons.get("qwen")
     Heartbeat(head.node.publisher, head.driver, key).say(int(time.time()) + 20)
     assert head.driver.swarm.gossip.beacons.get("qwen") == before, "it is not confirmed by a beacon"

@@ -4,14 +4,13 @@ import asyncio
 import contextlib
 import http.client
 import json
-import os
 import re
-import socket
 
 import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import Single, configured
 from support.checkpoints import model, write
+from support.daemons.local_api import unix_connection
 from support.daemons.local_service import MemoryService
 from support.timing import PATIENCE_S
 
@@ -55,10 +54,7 @@ async def over_tcp(running, *request, **options):
 
 
 async def over_unix(running, *request):
-    connection = http.client.HTTPConnection("localhost", timeout=PATIENCE_S)
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.connect(os.fspath(running.socket))
-    return await asyncio.to_thread(ask, connection, *request)
+    return await asyncio.to_thread(ask, unix_connection(running.socket), *request)
 
 
 @pytest.mark.parametrize(("method", "path", "right"), RAISES, ids=str)

@@ -27,16 +27,11 @@ def identity_of(head, root, **options):
     return Identity.load(make_member(head, root, **options))
 
 
-def place(head):
-    host, _, port = head.config.node.listen.rpartition(":")
-    return host, int(port)
-
-
 async def answered(head, context=None, said=b""):
     """What the daemon says to this connection before it ends it; nothing it may know of the cluster."""
     async with asyncio.timeout(PATIENCE_S):  # outside, because TimeoutError is an OSError
         try:
-            reader, writer = await asyncio.open_connection(*place(head), ssl=context)
+            reader, writer = await asyncio.open_connection("127.0.0.1", head.port, ssl=context)
             with contextlib.closing(writer):
                 writer.write(said)
                 return await reader.read()
@@ -157,7 +152,7 @@ async def test_lane_offered_once_is_not_opened_twice_nor_without_its_key(head):
     assert await answered(head, None, encode_preamble(offer.lane, bytes(32))) == b""
     await until(lambda: offer.lane in desk._offers)
     right = encode_preamble(offer.lane, offer.key)
-    _, writer = await asyncio.open_connection(*place(head))
+    _, writer = await asyncio.open_connection("127.0.0.1", head.port)
     writer.write(right)
     await until(lambda: offer.lane not in desk._offers)
     assert await answered(head, None, right) == b"", "the offer ended with its first use"
@@ -192,7 +187,7 @@ async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
 async def test_strangers_that_join_for_ever_keep_nobody_out(head, root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.net.control_connection.MAX_JOINERS", 2)
     context = tls.joiner_context(None)
-    held = [await asyncio.open_connection(*place(head), ssl=context) for _ in range(8)]
+    held = [await asyncio.open_connection("127.0.0.1", head.port, ssl=context) for _ in range(8)]
     await until(lambda: len(head.driver.handshaker.joiners) == 2)
     member = await head.add()
     await until(lambda: list(member.driver.swarm.connected()))

@@ -36,10 +36,7 @@ def same_files(slot, directory):
     return files_of(slot.path) == files_of(directory)
 
 
-async def test_nobody_publishes_under_anothers_stream(head, checkpoints):
-    await head.publish("qwen", next(checkpoints))
-    member = await head.add()
-    await member.committed("qwen", 1)
+async def test_nobody_publishes_under_anothers_stream(head, checkpoints, member):
     with pytest.raises(RefusedError, match="no publisher key"):
         await member.publish("qwen", next(checkpoints))
     header, _ = forged_version(member.identity.node_key, 2)

@@ -19,10 +19,6 @@ WITHIN_S = 20_000 * MS
 """How soon a revocation has had all its effects, on a busy machine."""
 
 
-def linked(one, two):
-    return any(link.node == two.identity.node_id for link in one.driver.swarm.connected())
-
-
 def lanes_to(one, two):
     peers = (
         peer
@@ -44,7 +40,7 @@ async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, che
     await until(lambda: lanes_to(head, thief))
     (lane, *_) = lanes_to(head, thief)
     assert await revoke(head, thief.driver.node)
-    assert not linked(head, thief), "it waits for no timer"
+    assert not head.is_linked_to(thief), "it waits for no timer"
     async with asyncio.timeout(WITHIN_S):
         await lane.gone.wait()
         await until(lambda: honest.driver.swarm.gossip.members.is_revoked(thief.driver.node))
@@ -54,7 +50,7 @@ async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, che
     await head.publish("qwen", next(checkpoints))
     await honest.committed("qwen", 2)
     assert thief.node.replicas["qwen"].newest().version == 1
-    assert not linked(head, thief)
+    assert not head.is_linked_to(thief)
 
 
 def test_all_nodes_disconnect_within_seconds_of_a_virtual_clock():
@@ -69,7 +65,7 @@ def test_all_nodes_disconnect_within_seconds_of_a_virtual_clock():
 
 async def test_revocation_survives_restarts_and_reaches_who_was_away(head, root, checkpoints):
     thief = await head.add("thief")
-    await until(lambda: linked(head, thief))
+    await until(lambda: head.is_linked_to(thief))
     await revoke(head, thief.driver.node)
     late = await head.add("late")
     await until(lambda: late.driver.swarm.gossip.members.is_revoked(thief.driver.node))
@@ -82,17 +78,17 @@ async def test_revocation_survives_restarts_and_reaches_who_was_away(head, root,
 
 async def test_nobody_revokes_without_a_key_that_may(head):
     member = await head.add()
-    await until(lambda: linked(head, member))
+    await until(lambda: head.is_linked_to(member))
     forged = sign(Revocation(head.driver.node, 1, b""), member.identity.node_key)
     with pytest.raises(InvalidRequestError, match="not signed"):
         await asyncio.to_thread(local.spread, member.config.local.socket, "revocation", forged)
-    assert linked(head, member)
+    assert head.is_linked_to(member)
     assert not member.driver.swarm.gossip.members.is_revoked(head.driver.node)
 
 
 async def test_a_revocation_is_spread_once(head):
     member = await head.add()
-    await until(lambda: linked(head, member))
+    await until(lambda: head.is_linked_to(member))
     name = digest(b"some node that was lost")
     assert await revoke(head, name)
     assert not await revoke(head, name), "it is revoked already"

@@ -80,11 +80,8 @@ def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_p
             assert secret not in titles
 
 
-async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, checkpoints):
+async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, checkpoints, member):
     """Everything the head signs and everything a member stores of it, sealed or not."""
-    await head.publish("qwen", next(checkpoints))
-    member = await head.add()
-    await member.committed("qwen", 1)
     await until(lambda: len(member.catalog.objects()) >= len(head.catalog.objects()))
     said = b"".join(data for _, _, data in member.catalog.objects())
     manifest = member.driver.swarm.gossip.head_digest("qwen")

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 from daemon.nodes import UTC_NOW
-from security.command import run
 from support.timing import MS, until
 
 from patchswarm.daemon.client.fleet import Registration
@@ -25,21 +24,17 @@ def _quick(monkeypatch):
     monkeypatch.setattr(fleet_service, "_EXPIRY_S", 20 * MS)
 
 
-def vouched(node):
-    return node.node.service.hosts.vouches().vouched
-
-
 async def report(node, result, head):
     node.node.service.hosts.register(result.key.hex(), Registration(check=result, ttl_s=600))
     await until(lambda: result in getattr(head.driver.swarm.gossip.nodes.get(node.driver.node), "checks", ()))
 
 
 async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(head, monkeypatch):
-    token = (await run(head, "invite", "--uses", "5")).stdout.strip()
+    token = (await head.command("invite", "--uses", "5")).stdout.strip()
     invite = decode_token(token).invite.hex()
     for verb, name in ("grant", token), ("withdraw", invite), ("grant", invite):
-        assert (await run(head, "vouch", verb, name)).returncode == 0
-        assert (invite in (await run(head, "vouch", "list")).stdout) == (verb == "grant")
+        assert (await head.command("vouch", verb, name)).returncode == 0
+        assert (invite in (await head.command("vouch", "list")).stdout) == (verb == "grant")
     with monkeypatch.context() as patch:
         patch.setattr(ca, "issue", partial(ca.issue, invite=decode_token(token).invite))
         witness = await head.add("witness")
@@ -48,29 +43,29 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
     await report(other, B, head)
     await report(other, CheckResult(A.key, failed=True), head)
     await report(witness, A, head)
-    await until(lambda: vouched(other))
-    assert vouched(head) == vouched(other) == [A]
-    assert "on the head" in (await run(other, "vouch", "grant", other.driver.node.hex())).stderr
-    assert "no witness" in (await run(head, "vouch", "withdraw", other.driver.node.hex())).stderr
-    assert "check passed" in (await run(other, "vouch", "list")).stdout
+    await until(other.vouched)
+    assert head.vouched() == other.vouched() == [A]
+    assert "on the head" in (await other.command("vouch", "grant", other.driver.node.hex())).stderr
+    assert "no witness" in (await head.command("vouch", "withdraw", other.driver.node.hex())).stderr
+    assert "check passed" in (await other.command("vouch", "list")).stdout
 
     await witness.stop()
     await head.stop()
     await other.stop()
     async with other.again() as again:
-        assert vouched(again) == [A]
+        assert again.vouched() == [A]
     async with head.again() as again:
         await report(again, C, again)
-        await until(lambda: vouched(again) == [A, C])
+        await until(lambda: again.vouched() == [A, C])
         again.driver.publish(ObjectKind.REVOCATION, revocation(head.identity, witness.driver.node, None))
-        await until(lambda: vouched(again) == [CheckResult(A.key), C])
+        await until(lambda: again.vouched() == [CheckResult(A.key), C])
         assert again.node.service.hosts.vouches().revocations == 1
 
 
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("publishes", [False, True])
 async def test_a_renewal_keeps_the_invite_unless_that_could_give_the_right_to_publish(head, monkeypatch, publishes):
-    token = (await run(head, "invite", "--uses", "5", *["--publish=s"] * publishes)).stdout.strip()
+    token = (await head.command("invite", "--uses", "5", *["--publish=s"] * publishes)).stdout.strip()
     invite, issue = decode_token(token).invite, ca.issue
 
     def enroll(*arguments, **_):
@@ -91,7 +86,7 @@ async def test_the_oldest_result_makes_way_and_stays_away(head, monkeypatch):
         await report(head, result, head)
     for _ in range(2):
         await head.node.service.hosts.set_witness("ab" * 32, granted=True)
-        assert vouched(head) == [B, C]
+        assert head.vouched() == [B, C]
 
 
 def test_a_renewal_drops_an_invite_that_another_issuer_named():

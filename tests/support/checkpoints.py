@@ -1,11 +1,13 @@
 """Small checkpoints for tests: real safetensors files, made and stepped in milliseconds."""
 
-import hashlib
 import json
 from pathlib import Path
 
 import numpy as np
+from local_fleet import sha256_of_files
 from workloads.trainer import Tensor, write_safetensors
+
+files_of = sha256_of_files
 
 BITS = {
     "BOOL": 8,
@@ -108,13 +110,3 @@ class Training:
         write(self.folder, self.tensors, shards=shards or self.shards, side=side or self.side(number))
         self.truth[number] = files_of(self.folder)
         return self.folder
-
-
-def files_of(directory: Path):
-    """SHA-256 of every file below a directory by its path, symlinks followed, a slot's own state files aside."""
-    sums = {}
-    for path in sorted(directory.rglob("*")):
-        name = path.relative_to(directory).as_posix()
-        if path.is_file() and not name.startswith(".patchswarm"):
-            sums[name] = hashlib.sha256(path.read_bytes()).hexdigest()
-    return sums

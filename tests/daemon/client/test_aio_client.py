@@ -6,9 +6,9 @@ import inspect
 from pathlib import Path
 
 import pytest
-from daemon.single import head_of
 from support.daemons.local_service import RESULT, STREAM
-from support.streams import model, read_tree, write_tree
+from support.streams import read_tree
+from support.timing import until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
@@ -31,11 +31,6 @@ from patchswarm.daemon.telemetry.timeline import TimelineEvent
 async def client(api):
     async with AsyncClient(api.api.socket) as client:
         yield client
-
-
-async def until(api, condition):
-    """Wait, on this loop, until the service's loop says that `condition` holds."""
-    await asyncio.wrap_future(api.submit(api.service.changed_once(lambda: condition(api.service))))
 
 
 async def test_it_tells_what_the_node_tells(api, client):
@@ -64,7 +59,7 @@ async def test_problems_come_back_as_the_errors_that_the_service_raised(api, cli
 
 async def test_waiting_ends_with_the_version_or_in_vain(api, client):
     waiting = asyncio.ensure_future(client.wait(STREAM, at_least=2))
-    await until(api, lambda service: service.waiters == 1)
+    await until(lambda: api.service.waiters == 1)
     api.commit(2)
     assert (await waiting).version == 2
     assert await client.wait(STREAM, at_least=3, timeout_s=0.01) is None
@@ -72,9 +67,9 @@ async def test_waiting_ends_with_the_version_or_in_vain(api, client):
 
 async def test_a_cancelled_wait_ends_at_the_daemon_too(api, client):
     waiting = asyncio.ensure_future(client.wait(STREAM, at_least=2))
-    await until(api, lambda service: service.waiters == 1)
+    await until(lambda: api.service.waiters == 1)
     waiting.cancel()
-    await until(api, lambda service: service.waiters == 0)
+    await until(lambda: api.service.waiters == 0)
 
 
 async def test_following_gives_each_newer_version(api, client):
@@ -91,7 +86,7 @@ async def test_a_lease_is_renewed_and_let_go_of(api, client):
     async with client.lease(STREAM, ttl_s=0.03) as lease:
         assert (lease.path / "config.json").is_file()
         assert (lease.version, lease.proven) == (1, True)
-        await until(api, lambda service: len(service.renewals) >= 3)
+        await until(lambda: len(api.service.renewals) >= 3)
         lease.check()
     assert api.service.leases[lease.info.lease].gone
 
@@ -153,7 +148,7 @@ async def test_a_version_is_found_by_its_label(api, client):
     assert (await client.find(STREAM, "first")).version == 1
     assert await client.find(STREAM, "second") is None
     waiting = asyncio.create_task(client.find(STREAM, "second", 60))
-    await until(api, lambda service: service.waiters == 1)
+    await until(lambda: api.service.waiters == 1)
     api.commit(2, label="second")
     assert (await waiting).version == 2
 
@@ -216,9 +211,9 @@ async def test_a_cancelled_pull_leaves_nothing(api, client, tmp_path):
     assert not list((tmp_path / "out").iterdir())
 
 
-async def test_it_lists_the_streams_of_the_cluster_and_frees_only_unfollowed_ones(root):
-    async with head_of(root) as head, AsyncClient(head.config.local.socket) as client:
-        await head.publish(STREAM, write_tree(root / "trainer", model(1)))
+async def test_it_lists_the_streams_of_the_cluster_and_frees_only_unfollowed_ones(head):
+    async with AsyncClient(head.config.local.socket) as client:
+        await head.publish_step(0)
         assert [(each.stream, each.followed) for each in (await client.cluster_streams()).streams] == [(STREAM, True)]
         with pytest.raises(InvalidRequestError, match=STREAM):
             await client.free_stream(STREAM)

@@ -1,6 +1,5 @@
 """The sync client against the real API."""
 
-import contextlib
 import dataclasses
 import os
 import socket
@@ -12,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from daemon.client.canned import someone_answering
 from safetensors import deserialize
 from support.daemons.local_service import RESULT, STREAM
 from support.streams import read_tree
@@ -355,28 +355,6 @@ def test_nobody_on_the_socket_is_one_clear_error(tmp_path):
         with pytest.raises(NotRunningError, match=r"none\.sock: no daemon.*patchswarm daemon") as raised:
             ask()
     assert raised.value.exit is Exit.NOT_RUNNING
-
-
-@contextlib.contextmanager
-def someone_answering(path, text):
-    """A server that answers one request with `text` and closes."""
-
-    def answer():
-        connection, _ = listener.accept()
-        with connection:
-            connection.recv(65536)
-            connection.sendall(text)
-            connection.shutdown(socket.SHUT_WR)
-            while connection.recv(65536):  # what the caller still had to say
-                pass
-
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(path))
-        listener.listen()
-        thread = threading.Thread(target=answer)
-        thread.start()
-        yield
-        thread.join(30)
 
 
 @pytest.mark.parametrize("text", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n{", b"gibberish\r\n\r\n"])

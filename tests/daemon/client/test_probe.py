@@ -1,14 +1,12 @@
 """The probe of a container: yes, or one line that says why not."""
 
+import asyncio
 import re
-import socket
 import subprocess
 import sys
-import threading
 
 import pytest
-from daemon.single import head_of
-from support.streams import model, write_tree
+from daemon.client.canned import someone_answering
 
 from patchswarm.daemon.client import probe
 
@@ -36,38 +34,11 @@ def test_another_question_is_refused(root, arguments):
     assert "healthz|readyz" in done.stderr
 
 
-async def test_a_daemon_that_serves_is_healthy_and_ready(root):
-    import asyncio
-
-    async with head_of(root) as head:
-        await head.publish("qwen", write_tree(root / "trainer", model(1)))
-        for question in probe.QUESTIONS:
-            done = await asyncio.to_thread(run, head.home.root, question)
-            assert (done.returncode, done.stderr) == (0, "")
-
-
-@pytest.fixture
-def answering(root):
-    """A socket that gives these bytes to whoever asks."""
-    listening = socket.socket(socket.AF_UNIX)
-    listening.bind(str(root / "patchswarm.sock"))
-    listening.listen()
-    threads = []
-
-    def give(answer):
-        def serve():
-            connection, _ = listening.accept()
-            with connection:
-                connection.recv(4096)
-                connection.sendall(answer)
-
-        threads.append(threading.Thread(target=serve))
-        threads[-1].start()
-
-    yield give
-    for thread in threads:
-        thread.join()
-    listening.close()
+async def test_a_daemon_that_serves_is_healthy_and_ready(head):
+    await head.publish_step(0)
+    for question in probe.QUESTIONS:
+        done = await asyncio.to_thread(run, head.home.root, question)
+        assert (done.returncode, done.stderr) == (0, "")
 
 
 @pytest.mark.parametrize(
@@ -79,8 +50,8 @@ def answering(root):
         (b"SSH-2.0-OpenSSH\r\n\r\n", "SSH-2.0"),
     ],
 )
-def test_whatever_it_says_instead_of_yes_is_one_line(root, answering, answer, says):
-    answering(answer)
-    problem = probe.ask(root / "patchswarm.sock", "readyz")
+def test_whatever_it_says_instead_of_yes_is_one_line(root, answer, says):
+    with someone_answering(root / "patchswarm.sock", answer):
+        problem = probe.ask(root / "patchswarm.sock", "readyz")
     assert says in problem
     assert "\n" not in problem.strip()

@@ -1,27 +1,18 @@
 """A host whose base is only in part the published one downloads only what it lacks."""
 
-import contextlib
 import os
-import re
 import shutil
 import signal
 
 import numpy as np
 import pytest
+from daemon.sharded.members import total
 from support.checkpoints import files_of, model, stepped, write
 from support.timing import wait_until
 
-from patchswarm.daemon.client.probe import _Connection
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 
 SIDE = {"README.md": b"# A model\n", ".gitattributes": b"*.safetensors filter=lfs\n"}
-
-
-def traffic(node, direction):
-    with contextlib.closing(_Connection(node.home / "patchswarm.sock")) as connection:
-        connection.request("GET", "/metrics")
-        metrics = connection.getresponse().read().decode()
-    return sum(map(float, re.findall(rf"^patchswarm_{direction}_bytes_total\S* (\S+)$", metrics, re.MULTILINE)))
 
 
 def start(fleet, name, stream, base):
@@ -57,8 +48,8 @@ def test_matching_blocks_are_reused_and_the_others_are_counted(own_fleet, stream
     fleet.check(host, stream, 4, files_of(latest))
     assert host.client.status(stream).proven
     weights = sum(path.stat().st_size for path in latest.glob("*.safetensors"))
-    assert BLOCK_BYTES < traffic(host, "received") < BLOCK_BYTES + weights / 5
-    wait_until(lambda: traffic(fleet.head, "sent") >= traffic(host, "received"))
+    assert BLOCK_BYTES < total(host, "received_bytes_total") < BLOCK_BYTES + weights / 5
+    wait_until(lambda: total(fleet.head, "sent_bytes_total") >= total(host, "received_bytes_total"))
     assert files_of(base) == before
     os.kill(host.pid, signal.SIGHUP)
     wait_until(lambda: "reloaded" in host.log.read_text())

@@ -1,14 +1,14 @@
 """What a host does with a version: wait, lease, pull, list, and plain HTTP on the socket."""
 
-import http.client
+import contextlib
 import json
-import socket
 import subprocess
 import threading
 
 import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
+from support.daemons.local_api import unix_connection
 from support.timing import wait_until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
@@ -16,27 +16,11 @@ from patchswarm.daemon.client.errors import UnknownVersionError
 SHARED = "shared"
 
 
-class UnixConnection(http.client.HTTPConnection):
-    """HTTP on a unix socket: what `curl --unix-socket` does."""
-
-    def __init__(self, path):
-        super().__init__("localhost", timeout=30)
-        self._path = path
-
-    def connect(self):
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(self.timeout)
-        self.sock.connect(str(self._path))
-
-
 def get(node, path, **headers):
-    connection = UnixConnection(node.home / "patchswarm.sock")
-    try:
+    with contextlib.closing(unix_connection(node.home / "patchswarm.sock")) as connection:
         connection.request("GET", path, headers={name.replace("_", "-"): value for name, value in headers.items()})
         answer = connection.getresponse()
         return answer.status, dict(answer.getheaders()), answer.read()
-    finally:
-        connection.close()
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import json
 import re
 import signal
 import subprocess
-import threading
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -36,41 +36,23 @@ def everywhere(fleet, stream, version, truth):
                 assert tensors[name].tobytes() == array.tobytes(), (node.name, name)
 
 
-class Process:
-    """A command of a node that runs until it is told to end; what it says is kept."""
-
-    def __init__(self, node, *arguments):
-        self._process = subprocess.Popen(
-            [str(COMMAND), *map(str, arguments), "--home", str(node.home)],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            env=clean_environment(),
-        )
-        self.said = []
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
-
-    def _read(self):
-        self.said.extend(self._process.stdout)
-
-    def end(self, number=signal.SIGTERM):
-        """Its exit code, and all it has said."""
-        self._process.send_signal(number)
-        code = self._process.wait(60)
-        self._reader.join()
-        self._process.stdout.close()
-        return code, "".join(self.said)
-
-
 @contextlib.contextmanager
 def running(node, *arguments):
-    process = Process(node, *arguments)
-    try:
-        yield process
-    finally:
-        if process._process.poll() is None:
-            process.end(signal.SIGKILL)
+    """Run a command of a node. Yield a function that ends it with a signal, and returns its exit code and output."""
+
+    def end(number=signal.SIGTERM):
+        process.send_signal(number)
+        code = process.wait(PATIENCE_S)
+        output.seek(0)
+        return code, output.read()
+
+    line = [COMMAND, *map(str, arguments), "--home", node.home]
+    with tempfile.TemporaryFile("w+") as output:
+        process = subprocess.Popen(line, stdout=output, stderr=output, env=clean_environment())
+        try:
+            yield end
+        finally:
+            end(signal.SIGKILL)
 
 
 def test_a_state_dict_is_on_every_host_under_the_version_that_publish_returned(fleet, stream, publisher, random):
@@ -160,24 +142,24 @@ def test_watched_folders_are_published_once_each_across_restarts_and_kills(fleet
 
     west = fleet.nodes["west"]
     command = ("watch", out, "--stream", stream, "--poll", "0.05s", "--staging", tmp_path / "staging")
-    with running(fleet.head, *command) as watching:
+    with running(fleet.head, *command) as end:
         truth = step(1)
         assert west.client.find(stream, "step_1", PATIENCE_S).version == 1
         fleet.check(west, stream, 1, truth)
         step(2)
         assert west.client.find(stream, "step_2", PATIENCE_S).version == 2
-        code, said = watching.end(signal.SIGTERM)
+        code, said = end(signal.SIGTERM)
         assert (code, said.splitlines()[0]) == (0, f"watching {out} for stream {stream}")
         assert "published step_2 as version 2" in said
     step(3)
-    with running(fleet.head, *command) as watching:
+    with running(fleet.head, *command) as end:
         assert west.client.find(stream, "step_3", PATIENCE_S).version == 3
-        watching.end(signal.SIGKILL)  # before or after it wrote down that it had published
-    with running(fleet.head, *command) as watching:
+        end(signal.SIGKILL)  # before or after it wrote down that it had published
+    with running(fleet.head, *command) as end:
         truth = step(4)
         assert west.client.find(stream, "step_4", PATIENCE_S).version == 4
         fleet.check(west, stream, 4, truth)
-        assert watching.end(signal.SIGINT)[0] == 0
+        assert end(signal.SIGINT)[0] == 0
     assert [version.label for version in fleet.head.client.versions(stream)] == ["step_4", "step_3", "step_2", "step_1"]
 
 
@@ -198,7 +180,7 @@ def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, ra
     fleet.head.publish(base, stream, "--label", "weight_v000000")
     west = fleet.nodes["west"]
     west.client.wait(stream, 1, PATIENCE_S)
-    with running(west, "write-deltas", tmp_path / "west", "--stream", stream, "--encoding", "overwrite") as writing:
+    with running(west, "write-deltas", tmp_path / "west", "--stream", stream, "--encoding", "overwrite") as end:
         for number in (1, 2, 3):
             tensors = stepped(tensors, random)
             delta = trainer.publish({name: each.data.tobytes() for name, each in tensors.items()})
@@ -211,7 +193,7 @@ def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, ra
             wait_until((tmp_path / "west" / delta.name).is_dir)
             after.pull(tmp_path / "west", number)
             assert files_of(before.folder) == files_of(after.folder) == truth
-        code, said = writing.end()
+        code, said = end()
         assert code == 0
         assert re.search(r"weight_v000003 .*delta: version 4", said)
     done = fleet.head.command("publish", delta, "--stream", stream, "--slime-delta", expect=Exit.BAD_INPUT)

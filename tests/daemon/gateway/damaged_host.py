@@ -3,17 +3,16 @@
 import contextlib
 
 import pytest
-from daemon.engines.sharded_model import Model, checkpoint, save
+from daemon.engines.sharded_model import checkpoint, save
+from daemon.gateway.host import STREAM
 from daemon.gateway.plugin_host import PluginHost
 from daemon.single import short_path
 from support.timing import MS, until
 
-from daemon.gateway import host
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.replica import bootstrap, schedule
 from patchswarm.daemon.replica.block_reader import BlockReader
 
-STREAM = host.STREAM
 UNTOUCHED, IN_STEP_2 = 500, 2
 """Elements of the tensor `experts`: one that no step changes, and the one that version 2 changes."""
 
@@ -54,11 +53,6 @@ class DamagedHost(PluginHost):
         status = await self.gateway.at(version)
         assert self.holds(version)
         return status.moves[-1].method
-
-    def holds(self, version):
-        return [worker.model.bits() for worker in self.vllm.workers] == [
-            Model(rank, weights(version)).bits() for rank in (0, 1)
-        ]
 
     async def repaired(self, version):
         await self.gateway.until(lambda status: status.ready and status.state == "idle" and self.holds(version))

@@ -247,15 +247,6 @@ class MemoryDaemon:
     def ready(self) -> Readiness:
         return Readiness(ready=True)
 
-    async def publish(self, stream, request, progress):
-        raise NotImplementedError
-
-    def open_version(self, stream, version):
-        raise NotImplementedError
-
-    def open_delta(self, stream, start, end):
-        raise NotImplementedError
-
     def close(self):
         pass
 
@@ -329,7 +320,6 @@ async def gateway(socket: Path, **settings: Any):
 
 
 def checkpoint(folder, number):
-    folder.mkdir(parents=True)
+    write_weights(folder, number)
     save_file({"w": np.full(4096, number, np.float32)}, folder / "model.safetensors")
-    (folder / "weights.txt").write_text(str(number))
     return folder

@@ -1,17 +1,17 @@
 """A head, a rollout host, and a gateway whose engine runs the plugin's real workers on two ranks."""
 
-import asyncio
 import contextlib
 import json
-import subprocess
 
 import torch
 from daemon.engines.sharded_model import Model, checkpoint, new_workers, save
 from daemon.single import head_of, member_of
-from local_fleet import COMMAND, clean_environment
 from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
+from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 
 def weights(version, *, symmetric=False):
@@ -90,16 +90,26 @@ class PluginHost:
         self.assert_holds(version)
         return status.moves[-1]
 
-    def assert_holds(self, version):
+    def holds(self, version):
         expected = [Model(rank, self.weights(version)).bits() for rank in (0, 1)]
-        assert [each.model.bits() for each in self.vllm.workers] == expected
+        return [each.model.bits() for each in self.vllm.workers] == expected
+
+    def assert_holds(self, version):
+        assert self.holds(version)
 
     def slot_files(self):
         files = sorted(self.member.config.storage.slot_dir.rglob("*.safetensors"))
         return [(path, path.stat().st_ino, path.stat().st_mtime_ns, path.read_bytes()) for path in files]
 
-    async def command(self, line):
-        """Return what a command prints. In this process, the daemons' logs would mix with that."""
-        options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "env": clean_environment()}
-        words = [COMMAND, *line.split(), f"--socket={self.socket}"]
-        return (await asyncio.to_thread(subprocess.run, words, check=False, **options)).stdout
+
+@contextlib.asynccontextmanager
+async def supervised_gateway(socket, vllm, **settings):
+    """Yield a client of the daemon, a gateway as `serve` runs it, and a stack for the leases of an engine's start."""
+    settings |= {"listen": ("127.0.0.1", 0), "socket": socket, "stream": host.STREAM}
+    config = GatewayConfig(engine="vllm", engine_url=vllm.url, **settings)
+    async with (
+        AsyncClient(socket) as client,
+        serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
+        contextlib.AsyncExitStack() as holds,
+    ):
+        yield client, gateway, holds

@@ -15,8 +15,7 @@ BUSY = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.
 
 
 async def publish(client, root, number):
-    write_weights(root / str(number), number)
-    await client.publish(root / str(number), stream="qwen", label=f"step_{number}")
+    await client.publish(write_weights(root / str(number), number), stream="qwen", label=f"step_{number}")
 
 
 @contextlib.asynccontextmanager

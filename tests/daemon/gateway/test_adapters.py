@@ -113,9 +113,7 @@ async def test_the_first_load_waits_for_requests_on_the_start_up_weights(open_ga
     await node.commit(11, stream="poet")
     gateway = await open_gateway(sglang, adapters={"poet": "poet"})
     await gateway.until(lambda s: s.moves)
-    await sglang.allow(0)
-    running = asyncio.create_task(gateway.generate())
-    await sglang.until(lambda: sglang.running)
+    running = await sglang.start_stalled(gateway.generate())
     await node.commit(1)
     await gateway.until(lambda s: s.state == "pausing" or s.applied)
     await sglang.allow(None)
@@ -130,9 +128,7 @@ async def two(open_gateway, node, engine):
         await node.commit(version, stream=stream)
     gateway = await open_gateway(engine, adapters={"critic": "critic", "poet": "poet"})
     await gateway.until(lambda s: s.ready and s.state == "idle")
-    await engine.allow(0)
-    gateway.request = asyncio.create_task(gateway.generate("/v1/completions", model="critic"))
-    await engine.until(lambda: engine.running)
+    gateway.request = await engine.start_stalled(gateway.generate("/v1/completions", model="critic"))
     return gateway
 
 
@@ -178,9 +174,7 @@ async def test_a_doubt_about_an_adapter_ends_its_requests_and_reloads_it_alone(o
     await node.commit(11, stream="poet")
     gateway = await open_gateway(vllm, adapters={"poet": "poet"})
     await gateway.until(lambda status: status.ready and status.state == "idle")
-    await vllm.allow(0)
-    running = asyncio.create_task(gateway.generate("/v1/completions", model="poet"))
-    await vllm.until(lambda: vllm.running)
+    running = await vllm.start_stalled(gateway.generate("/v1/completions", model="poet"))
     node.cast_doubt(11, "poet")
     assert (await running).status == 503
     status = await gateway.until(lambda status: len(status.moves) == 3)

@@ -10,7 +10,7 @@ import threading
 import pytest
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.gateway.host import checkpoint
+from daemon.gateway.host import STREAM, checkpoint
 from local_fleet import COMMAND, clean_environment, free_port
 from support.timing import PATIENCE_S, wait_until
 
@@ -20,43 +20,22 @@ from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import ConfigError, Exit
 from patchswarm.daemon.gateway.main import configured
 
-STREAM = "qwen"
-
 
 @pytest.fixture
 def node(own_fleet):
     return own_fleet.head
 
 
-class EngineThread:
-    """A contract engine on a loop of its own, for tests that block."""
-
-    def __enter__(self):
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever)
-        self._thread.start()
-        self.engine = self.run(self._make())
-        return self
-
-    async def _make(self):
-        engine = ContractSglang()
-        await engine.start()
-        return engine
-
-    def run(self, coroutine):
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(PATIENCE_S)
-
-    def __exit__(self, *_):
-        self.run(self.engine.stop())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-
 @pytest.fixture
 def engine():
-    with EngineThread() as thread:
-        yield thread.engine
+    """A contract engine on a loop of its own, for tests that block."""
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete((engine := ContractSglang()).start())
+        (thread := threading.Thread(target=loop.run_forever)).start()
+        yield engine
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join()
+        loop.run_until_complete(engine.stop())
 
 
 def ask(port, path, body=None):

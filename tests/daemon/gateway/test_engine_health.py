@@ -67,15 +67,8 @@ async def gateway(open_serving, engine):
     return await open_serving(engine)
 
 
-async def hold_request(gateway, engine):
-    await engine.allow(0)
-    request = asyncio.create_task(gateway.generate(COMPLETE))
-    await engine.until(lambda: engine.running)
-    return request
-
-
 async def test_a_failing_health_check_ends_the_requests_and_costs_no_reload(gateway, engine):
-    request = await hold_request(gateway, engine)
+    request = await engine.start_stalled(gateway.generate(COMPLETE))
     engine.ills.health = 503
     await gateway.until(lambda status: "GET /health answered 503" in str(status.faults))
     with takes(STALL_S / 2 - 0.1, STALL_S / 2 + 1):
@@ -92,7 +85,7 @@ async def test_an_idle_engine_is_asked_unless_that_would_make_it_generate(gatewa
     if engine.kind == "sglang":
         await asyncio.sleep(STALL_S)
         assert not engine.checks
-        request = await hold_request(gateway, engine)
+        request = await engine.start_stalled(gateway.generate(COMPLETE))
     await gateway.until(lambda status: "GET /health answered 503" in str(status.faults))
     if engine.kind == "sglang":
         await engine.allow(None)
@@ -125,7 +118,7 @@ async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_
     answers = await asyncio.gather(*(gateway.generate(COMPLETE, prompt="poison") for _ in range(20)))
     assert {(each.status, each.json()["error"]["message"]) for each in answers} == {(500, "CUDA error")}
     assert engine.generated
-    request = await hold_request(gateway, engine)
+    request = await engine.start_stalled(gateway.generate(COMPLETE))
     with takes(5):  # the probe's token waits in the queue
         assert (await gateway.generate(COMPLETE, prompt="poison")).status == 500
     assert gateway.status.ready
@@ -137,7 +130,7 @@ async def test_bad_requests_keep_their_500_and_the_engine_stays_in_service_even_
 async def test_a_health_check_that_fails_from_waiting_is_no_fault(gateway, node, engine, why, monkeypatch):
     updater, verdicts, diagnosed = gateway.updater, [], events.diagnosed
     monkeypatch.setattr(events, "diagnosed", lambda fault, why: verdicts.append(why) or diagnosed(fault, why))
-    request = await hold_request(gateway, engine)
+    request = await engine.start_stalled(gateway.generate(COMPLETE))
     engine.ills.health, engine.ills.health_s = 503, 8.0
     updater.health.suspect()
     await until(lambda: engine.checks)
@@ -166,7 +159,7 @@ async def test_an_engine_that_accepts_connections_and_hangs_loses_its_requests_a
         host.gateway(local[1], engine=kind, engine_url=engine.url) as gateway,
     ):
         await until(lambda: not gateway.updater.context.gate.blocked)
-        request = await hold_request(gateway, engine)
+        request = await engine.start_stalled(gateway.generate(COMPLETE))
         engine.responsive.clear()
         with takes(1.5 * STALL_S, 1.5 * STALL_S + 5):  # the next probe and the next look come on top
             assert "(--stall-timeout)" in (await request).json()["error"]["message"]

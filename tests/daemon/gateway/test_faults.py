@@ -68,9 +68,7 @@ async def test_a_full_load_ends_what_was_in_the_engine_with_an_error_not_with_ha
 
 @simulated
 async def test_the_requests_in_an_engine_that_never_resumes_end_with_an_error(gateway, node, sglang):
-    await sglang.allow(0)
-    asked = asyncio.create_task(gateway.generate(rid="r"))
-    await sglang.until(lambda: sglang.running)
+    asked = await sglang.start_stalled(gateway.generate(rid="r"))
     sglang.faults["/continue_generation"] = ["refuse"] * 100_000
     await node.commit(2)
     await gateway.until(lambda s: not s.ready)
@@ -240,13 +238,9 @@ async def test_an_engine_that_answers_garbage_when_asked_what_it_holds_is_not_tr
     await gateway.until(lambda s: s.ready)
 
 
-async def test_a_trainers_resume_succeeds_only_once_the_engine_runs(open_gateway, node, sglang):
-    await node.commit(1)
-    gateway = await open_gateway(sglang, wait_on_update_calls=True)
-    await gateway.at(1)
-    await sglang.allow(0)
-    request = asyncio.create_task(gateway.generate())
-    await sglang.until(lambda: sglang.running)
+async def test_a_trainers_resume_succeeds_only_once_the_engine_runs(open_serving, sglang):
+    gateway = await open_serving(sglang, wait_on_update_calls=True)
+    request = await sglang.start_stalled(gateway.generate())
     await gateway.ask("/pause_generation", {"mode": "in_place"})
     sglang.faults["/continue_generation"] = ["refuse"] * 100_000
     assert [(await gateway.ask("/continue_generation", {})).status for _ in range(2)] == [503, 503]

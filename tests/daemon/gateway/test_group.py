@@ -36,6 +36,19 @@ async def leader(open_gateway, member, sglang):
     return await open_gateway(sglang, group=(member.url.removeprefix("http://"),), token=TOKEN)
 
 
+@pytest.fixture
+def hashed(leader, node, second):
+    """For each verification of a host's slots, whether it repairs, and how many updates preceded it."""
+
+    async def verify(_stream, *, repair):
+        hashed.append((repair, len(leader.status.moves)))
+        return []
+
+    hashed = []
+    node.verify = second[0].verify = verify
+    return hashed
+
+
 async def both(node, second, version, **options):
     await node.commit(version, **options)
     await second[0].commit(version, **options)
@@ -222,13 +235,9 @@ async def test_the_hold_of_a_killed_leader_expires_at_once_and_a_stopping_member
     await stopping
 
 
-async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_hashed_first(leader, node, second):
-    async def verify(_stream, *, repair):
-        hashed.append((repair, len(leader.status.moves)))
-        return []
-
-    hashed = []
-    node.verify = second[0].verify = verify
+async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_hashed_first(
+    leader, node, second, hashed
+):
     await both(node, second, 1)
     await leader.at(1)
     async with leader.updater.context.model_lock:  # as a pass holds it
@@ -264,13 +273,7 @@ async def test_a_doubt_on_another_host_of_the_engine_reloads_it_once(leader, nod
     assert [move.version for move in (await leader.at(2)).moves] == [1, 1, 2]
 
 
-async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(leader, node, second):
-    async def verify(_stream, *, repair):
-        hashed.append((repair, len(leader.status.moves)))
-        return []
-
-    hashed = []
-    node.verify = second[0].verify = verify
+async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(leader, node, second, hashed):
     await both(node, second, 1)
     await leader.at(1)
     leader.updater.gate.dispatch(events.compared("files", "a tensor differs"))

@@ -68,11 +68,6 @@ def guest_of(gateway, node):
     return host.Gateway(f"http://127.0.0.1:{port}", gateway.session, None)
 
 
-@pytest.fixture(params=["vllm", "sglang"])
-def engine(request, vllm, sglang):
-    return vllm if request.param == "vllm" else sglang
-
-
 async def assert_untouched(gateway, engine, calls):
     assert [path for path, _ in engine.calls[calls:] if path != "/collective_rpc"] == []
     assert not engine.generated

@@ -17,11 +17,6 @@ LOADS = {"sglang": "/update_weights_from_disk", "vllm": "/collective_rpc"}
 COMPLETE = "/v1/completions"
 
 
-@pytest.fixture(params=LOADS)
-def engine(request, sglang, vllm):
-    return sglang if request.param == "sglang" else vllm
-
-
 def loads(engine):
     return sum(path == LOADS[engine.kind] and body.get("method") != "__dir__" for path, body in engine.calls)
 
@@ -42,9 +37,7 @@ def end_slow_load(engine):
 @pytest.mark.parametrize("doing", ["polling", "holding the lock", "draining"])
 async def test_frozen_workers_end_the_requests_and_cost_no_reload(open_serving, node, engine, doing):
     gateway = await open_serving(engine)
-    await engine.allow(0)
-    running = asyncio.create_task(gateway.generate(COMPLETE, weight_version={"exact_version": 1}))
-    await engine.until(lambda: engine.running)
+    running = await engine.start_stalled(gateway.generate(COMPLETE, weight_version={"exact_version": 1}))
     if doing == "holding the lock":
         await gateway.updater.context.engine_lock.acquire()
     elif doing == "draining":

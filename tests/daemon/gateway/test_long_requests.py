@@ -81,9 +81,7 @@ async def test_a_request_without_a_cache_key_during_the_drain_still_gets_its_flu
 
 
 async def test_the_engine_is_watched_during_the_drain(gateway, node, sglang):
-    await sglang.allow(0)
-    long = asyncio.create_task(gateway.generate(weight_version={"max_version": 1}))
-    await sglang.until(lambda: sglang.running)
+    long = await sglang.start_stalled(gateway.generate(weight_version={"max_version": 1}))
     await node.commit(2)
     await gateway.until(lambda now: now.state == "pausing")
     sglang.label = "somebody else's"

@@ -1,6 +1,5 @@
 """A gateway loads files that are behind and catches up by deltas: real daemons, and the plugin's real workers."""
 
-import contextlib
 from functools import partial
 from unittest.mock import AsyncMock
 
@@ -9,16 +8,13 @@ import pytest
 pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, ModelWorker
-from daemon.gateway.plugin_host import weights
+from daemon.gateway.plugin_host import supervised_gateway, weights
 from support.timing import PATIENCE_S
 
 from daemon.gateway import host
-from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import NotRunningError
-from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.update.loader import Loader, VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
-from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 
@@ -29,8 +25,7 @@ async def test_a_load_takes_the_files_as_they_are_and_no_request_gets_their_vers
 
     async def slow_reload(self, load, *, reset):
         await reload(self, load, reset=reset)
-        await idle.publish(4)
-        assert await idle.member.node.service.wait(host.STREAM, 4, PATIENCE_S)
+        await idle.commit(4)
 
     async def asking(self, *arguments, **options):
         answers.append(((await idle.gateway.ask("/v1/completions", REQUEST)).status, idle.gateway.status.reasons))
@@ -78,8 +73,7 @@ async def test_a_new_config_during_the_load_does_not_keep_the_engine_from_the_ve
 
     async def slow_reload(self, load, *, reset):
         await reload(self, load, reset=reset)
-        await idle.publish(3, {"rms_norm_eps": 0.2})
-        assert await idle.member.node.service.wait(host.STREAM, 3, PATIENCE_S)
+        await idle.commit(3, config={"rms_norm_eps": 0.2})
 
     monkeypatch.setattr(Loader, "reload", slow_reload)
     await idle.start()
@@ -92,14 +86,7 @@ async def test_a_daemon_that_restarts_as_the_engine_comes_up_costs_no_second_loa
     idle.weights = partial(weights, symmetric=True)
     await idle.miss(2)
     idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
-    config = GatewayConfig(
-        engine="vllm", engine_url=idle.vllm.url, listen=("127.0.0.1", 0), socket=idle.socket, stream=host.STREAM
-    )
-    async with (
-        AsyncClient(idle.socket) as client,
-        serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
-        contextlib.AsyncExitStack() as holds,
-    ):
+    async with supervised_gateway(idle.socket, idle.vllm) as (client, gateway, holds):
         lease = await holds.enter_async_context(client.lease(host.STREAM))
         ask, failures = client._connection.ask, [NotRunningError("no daemon answers")] * 2
 

@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker
-from daemon.gateway.plugin_host import weights
+from daemon.gateway.plugin_host import supervised_gateway, weights
 from daemon.gateway.reloads import WAITS, occupy
 from msgspec.structs import replace
 from support.timing import MS, PATIENCE_S, until
@@ -26,11 +26,9 @@ from patchswarm.daemon.engines import proof, worker
 from patchswarm.daemon.gateway.core import view
 from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.errors import GroupNotReadyError, GroupRefusedError
-from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
-from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 from patchswarm.daemon.replica import catch_up, policy
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.relative_steps import RelativeSteps
@@ -307,13 +305,8 @@ async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatc
 async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_without_them(idle):
     idle.weights = partial(weights, symmetric=True)  # a start is confirmed only if repacking changes no matrix
     await idle.publish(2)
-    settings = {"listen": ("127.0.0.1", 0), "socket": idle.socket, "stream": host.STREAM, "delta_check": False}
-    config, told = GatewayConfig(engine="vllm", engine_url=idle.vllm.url, **settings), []
-    async with (
-        AsyncClient(idle.socket) as client,
-        serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
-        contextlib.AsyncExitStack() as holds,
-    ):
+    told = []
+    async with supervised_gateway(idle.socket, idle.vllm, delta_check=False) as (client, gateway, holds):
         await client.wait(host.STREAM, 2, PATIENCE_S)
         lease = await lease_current(client, host.STREAM, holds, lambda text, _: told.append(text), None, OtherNodes())
         assert (lease.version, told[-1]) == (2, "rebuilding the files of version 2")
@@ -336,13 +329,7 @@ async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_t
     monkeypatch.setattr(GatewayState, "sums_problem", "the plugin is too old")
     idle.weights = partial(weights, symmetric=True)
     await idle.publish(2)
-    settings = {"listen": ("127.0.0.1", 0), "socket": idle.socket, "stream": host.STREAM, "delta_check": False}
-    config = GatewayConfig(engine="vllm", engine_url=idle.vllm.url, **settings)
-    async with (
-        AsyncClient(idle.socket) as client,
-        serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
-        contextlib.AsyncExitStack() as holds,
-    ):
+    async with supervised_gateway(idle.socket, idle.vllm, delta_check=False) as (client, gateway, holds):
         await client.wait(host.STREAM, 2, PATIENCE_S)
         lease = await holds.enter_async_context(client.lease(host.STREAM))
         idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
@@ -356,18 +343,22 @@ async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_t
 
 
 async def test_the_commands_tell_of_versions_without_files_and_only_readers_rebuild_them(idle, root):
+    async def printed(line):
+        done = await idle.member.command(*line.split(), f"--socket={idle.socket}")
+        return done.stdout + done.stderr
+
     await idle.publish(2)
     await until(lambda: idle.member.node.service.status(host.STREAM).current.version == 2)
     before = idle.slot_files()
-    assert "qwen: files at version 1, 1 step behind" in await idle.command("status")
-    assert json.loads(await idle.command("status --json"))["streams"][0]["files"]["pending_steps"] == 1
-    assert "on demand" in await idle.command("versions --stream qwen")
-    assert "version 2 has no files yet" in await idle.command("verify --stream qwen")
-    assert "too few slots" in await idle.command("inspect --stream qwen")
+    assert "qwen: files at version 1, 1 step behind" in await printed("status")
+    assert json.loads(await printed("status --json"))["streams"][0]["files"]["pending_steps"] == 1
+    assert "on demand" in await printed("versions --stream qwen")
+    assert "version 2 has no files yet" in await printed("verify --stream qwen")
+    assert "too few slots" in await printed("inspect --stream qwen")
     assert idle.slot_files() == before
-    assert "pulled qwen version 2" in await idle.command(f"pull --stream qwen --out {root}/out")
+    assert "pulled qwen version 2" in await printed(f"pull --stream qwen --out {root}/out")
     assert (root / "out/model.safetensors").read_bytes() == (root / "2/model.safetensors").read_bytes()
-    assert "qwen: files at version 2; last rebuild: " in await idle.command("status")
+    assert "qwen: files at version 2; last rebuild: " in await printed("status")
 
 
 # deltas that reload take turns too

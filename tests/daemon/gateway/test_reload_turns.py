@@ -142,9 +142,7 @@ async def test_a_running_request_ends_before_the_reload(fleet, root, monkeypatch
     other = Turn(stream="qwen", id="0", phase=Phase.RUNNING, setup="", reload=Reload.SERVING)
     fleet.member.node.service.hosts.register("other", Registration(turn=other, ttl_s=600))
     async with slow_host(fleet.socket) as gateway:
-        await gateway.engine.allow(0)
-        answer = asyncio.create_task(outcome(gateway.session, gateway.url))
-        await until(lambda: gateway.engine.running)
+        answer = await gateway.engine.start_stalled(outcome(gateway.session, gateway.url))
         await publish(fleet.client, root, 2)
 
         async def is_aside():

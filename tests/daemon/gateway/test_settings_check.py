@@ -58,12 +58,9 @@ async def test_a_late_joiner_is_refused_until_its_engine_has_the_flag(open_gatew
 
 
 @simulated
-async def test_a_declaration_holds_before_its_version_is_loaded_and_ends_running_requests(open_gateway, node, engine):
-    await node.commit(1)
-    await (gateway := await open_gateway(engine)).at(1)
-    await engine.allow(0)
-    running = asyncio.create_task(ask(gateway))
-    await engine.until(lambda: engine.running)
+async def test_a_declaration_holds_before_its_version_is_loaded_and_ends_running_requests(open_serving, node, engine):
+    gateway = await open_serving(engine)
+    running = await engine.start_stalled(ask(gateway))
     node.rebuilt = asyncio.Event()
     await node.commit(2, engine_settings=BINDING)
     assert [(await each).json()["error"]["type"] for each in (running, ask(gateway))] == ["EngineSettings"] * 2

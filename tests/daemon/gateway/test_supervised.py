@@ -1,7 +1,6 @@
 """An engine that was started on a leased version is served without a reload, if the plugin finds that version in it."""
 
 import asyncio
-import contextlib
 
 import msgspec
 import pytest
@@ -11,14 +10,12 @@ torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
-from support.timing import MS, until
+from daemon.gateway.plugin_host import supervised_gateway
+from support.timing import MS, PATIENCE_S, until
 
-from patchswarm import AsyncClient
-from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.update import supervised
 from patchswarm.daemon.gateway.update.loader import VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
-from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 
 def weights(version):
@@ -29,9 +26,9 @@ def weights(version):
 
 
 class Host:
-    def __init__(self, root, head, member, client, gateway, vllm):
+    def __init__(self, root, head, member, vllm, client, gateway, holds):
         self.root, self.head, self.member, self.client, self.vllm = root, head, member, client, vllm
-        self.gateway, self.updater, self.holds = gateway, gateway.updater, contextlib.AsyncExitStack()
+        self.gateway, self.updater, self.holds = gateway, gateway.updater, holds
 
     async def publish(self, version, tensors=None, **files):
         folder = save(self.root / str(version), tensors or weights(version))
@@ -47,6 +44,12 @@ class Host:
     async def hand_over(self):
         await self.updater.engine_started(self.lease, StartupFiles(self.lease.path), self.holds)
 
+    async def begin(self, **files):
+        """Publish version 1, and start an engine on it."""
+        await self.publish(1, **files)
+        await self.start(weights(1))
+        await self.hand_over()
+
     async def methods_until(self, version):
         await until(lambda: self.updater.served and self.updater.switch.reports[-1].version == version)
         expected = [Model(rank, weights(version)).bits() for rank in (0, 1)]
@@ -56,14 +59,8 @@ class Host:
 
 @pytest.fixture
 async def host(head, member, root, vllm):
-    socket = member.config.local.socket
-    config = GatewayConfig(
-        engine="vllm", engine_url=vllm.url, listen=("127.0.0.1", 0), socket=socket, stream="qwen", delta_check=False
-    )
-    async with AsyncClient(socket) as client, serve_gateway(config, updater_type=SupervisedUpdater) as gateway:
-        made = Host(root, head, member, client, gateway, vllm)
-        async with made.holds:
-            yield made
+    async with supervised_gateway(member.config.local.socket, vllm, delta_check=False) as running:
+        yield Host(root, head, member, vllm, *running)
 
 
 @pytest.mark.extended_after(1)
@@ -110,9 +107,7 @@ async def test_a_version_that_leaves_a_weight_unloaded_is_refused(host):
 
 
 async def test_a_new_template_of_the_same_size_is_not_slipped_in_by_a_delta(host):
-    await host.publish(1, chat_template="one")
-    await host.start(weights(1))
-    await host.hand_over()
+    await host.begin(chat_template="one")
     await host.publish(2, chat_template="one")
     assert await host.methods_until(2) == ["start", "delta"]
     await host.publish(3, chat_template="two")
@@ -124,9 +119,7 @@ async def test_a_new_template_of_the_same_size_is_not_slipped_in_by_a_delta(host
 
 
 async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stopped(host):
-    await host.publish(1)
-    await host.start(weights(1))
-    await host.hand_over()
+    await host.begin()
     host.vllm.silent_after = "Commit"
     await host.publish(2)
     await until(lambda: host.vllm.silent_after == "")
@@ -140,9 +133,7 @@ async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stop
 
 
 async def test_an_engine_that_cannot_generate_is_in_trouble_through_updates_until_it_is_stopped(host, monkeypatch):
-    await host.publish(1)
-    await host.start(weights(1))
-    await host.hand_over()
+    await host.begin()
     monkeypatch.setattr(host.updater.health, "_ask_for_token", lambda: asyncio.sleep(0, "CUDA error"))
     assert await host.updater.health.diagnose() == "CUDA error"
     hashed = asyncio.Event()
@@ -171,9 +162,7 @@ async def test_workers_that_lack_memory_are_checked_in_a_pause_that_clears_the_c
 
 
 async def test_a_turn_that_a_long_update_has_outlasted_is_asked_for_again(host, monkeypatch):
-    await host.publish(1, chat_template="one")
-    await host.start(weights(1))
-    await host.hand_over()
+    await host.begin(chat_template="one")
     await host.publish(2, chat_template="two")
     await until(host.updater.state.needed_restart)
     grants = asyncio.Queue()
@@ -186,15 +175,13 @@ async def test_a_turn_that_a_long_update_has_outlasted_is_asked_for_again(host, 
         await asyncio.sleep(200 * MS)
     async with host.updater.context.model_lock:
         assert host.updater.served.version == 1
-    monkeypatch.setattr(supervised, "_TURN_S", 60)
+    monkeypatch.setattr(supervised, "_TURN_S", PATIENCE_S)
     grants.put_nowait(None)
     assert (await outdated).startswith("version 2 needs a restart")
 
 
 async def test_an_update_that_has_waited_through_a_whole_restart_goes_on(host, monkeypatch):
-    await host.publish(1)
-    await host.start(weights(1))
-    await host.hand_over()
+    await host.begin()
     hashed = asyncio.Event()
     monkeypatch.setattr(host.updater.slots, "repair_if_suspect", lambda _: hashed.wait())
     await host.start(weights(1))

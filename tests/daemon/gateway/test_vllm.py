@@ -63,9 +63,7 @@ async def test_prefixes_are_kept_apart_by_salt(gateway, vllm):
 
 @pytest.mark.parametrize("stream", [False, True])
 async def test_a_client_that_goes_away_closes_the_connection_to_the_engine(gateway, vllm, stream):
-    await vllm.allow(0)
-    asked = asyncio.create_task(gateway.generate("/v1/completions", stream=stream))
-    await vllm.until(lambda: vllm.running)
+    asked = await vllm.start_stalled(gateway.generate("/v1/completions", stream=stream))
     asked.cancel()
     await vllm.until(lambda: vllm.broken_off == 1 and not vllm.running)
 

@@ -27,15 +27,11 @@ def _quick(monkeypatch):
     monkeypatch.setattr(fleet_service, "_EXPIRY_S", 50 * MS)
 
 
-async def vouch(node, *words, code=0):
+async def vouch(node, *words):
     line = ["vouch", *words, f"--socket={node.config.local.socket}"]
     result = await asyncio.to_thread(CliRunner().invoke, main, line)
-    assert bool(result.exit_code) == bool(code), result.output
+    assert result.exit_code == 0, result.output
     return result.output
-
-
-def vouched(node):
-    return node.node.service.hosts.vouches().vouched
 
 
 def record(node, observer):
@@ -58,7 +54,7 @@ async def test_a_new_engine_skips_exactly_the_checks_for_which_the_head_vouches(
     assert (await idle.step(2)).checked
     await until(lambda: record(member, head).checks)
     await vouch(head, "grant", name[:8])
-    await until(lambda: vouched(member))
+    await until(member.vouched)
 
     await new_engine(2)
     files = idle.slot_files()
@@ -67,16 +63,16 @@ async def test_a_new_engine_skips_exactly_the_checks_for_which_the_head_vouches(
     await until(lambda: not record(member, head).checks)  # what it was told is not its own word
 
     await vouch(head, "withdraw", name)
-    await until(lambda: not vouched(member)[0].passed)
+    await until(lambda: not member.vouched()[0].passed)
     assert (await idle.step(4)).checked
     await vouch(head, "grant", name)
-    await until(lambda: vouched(member)[0].passed)
+    await until(lambda: member.vouched()[0].passed)
 
     await new_engine(4)
     with monkeypatch.context() as patch:
         patch.setattr(worker, "stale_modules", lambda *_: {"qkv"})
         assert (await idle.step(5)).checked, "no witness has seen a repacked tensor change"
-    await until(lambda: vouched(member)[0].failed)
+    await until(lambda: member.vouched()[0].failed)
     await new_engine(5)
     assert (await idle.step(6)).checked
 

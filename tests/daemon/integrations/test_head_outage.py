@@ -13,7 +13,7 @@ from daemon.nodes import free_port
 from daemon.single import head_of
 from safetensors.numpy import save_file
 from support.daemons.trainer_head import tensors_of
-from support.timing import MS, until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import Client, Publisher
 from patchswarm.daemon.admin import backup
@@ -24,7 +24,6 @@ from patchswarm.daemon.integrations.rank_publisher import numbers_of
 from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
 from patchswarm.daemon.trainer import collective, outage, retry
-from patchswarm.protocol.wire.manifest import Route
 
 
 def weights(steps):
@@ -49,7 +48,7 @@ def add(head, name, **options):
 @pytest.fixture
 async def head(root, monkeypatch):
     monkeypatch.setattr(outage, "PAUSE_S", 100 * MS)
-    monkeypatch.setattr(outage, "_HOOK_RETRY_S", 60.0)
+    monkeypatch.setattr(outage, "_HOOK_RETRY_S", PATIENCE_S)
     async with head_of(root, min_interval_s=0.0) as running:
         monkeypatch.setenv("PATCHSWARM_SOCKET", str(running.socket))
         yield running
@@ -90,7 +89,7 @@ def hooks(root):
 async def test_hooks_wait_for_a_stopped_head_and_a_bare_publisher_does_not(head, root, caplog):
     await head.stop()
     calls = {name: begin(call) for name, call in hooks(root).items()}
-    await until(lambda: caplog.text.count("waiting up to 60 s for the daemon") == len(calls))
+    await until(lambda: caplog.text.count(f"waiting up to {PATIENCE_S:.0f} s for the daemon") == len(calls))
     for impatient in (Publisher("s"), PatchswarmCallback(Publisher("s", retry_s=0)).publisher):
         with pytest.raises(NotRunningError):
             impatient.fleet()
@@ -192,4 +191,4 @@ async def test_a_version_that_dies_with_the_head_is_published_again(
     assert publisher.last.ratio > 20
     assert list(numbers_of(publisher.last)) == [3, 4]
     await check(host, await step(publisher, 4), 4)
-    assert [each.version for each in host.driver.swarm.gossip.routes("s") if each.kind is Route.FULL] == [1]
+    assert host.snapshots("s") == [1]

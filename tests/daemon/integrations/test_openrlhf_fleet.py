@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import os
 import re
 import shlex
@@ -19,6 +20,7 @@ from cpu_frameworks.ray_isolation import ray_environment
 from daemon.single import short_path
 from real_engines.models import write_model
 from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet, safetensors
+from support.timing import until
 
 from patchswarm.daemon.client.engine_settings import Declaration
 
@@ -124,8 +126,7 @@ async def test_an_agent_trains_on_policy_and_keeps_its_tokens_when_a_host_stops(
 
     async def preempt():
         """Stop the first host that gets to generate, in the middle of a turn."""
-        while not (busy := next((each for each in hosts if each.engine.running), None)):  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
+        busy = await until(lambda: next((each for each in hosts if each.engine.running), None), math.inf)
         await busy.engine.allow(2)
         await busy.engine.until(lambda: busy.engine.allowed == 0)
         await busy.gateway.stop()

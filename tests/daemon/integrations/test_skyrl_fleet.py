@@ -28,6 +28,7 @@ from daemon.single import short_path
 from demo_rl.checks import Checks
 from demo_rl.cluster import STREAM, run_cluster
 from real_engines.models import VOCABULARY, read_tensors, write_model
+from support.timing import MS
 from transformers import AutoModelForCausalLM
 
 from patchswarm import Publisher
@@ -116,7 +117,7 @@ class Job:
             try:
                 while job.poll() is None:
                     meanwhile()
-                    time.sleep(0.02)
+                    time.sleep(20 * MS)
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(job.pid, signal.SIGKILL)

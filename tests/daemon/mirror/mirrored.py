@@ -75,10 +75,6 @@ def session(node):
     return only
 
 
-def has_problem(node, text):
-    return any(text in each for each in node.node.service.node().problems)
-
-
 async def mirrored_up_to(head, version):
     """Wait until the mirror's list holds a version."""
 

@@ -57,7 +57,7 @@ class Homes:
 
     def fence(self, home):
         """Return the fence of a new process."""
-        time.sleep(0.002)  # terms that begin within a millisecond are in random order
+        time.sleep(2 * MS)  # terms that begin within a millisecond are in random order
         own, catalog = Identity.load(home), self.stack.enter_context(contextlib.closing(Catalog(home.catalog)))
         fence = claims.Fence(self.mirror, own, Term(home.root), Gossip(own.ca_public_key), catalog)
         fence.open_store = Bucket

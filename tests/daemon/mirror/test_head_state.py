@@ -5,7 +5,7 @@ import contextlib
 from unittest.mock import AsyncMock
 
 import pytest
-from daemon.mirror.mirrored import STREAM, has_problem, mirrored_up_to, published, session
+from daemon.mirror.mirrored import STREAM, mirrored_up_to, published, session
 from daemon.single import member_of
 from local_fleet import free_port
 from msgspec.structs import replace
@@ -140,7 +140,7 @@ async def test_no_old_token_is_admitted_until_the_heads_own_state_is_read(heads,
         body = decrypt(path.read_bytes(), own.node_key, context)[64:]
         path.write_bytes(encrypt(bytes(64) + body, own.node_public_key, context) if fault == "unsigned" else b"x")
     async with heads.restore().running() as head:
-        await until(lambda: f"{path.name} is damaged" in "".join(head.node.service.node().problems))
+        await until(lambda: f"{path.name} is damaged" in head.problems())
         with pytest.raises(UnreachableError, match="mirror"):
             await heads.join(token)
         await heads.join(heads.invite(uses=3))
@@ -202,9 +202,9 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
         with pytest.raises(UnavailableError, match="is damaged"):
             await history.pin(STREAM, 1)
         assert not asyncio.current_task().cancelling(), "on Python 3.11.2, this task's next timeout would cancel it"
-        await until(lambda: "pinned version 1" in "".join(head.node.service.node().problems))
+        await until(lambda: "pinned version 1" in head.problems())
         kept[0].write_bytes(intact)
-        await until(lambda: "pinned version 1" not in "".join(head.node.service.node().problems))
+        await until(lambda: "pinned version 1" not in head.problems())
         assert (await history.rollback(STREAM, 1, "")).version == 3
         assert read_tree((await head.committed(STREAM, 3)).path) == read_tree(root / "trainer" / "0")
         await history.pin(STREAM, 1)
@@ -230,7 +230,7 @@ async def test_a_lost_state_costs_no_pin_and_revives_no_token_silently(heads, ro
         path.write_bytes(older[path])
     async with heads.restore().running() as head:
         mirror = head.node._mirroring.pins
-        await until(lambda: has_problem(head, "may be valid again") and has_problem(head, "without a key"))
+        await until(lambda: "may be valid again" in head.problems() and "without a key" in head.problems())
         (pin,) = mirror.of(STREAM)
         assert read_tree((await mirror.download(pin, root / "copy", 1)).files) == read_tree(root / "trainer" / "0")
         monkeypatch.setattr(Bucket, "put", AsyncMock(side_effect=BucketError("no space left on device")))

@@ -16,7 +16,6 @@ from daemon.mirror.mirrored import (
     Place,
     a_head,
     a_member,
-    has_problem,
     mirrored_up_to,
     mirroring,
     publish_more,
@@ -55,15 +54,14 @@ def dials_nobody(member, monkeypatch):
 
 async def with_one_version(root, place, **storage):
     """A head that published one version, and a member that got it from the head; both have ended."""
-    head_home, head_config = a_head(root, place, **storage)
-    async with Single(head_home, head_config).running() as head:
+    async with Single(*a_head(root, place, **storage)).running() as head:
         await published(head, root, 0)
         await mirrored_up_to(head, 1)
-        member_home, member_config = a_member(root, head_home, head_config, place)
+        member_home, member_config = a_member(root, head.home, head.config, place)
         async with Single(member_home, member_config).running() as member:
             await member.committed(STREAM, 1)
             await knows_the_mirror(member)
-    return (head_home, head_config), (member_home, member_config)
+    return (head.home, head.config), (member_home, member_config)
 
 
 # -- reading -------------------------------------------------------------------------------------------------
@@ -94,8 +92,7 @@ async def test_a_member_that_reaches_nobody_catches_up_from_any_kind_of_mirror(r
 
 
 async def test_a_node_that_joined_and_never_reached_anybody_gets_the_weights(root, place):
-    head_home, head_config = a_head(root, place)
-    async with Single(head_home, head_config).running() as head:
+    async with Single(*a_head(root, place)).running() as head:
         await published(head, root, 0)
         await mirrored_up_to(head, 1)
         home = Home.at(root / "newcomer")
@@ -253,14 +250,13 @@ async def test_a_member_that_is_shut_out_cannot_open_what_is_written_afterwards(
 
 async def test_what_retention_removed_leaves_the_mirror_and_a_way_in_stays(root, place, monkeypatch):
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
-    head_home, head_config = a_head(root, place, retain_versions=2)
-    async with Single(head_home, head_config).running() as head:
+    async with Single(*a_head(root, place, retain_versions=2)).running() as head:
         for steps in range(6):
             version = await published(head, root, steps)
         await mirrored_up_to(head, version)
         complete = head.driver.view.complete
         await until(lambda: {bytes.fromhex(path.name) for path in place.chunks} == chunks_of(head, complete(STREAM)))
-        member = a_member(root, head_home, head_config, place)
+        member = a_member(root, head.home, head.config, place)
         async with Single(*member).running() as linked:
             await knows_the_mirror(linked)
     assert await starts_from_nothing(root, member, 5)
@@ -273,8 +269,7 @@ def chunks_of(head, transitions):
 
 
 async def test_a_chunk_stays_for_a_while_after_the_list_has_ceased_to_name_it(root, place):
-    head_home, head_config = a_head(root, place)
-    async with Single(head_home, head_config).running() as head:
+    async with Single(*a_head(root, place)).running() as head:
         await published(head, root, 0)
         await mirrored_up_to(head, 1)
         orphan = place.folder / place.list.parent.name / "chunks" / "ab" / ("ab" * 32)
@@ -282,7 +277,7 @@ async def test_a_chunk_stays_for_a_while_after_the_list_has_ceased_to_name_it(ro
     orphan.parent.mkdir(exist_ok=True)
     orphan.write_bytes(b"left by a publish that nobody remembers")
     foreign.write_bytes(b"not ours")
-    async with Single(head_home, head_config).running() as head:
+    async with head.again() as head:
         await mirrored_up_to(head, 1)
         await until(lambda: session(head).writer._places[STREAM].contents.unnamed)
         assert orphan.exists()
@@ -320,20 +315,18 @@ async def test_a_mirror_that_never_answers_holds_up_no_publish(root, monkeypatch
 
     for name in ("get", "put", "sizes", "revision"):
         monkeypatch.setattr(writer.Bucket, name, forever)
-    head_home, head_config = a_head(root, Place(root, "s3://nowhere/at-all"))
-    async with Single(head_home, head_config).running() as head:
+    async with Single(*a_head(root, Place(root, "s3://nowhere/at-all"))).running() as head:
         for steps in range(3):
             assert await published(head, root, steps) == steps + 1
         monkeypatch.setattr(writer, "BEHIND_S", 0.0)
-        await until(lambda: has_problem(head, "at-all is slow to answer"))
+        await until(lambda: "at-all is slow to answer" in head.problems())
 
 
 async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypatch):
     for module in (reader, writer):
         monkeypatch.setattr(module, "MAX_WAIT_S", 100 * MS)
     place = Place(root / "mount")
-    head_home, head_config = a_head(root, place)
-    async with Single(head_home, head_config).running() as head:
+    async with Single(*a_head(root, place)).running() as head:
         await published(head, root, 0)
         await until(lambda: session(head).writer.problems() and "check" in session(head)._failures)
         (problem,) = head.node.service.node().problems  # not repeated for each stream
@@ -377,10 +370,9 @@ async def test_a_head_that_knows_of_no_way_in_touches_nothing(root, place, monke
 
 async def test_where_a_web_server_is_the_mirror_its_publisher_only_reads(root, place):
     with web_server(place.folder) as url:
-        head_home, head_config = a_head(root, Place(place.folder, url))
-        async with Single(head_home, head_config).running() as head:
+        async with Single(*a_head(root, Place(place.folder, url))).running() as head:
             await published(head, root, 0)
-            await until(lambda: has_problem(head, "read-only"))
+            await until(lambda: "read-only" in head.problems())
     assert not place.files
 
 
@@ -449,7 +441,7 @@ async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, pla
         await mirrored_up_to(head, await published(head, root, 0))
         monkeypatch.setattr(head.driver.peers, "load", lambda _: asyncio.sleep(0))
         LOSSES["a chunk"](place)
-        await until(lambda: has_problem(head, "vanished"))
+        await until(lambda: "vanished" in head.problems())
         assert not head.driver.swarm.downloader.planner.mirrored[STREAM]
 
 
@@ -518,8 +510,8 @@ async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, mon
     async with Single(*head).running() as running:
         await until(began.is_set)
         await mirrored_up_to(running, await published(running, root, 1))
-        assert has_problem(running, "no deletes today") == (fault == "fail")
-        assert not has_problem(running, "not mirrored")
+        assert ("no deletes today" in running.problems()) == (fault == "fail")
+        assert "not mirrored" not in running.problems()
         healed.set()
         await until(lambda: not any(path.exists() for path in stale) and not running.node.service.node().problems)
 
@@ -554,7 +546,7 @@ async def test_a_403_for_a_missing_object_counts_as_missing(root, s3):
     async with Single(*member).running() as cut_off:
         await until(lambda: "lacks a chunk" in str(cut_off.node.service.status(STREAM).last_error))
         await store.delete([list_path(record)])
-        await until(lambda: has_problem(cut_off, "no index") and has_problem(cut_off, "403"))
+        await until(lambda: "no index" in cut_off.problems() and "403" in cut_off.problems())
 
 
 async def test_a_head_that_may_not_read_the_index_does_not_replace_it(root, place, monkeypatch):
@@ -567,7 +559,7 @@ async def test_a_head_that_may_not_read_the_index_does_not_replace_it(root, plac
     before = place.chunks, place.list.read_bytes()
     monkeypatch.setattr(bucket.Bucket, "get", denied)
     async with Single(*head).running() as running:
-        await until(lambda: has_problem(running, "not mirrored") and has_problem(running, "403"))
+        await until(lambda: "not mirrored" in running.problems() and "403" in running.problems())
     assert (place.chunks, place.list.read_bytes()) == before
 
 
@@ -585,7 +577,7 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
     if not validated:
         monkeypatch.setattr(bucket, "environment_problem", lambda *_: None)
     async with Single(*a_head(root, Place(root, "s3://weights"))).running() as head:
-        await until(lambda: has_problem(head, name if validated else "the mirror is unusable"))
+        await until(lambda: (name if validated else "the mirror is unusable") in head.problems())
         await published(head, root, 0)
         await until(session(head).writer.problems)
         assert await published(head, root, 1) == 2
@@ -594,13 +586,13 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
 async def test_a_wrong_bucket_is_named_before_any_stream_exists(root, s3):
     await bucket.Bucket(f"s3://{S3_BUCKET}").check()
     async with Single(*a_head(root, Place(root, "s3://wieghts"))).running() as head:
-        await until(lambda: has_problem(head, "s3://wieghts: the bucket"))
+        await until(lambda: "s3://wieghts: the bucket" in head.problems())
 
 
 async def test_a_reader_with_a_wrong_path_says_so(root, place):
     _, (home, config) = await with_one_version(root, place)
     async with Single(home, mirroring(config, f"file://{root}")).running() as member:
-        await until(lambda: has_problem(member, "no index"))
+        await until(lambda: "no index" in member.problems())
 
 
 async def test_a_crashed_writer_restarts(root, place, monkeypatch):
@@ -608,7 +600,7 @@ async def test_a_crashed_writer_restarts(root, place, monkeypatch):
         with monkeypatch.context() as broken:
             broken.setattr(writer.Bucket, "put", None)
             await published(head, root, 0)
-            await until(lambda: has_problem(head, "the mirror writer failed"))
+            await until(lambda: "the mirror writer failed" in head.problems())
         await mirrored_up_to(head, 1)
 
 
@@ -670,7 +662,7 @@ async def test_members_follow_the_url_of_the_head_under_one_key_and_write_to_no_
         await until(lambda: not member.node._mirroring._sessions and not head.node._mirroring._sessions)
         for node in head, member:
             await until(lambda: not node.driver.swarm.downloader.planner.mirrored[STREAM])  # noqa: B023
-            await until(lambda: not has_problem(node, "mirror"))  # noqa: B023
+            await until(lambda: "mirror" not in node.problems())  # noqa: B023
 
 
 @pytest.mark.parametrize("lacks", ["obstore", "the directory"])
@@ -684,12 +676,12 @@ async def test_an_inherited_mirror_that_is_out_of_reach_troubles_no_host(root, p
     async with Single(home, mirroring(config, "")).running() as host:
         assert whole(root, 0, await host.committed(STREAM, 1))
         await until(lambda: host.node._mirroring._problems_at(place.write))
-        assert not has_problem(host, "mirror")
+        assert "mirror" not in host.problems()
         assert host.node.service.status(STREAM).last_error is None
     for lost in ("chunks", "slots"):
         shutil.rmtree(home.root / lost)
     async with Single(home, mirroring(config, "")).running() as host:
-        await until(lambda: has_problem(host, lacks.removeprefix("the ")))
+        await until(lambda: lacks.removeprefix("the ") in host.problems())
         if lacks != "obstore":
             await until(lambda: session(host).reader._said)
         assert "mirror" not in str(host.node.service.status(STREAM).last_error)

@@ -9,7 +9,6 @@ from daemon.mirror.mirrored import (
     STREAM,
     a_head,
     a_member,
-    has_problem,
     mirrored_up_to,
     publish_more,
     published,
@@ -191,7 +190,7 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
     else:
         place.folder.rename(root / "away")
     async with loss.restored() as head, (await loss.new_host(head)).running():
-        await until(lambda: has_problem(head, cause) and any(head.driver.swarm.connected()))
+        await until(lambda: cause in head.problems() and any(head.driver.swarm.connected()))
         await until(lambda: cause in head.driver.swarm.unconfirmed())
         with pytest.raises(UnreachableError, match=cause):
             await published(head, root, 1)
@@ -224,7 +223,7 @@ async def test_a_mirror_that_is_read_again_stays_unread_and_names_its_damage(roo
     ((path, intact),) = truncate_recovery_objects(place).items()
     async with loss.restored() as head:
         reasons, loop, swarm = [], asyncio.get_running_loop(), head.driver.swarm
-        await until(lambda: has_problem(head, "is damaged"))
+        await until(lambda: "is damaged" in head.problems())
         monkeypatch.setattr(writer, "store_signed_before", store)
         monkeypatch.setattr(bucket.Bucket, "get", get)
         await until(lambda: len(reasons) >= 2)
@@ -246,13 +245,13 @@ async def test_a_stream_that_was_made_again_is_unread_until_its_new_index_is_rea
     shutil.rmtree(place.folder / "state", ignore_errors=True)  # it may tell of the deletion too
     async with loss.restored() as head:
         swarm = head.driver.swarm
-        await until(lambda: has_problem(head, "is damaged") and STREAM in session(head).writer._places)
+        await until(lambda: "is damaged" in head.problems() and STREAM in session(head).writer._places)
         with monkeypatch.context() as paused:
             for name in "_place", "_delete":
                 paused.setattr(writer.Writer, name, lambda *_: asyncio.sleep(0))
             for path, data in intact.items():
                 path.write_bytes(data)
-            await until(lambda: not has_problem(head, "is damaged"))  # a read in progress may see only one mended
+            await until(lambda: "is damaged" not in head.problems())  # a read in progress may see only one mended
             await until(lambda: swarm.gossip.mirrors.get(STREAM) == record and session(head).writer.has_recovered)
             assert "has not been read yet" in swarm.downloader.mirror_fallback.unread()
         await until(lambda: not swarm.downloader.mirror_fallback.unread())
@@ -382,4 +381,4 @@ async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
         assert await asyncio.to_thread(is_snapshot_due) == is_hosted
         refuse_puts(monkeypatch, "")
         await loss.revoke(head)  # the new key has to be written
-        await until(lambda: has_problem(head, "the store is down") and not head.driver.wants_snapshot)
+        await until(lambda: "the store is down" in head.problems() and not head.driver.wants_snapshot)

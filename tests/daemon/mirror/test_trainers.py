@@ -10,7 +10,8 @@ import pytest
 from benchmarks.step.footprint import files_in
 from daemon.conftest import WAIT_S
 from daemon.sharded.conftest import tensors
-from local_fleet import Node, clean_environment
+from daemon.sharded.members import joined
+from local_fleet import clean_environment
 from support.logs import said
 from support.ranks.socket_ranks import SIZE, lose_step, save_step, steps
 from support.released import FIFTH, released_command
@@ -50,10 +51,7 @@ class Run:
         shutil.rmtree(local)
 
     def trainer(self, name):
-        node = self.fleet.nodes[name] = Node(self.fleet.root, name, self.head.site)
-        node.join(self.token)
-        node.start()
-        return node
+        return next(joined(self.fleet, self.token, name))
 
     def mirrored(self, version):
         wait_until(lambda: any(each["version"] == version for each in said(self.head, "mirrored")))

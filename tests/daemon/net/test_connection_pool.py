@@ -3,15 +3,16 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import socket
 import time
 from types import SimpleNamespace
 
 import pytest
-from daemon.single import member_of
+from daemon.single import STREAM, member_of
 from support.running import patient_peers
 from support.storage.chunk_files import chunk_file, contents
-from support.streams import model, read_tree, write_tree
+from support.streams import model, read_tree
 from support.timing import MS, until
 
 from patchswarm.daemon.net import peer as peers
@@ -23,8 +24,6 @@ from patchswarm.daemon.net.data.data_connection import FIRST_BUFFER_BYTES, DataC
 from patchswarm.daemon.net.data.priority import TrafficPriority
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.data_frames import DataFrameCodec, encode_preamble
-
-STREAM = "qwen"
 
 
 @pytest.fixture(autouse=True)
@@ -49,12 +48,11 @@ def state_of(single):
     return state
 
 
-async def travels(head, member, root, steps=0):
+async def travels(head, member, steps=0):
     """Check that a version gets from the head to the member, byte for byte."""
-    tree = model(1, steps)
-    made = await head.publish(STREAM, write_tree(root / "trainer" / str(steps), tree))
+    made = await head.publish_step(steps)
     slot = await member.committed(STREAM, made.slot.version)
-    assert read_tree(slot.path) == tree
+    assert read_tree(slot.path) == model(1, steps)
     return made
 
 
@@ -71,14 +69,14 @@ def noting_ways(monkeypatch, head):
     return ways
 
 
-async def test_chunks_go_over_data_connections(head, member, root, monkeypatch):
+async def test_chunks_go_over_data_connections(head, member, monkeypatch):
     ways = noting_ways(monkeypatch, head)
-    await travels(head, member, root)
+    await travels(head, member)
     assert ways == []
     assert len(head.driver.peers.by_number[0].lanes) >= 1
 
 
-async def test_a_body_corrupted_on_the_path_is_requested_over_tls_without_a_penalty(head, member, root, monkeypatch):
+async def test_a_body_corrupted_on_the_path_is_requested_over_tls_without_a_penalty(head, member, monkeypatch):
     ways = noting_ways(monkeypatch, head)
     send, damaged = DataConnection.send, []
 
@@ -90,7 +88,7 @@ async def test_a_body_corrupted_on_the_path_is_requested_over_tls_without_a_pena
         return await send(self, name, chunk)
 
     monkeypatch.setattr(DataConnection, "send", damaging)
-    await travels(head, member, root)
+    await travels(head, member)
     assert damaged
     assert "tls" in ways
     assert state_of(member).strikes == 0
@@ -98,7 +96,7 @@ async def test_a_body_corrupted_on_the_path_is_requested_over_tls_without_a_pena
 
 
 async def test_a_header_with_a_bad_mac_closes_the_connection_and_its_chunks_are_requested_again(
-    head, member, root, monkeypatch
+    head, member, monkeypatch
 ):
     header, spoiled = DataFrameCodec.header, []
 
@@ -111,22 +109,22 @@ async def test_a_header_with_a_bad_mac_closes_the_connection_and_its_chunks_are_
 
     before = connections_of(member)
     monkeypatch.setattr(DataFrameCodec, "header", spoiling)
-    await travels(head, member, root)
+    await travels(head, member)
     assert spoiled
     assert not set(before) <= set(connections_of(member)), "the connection was closed"
     assert state_of(member).strikes == 0
 
 
-async def test_an_unrequested_chunk_closes_the_connection_and_is_not_stored(head, member, root):
+async def test_an_unrequested_chunk_closes_the_connection_and_is_not_stored(head, member):
     sealed = b"nobody asked for this chunk"
     (connection, *_) = connections_of(head)
     await connection.send(digest(sealed), chunk_file(sealed))
     await until(lambda: connection not in connections_of(head))
     assert not member.store.has(digest(sealed))
-    await travels(head, member, root)
+    await travels(head, member)
 
 
-async def test_a_chunk_of_the_wrong_size_closes_the_connection(head, member, root, monkeypatch):
+async def test_a_chunk_of_the_wrong_size_closes_the_connection(head, member, monkeypatch):
     send, cut = DataConnection.send, []
 
     async def cutting(self, name, chunk):
@@ -136,7 +134,7 @@ async def test_a_chunk_of_the_wrong_size_closes_the_connection(head, member, roo
         return await send(self, name, chunk)
 
     monkeypatch.setattr(DataConnection, "send", cutting)
-    await travels(head, member, root)
+    await travels(head, member)
     assert cut
 
 
@@ -148,23 +146,23 @@ async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root
     monkeypatch.setattr(ConnectionPool, "dial", blocked)
     ways = noting_ways(monkeypatch, head)
     async with member_of(head, root) as member:
-        await travels(head, member, root)
+        await travels(head, member)
         assert ways
         assert connections_of(member) == []
 
 
 @pytest.mark.virtual_clock
-async def test_broken_data_connections_are_replaced(head, member, root):
+async def test_broken_data_connections_are_replaced(head, member):
     for connection in (broken := set(connections_of(head))):
         connection.close()
     await until(lambda: broken.isdisjoint(connections_of(head)))
     await until(lambda: connections_of(head) and connections_of(member))
-    await travels(head, member, root)
+    await travels(head, member)
 
 
 async def refused(head, preamble):
     """Whether the head closes a data connection with this preamble."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", int(head.config.node.listen.rpartition(":")[2]))
+    reader, writer = await asyncio.open_connection("127.0.0.1", head.port)
     writer.write(preamble)
     async with asyncio.timeout(10_000 * MS):
         try:
@@ -190,7 +188,7 @@ async def test_a_data_connection_needs_an_offer_and_its_key(head, member):
     assert await refused(head, encode_preamble(offer_id, bytes(32)))
     assert offer_id in pool._offers, "a wrong key does not spend the offer"
     count = len(peer.lanes)
-    _, writer = await asyncio.open_connection("127.0.0.1", int(head.config.node.listen.rpartition(":")[2]))
+    _, writer = await asyncio.open_connection("127.0.0.1", head.port)
     writer.write(encode_preamble(offer_id, key))
     await until(lambda: len(peer.lanes) == count + 1)
     assert await refused(head, encode_preamble(offer_id, key)), "an offer is good for one connection"
@@ -219,7 +217,7 @@ async def test_a_lossy_wan_path_gets_a_second_connection_and_a_local_one_does_no
 
 
 async def test_loss_detected_at_both_ends_gives_two_connections_not_three(head, member, monkeypatch):
-    monkeypatch.setattr(peers, "SECOND_CONNECTION_S", 3600)
+    monkeypatch.setattr(peers, "SECOND_CONNECTION_S", math.inf)
     monkeypatch.setattr(congestion, "NEAR_S", 0.0)
     for connected in (head.driver.peers, member.driver.peers):
         connected.uplink.mark_lossy()
@@ -231,14 +229,14 @@ async def test_loss_detected_at_both_ends_gives_two_connections_not_three(head, 
     assert len(connections_of(member)) == len(connections_of(head)) == 2
 
 
-async def test_an_invalid_gossiped_address_does_no_harm(head, member, root):
+async def test_an_invalid_gossiped_address_does_no_harm(head, member):
     for address in ("nonsense", "a..b:1", "x" * 70 + ":1", "host\0:1", "[::1:7", "\ud7ff:99", "127.0.0.1:1"):
         head.driver._spawn(head.driver.handshaker.dial(address))
     await asyncio.sleep(0)
-    await travels(head, member, root)
+    await travels(head, member)
 
 
-async def test_reading_pauses_to_bound_the_memory_of_unstored_chunks(head, member, root, monkeypatch):
+async def test_reading_pauses_to_bound_the_memory_of_unstored_chunks(head, member, monkeypatch):
     chunk_io = member.driver.peers.chunk_io
     chunk_io._most_waiting = 25_000
     gate, keep, most = asyncio.Event(), chunk_io.keep, []
@@ -249,7 +247,7 @@ async def test_reading_pauses_to_bound_the_memory_of_unstored_chunks(head, membe
         return await keep(name, body)
 
     monkeypatch.setattr(chunk_io, "keep", slow)
-    task = asyncio.create_task(travels(head, member, root))
+    task = asyncio.create_task(travels(head, member))
     await until(lambda: most and max(most) > 25_000)
     assert not any(connection._transport.is_reading() for connection in connections_of(member))
     gate.set()
@@ -259,14 +257,14 @@ async def test_reading_pauses_to_bound_the_memory_of_unstored_chunks(head, membe
     assert chunk_io._pending_bytes == 0
 
 
-async def test_a_connection_on_a_lossy_path_changes_its_congestion_control(head, member, root):
+async def test_a_connection_on_a_lossy_path_changes_its_congestion_control(head, member):
     (peer,) = head.driver.peers.by_number.values()
     changed = []
     peer.congestion.choose = lambda connection: changed.append(connection) or True
-    await travels(head, member, root)
+    await travels(head, member)
     assert changed == []
     peer.congestion.uplink.mark_lossy()
-    await travels(head, member, root, steps=1)
+    await travels(head, member, steps=1)
     await until(lambda: changed)
     assert len(changed) == len(peer.lanes), "once each"
 

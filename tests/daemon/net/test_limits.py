@@ -7,7 +7,7 @@ import time
 
 import numpy as np
 import pytest
-from daemon.single import head_of, member_of
+from daemon.single import STREAM, head_of, member_of
 from support.checkpoints import files_of, model, stepped, write
 from support.timing import MS, PATIENCE_S, until
 
@@ -16,7 +16,6 @@ from patchswarm.daemon.config.schema import Config, Limits
 from patchswarm.daemon.node.node import _threads
 from patchswarm.daemon.runtime.threads import Reserved
 
-STREAM = "qwen"
 MB = 1_000_000
 
 
@@ -26,17 +25,16 @@ def checkpoint(directory, number, size=4 * MB):
 
 
 @pytest.mark.parametrize("side", ["upload", "download"])
-async def test_traffic_stays_within_the_limit(root, tmp_path, side):
+async def test_traffic_stays_within_the_limit(tmp_path, side, head, member):
     rate = 4 * MB
-    async with head_of(root) as head, member_of(head, root) as member:
-        limited = head if side == "upload" else member
-        limited.driver.peers.chunk_io.set_limits(Limits(**{side: rate}))
-        began_s = time.monotonic()
-        published = await head.publish(STREAM, checkpoint(tmp_path, 1, 12 * MB))
-        await member.committed(STREAM, 1)
-        took_s = time.monotonic() - began_s
-        least_s = published.patch_bytes / rate
-        assert took_s > 0.8 * least_s  # test_rate_limit.py checks in virtual time that the limit is also reached
+    limited = head if side == "upload" else member
+    limited.driver.peers.chunk_io.set_limits(Limits(**{side: rate}))
+    began_s = time.monotonic()
+    published = await head.publish(STREAM, checkpoint(tmp_path, 1, 12 * MB))
+    await member.committed(STREAM, 1)
+    took_s = time.monotonic() - began_s
+    least_s = published.patch_bytes / rate
+    assert took_s > 0.8 * least_s  # test_rate_limit.py checks in virtual time that the limit is also reached
 
 
 @pytest.mark.extended

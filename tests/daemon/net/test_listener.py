@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import socket
 
 import pytest
@@ -43,7 +44,7 @@ class Port:
 @pytest.fixture
 async def port(tmp_path, monkeypatch, request):
     if not request.node.get_closest_marker("virtual_clock"):
-        monkeypatch.setattr(module, "FIRST_BYTES_S", 3600)  # or it would close what must be closed at once
+        monkeypatch.setattr(module, "FIRST_BYTES_S", math.inf)  # or it would close what must be closed at once
     made = Port(make_head(tmp_path / "head"))
     accepting = Listener(made.listening, made.head.identity.server_tls(), made.control, made.lane)
     made.accepting = accepting

@@ -6,7 +6,7 @@ import inspect
 import numpy as np
 import pytest
 from daemon.nodes import free_port
-from daemon.single import head_of, member_of
+from daemon.single import STREAM, head_of, member_of
 from support.checkpoints import files_of, model, write
 from support.timing import PATIENCE_S, takes, until
 
@@ -14,7 +14,6 @@ from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net import peers
 from patchswarm.protocol.wire.messages import Bye
 
-STREAM = "qwen"
 MIB = 1 << 20
 
 
@@ -65,7 +64,7 @@ async def test_a_node_without_transfers_stops_at_once(head, member):
 
 
 @pytest.mark.virtual_clock
-async def test_after_its_bye_a_node_lets_the_peer_close_first(root):
+async def test_after_its_bye_a_node_lets_the_peer_close_first(head, member):
     """Otherwise a peer that is writing would find the connection reset and never read the Bye."""
     closed = []
 
@@ -79,24 +78,22 @@ async def test_after_its_bye_a_node_lets_the_peer_close_first(root):
 
         peer.close = noted
 
-    async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
-        note_close("head", head)
-        note_close("member", member)
-        await member.stop()
-        assert closed[0] == "head"
+    await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
+    note_close("head", head)
+    note_close("member", member)
+    await member.stop()
+    assert closed[0] == "head"
 
 
 @pytest.mark.virtual_clock
-async def test_a_peer_that_stops_reading_does_not_delay_shutdown(root, tmp_path):
+async def test_a_peer_that_stops_reading_does_not_delay_shutdown(tmp_path, head, member):
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(64 * MIB)})
-    async with head_of(root) as head, member_of(head, root) as member:
-        member.driver.peers.chunk_io.set_limits(Limits(download=64 * 1024))  # reads next to nothing
-        await head.publish(STREAM, directory)
-        await until(lambda: sum(head.driver.peers.stats.sent_bytes.values()) > 0)
-        await head.stop()
-        assert not head.driver.peers.by_number
-        assert sum(member.driver.peers.stats.received_bytes.values()) < 32 * MIB, "it waited for the peer"
+    member.driver.peers.chunk_io.set_limits(Limits(download=64 * 1024))  # reads next to nothing
+    await head.publish(STREAM, directory)
+    await until(lambda: sum(head.driver.peers.stats.sent_bytes.values()) > 0)
+    await head.stop()
+    assert not head.driver.peers.by_number
+    assert sum(member.driver.peers.stats.received_bytes.values()) < 32 * MIB, "it waited for the peer"
 
 
 async def test_a_stopping_node_neither_dials_nor_accepts(head, member):
@@ -111,7 +108,7 @@ async def test_a_stopping_node_neither_dials_nor_accepts(head, member):
 
 async def test_work_that_is_spawned_as_the_daemon_stops_is_closed(head):
     """An open coroutine would be reported as never awaited, whenever the garbage collector finds it."""
-    work, before = asyncio.sleep(60), asyncio.all_tasks()
+    work, before = asyncio.sleep(PATIENCE_S), asyncio.all_tasks()
     head.driver._spawn(work)
     (task,) = asyncio.all_tasks() - before
     task.cancel()

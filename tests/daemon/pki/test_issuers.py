@@ -45,10 +45,6 @@ def start(home):
     return Single(Home.at(home)).running()
 
 
-def linked(one, other):
-    return any(link.node == other.driver.node for link in one.driver.swarm.connected())
-
-
 @pytest.fixture
 async def standby(head, root):
     await join(root / "standby", await invite(head))
@@ -66,7 +62,7 @@ async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head,
     await join(root / "two", token)
     assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
     async with start(root / "two") as two, start(head.home.root) as returned:
-        await until(lambda: linked(two, standby) and two.driver.node in returned.driver.swarm.gossip.nodes)
+        await until(lambda: two.is_linked_to(standby) and two.driver.node in returned.driver.swarm.gossip.nodes)
         assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
 
 
@@ -130,7 +126,7 @@ async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, 
     await head.stop()
     await run(root / "one", "issuer", "--ca-dir", head.home.keys)
     async with start(root / "one") as one, start(root / "two") as two:
-        await until(lambda: linked(one, two))
+        await until(lambda: one.is_linked_to(two))
         refused = await join(root / "x", token, "--address", two.config.node.listen, expect=Exit.REFUSED)
         assert re.search(rf"{two.config.node.listen}: .*cannot enroll", refused)
         assert refused.count("--address") == 1

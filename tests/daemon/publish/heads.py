@@ -2,19 +2,16 @@
 
 import contextlib
 import os
+import threading
 
 import numpy as np
 from daemon.nodes import make_head
-from daemon.single import Single, configured
+from daemon.single import STREAM, Single, configured
 from support.checkpoints import model, stepped, write
+from support.streams import read_tree
+from support.timing import PATIENCE_S
 
 from patchswarm.daemon.config.schema import Stream
-
-STREAM = "qwen"
-
-
-def contents(folder):
-    return {path.name: path.read_bytes() for path in folder.iterdir() if not path.name.startswith(".")}
 
 
 class Rig:
@@ -48,5 +45,19 @@ class Rig:
         self.tensors, self.count = stepped(self.tensors, self.random, 0.002), self.count + 1
         self.last = write(self.root / f"c{self.count}", self.tensors, side={"metrics.json": b"1" * self.count})
         made = await self.head.publish(STREAM, self.last, **options)
-        assert contents(made.slot.path) == contents(self.last)
+        assert read_tree(made.slot.path) == read_tree(self.last)
         assert self.count == 1 or made.patch_bytes < made.full_bytes / 20
+
+
+def slow_encoder(module, monkeypatch):
+    """Hold up the patch encoders of a module. Return the events "one has begun" and "go on"."""
+    began, go = threading.Event(), threading.Event()
+
+    class Slow(module.PatchEncoder):
+        def run(self):
+            began.set()
+            go.wait(PATIENCE_S)
+            return super().run()
+
+    monkeypatch.setattr(module, "PatchEncoder", Slow)
+    return began, go

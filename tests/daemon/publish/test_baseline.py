@@ -3,14 +3,14 @@
 import asyncio
 import contextlib
 import shutil
-import threading
 import time
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from daemon.publish.heads import STREAM, contents
+from daemon.publish.heads import STREAM, slow_encoder
 from daemon.single import member_of
-from support.timing import MS, PATIENCE_S, until
+from support.streams import read_tree
+from support.timing import MS, until
 
 from patchswarm.daemon.cli.weights.inspect import _leased
 from patchswarm.daemon.client import calls
@@ -70,7 +70,7 @@ async def test_the_copy_is_rebuilt_from_the_base_after_a_power_cut(rig, monkeypa
     async with rig.running():
         if waits:
             await until(rig.slots.current)
-            assert contents(rig.slots.current().path) == contents(rig.last)
+            assert read_tree(rig.slots.current().path) == read_tree(rig.last)
         await rig.step()
         assert not rig.patches(Route.FULL)
         await until(lambda: rig.head.node.replicas[STREAM].base.source is None)
@@ -189,7 +189,7 @@ async def test_a_reader_neither_blocks_a_publish_nor_sees_it(rig, monkeypatch):
         await rig.step()
         lease, first = await head.node.service.lease(STREAM, None, 60), rig.last
         await rig.step()
-        assert contents(rig.slots.directory / "v1") == contents(first)
+        assert read_tree(rig.slots.directory / "v1") == read_tree(first)
         await head.node.service.release(STREAM, lease.lease)
         for _ in range(3):
             await rig.step()
@@ -199,15 +199,8 @@ async def test_a_reader_neither_blocks_a_publish_nor_sees_it(rig, monkeypatch):
 @contextlib.asynccontextmanager
 async def publishing(rig):
     """Hold the next publish in its encoder for as long as the context lasts."""
-    began, go = threading.Event(), threading.Event()
-
-    class Slow(version_encoder.PatchEncoder):
-        def run(self):
-            began.set()
-            go.wait(PATIENCE_S)
-            return super().run()
-
-    with patch.object(version_encoder, "PatchEncoder", Slow):
+    with pytest.MonkeyPatch.context() as slowed:
+        began, go = slow_encoder(version_encoder, slowed)
         step = asyncio.create_task(rig.step())
         try:
             await until(began.is_set)
@@ -298,7 +291,7 @@ async def test_absolute_deltas_are_served_during_a_publish(rig):
 async def test_inspect_rebuilds_a_version_that_a_publish_has_overwritten(rig):
     def compared(socket):
         with _leased(Client(socket), STREAM, (), None) as (pair,):
-            return contents(pair.old_directory), contents(pair.new_directory)
+            return read_tree(pair.old_directory), read_tree(pair.new_directory)
 
     async with rig.running() as head:
         for _ in range(2):
@@ -306,7 +299,7 @@ async def test_inspect_rebuilds_a_version_that_a_publish_has_overwritten(rig):
         async with publishing(rig):
             inspecting = asyncio.create_task(asyncio.to_thread(compared, head.config.local.socket))
             await until(lambda: not rig.slots.keeps_one or inspecting.done())
-        assert await inspecting == (contents(rig.root / "c1"), contents(rig.root / "c2"))
+        assert await inspecting == (read_tree(rig.root / "c1"), read_tree(rig.root / "c2"))
 
 
 async def test_the_warning_of_a_lost_base_stays_during_a_publish(rig, monkeypatch):
@@ -356,4 +349,4 @@ async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use
         assert (skip.source, skip.version, rig.copies()) == (first.manifest, 17, (1, 0))
         assert size_of(skip) < sum(map(size_of, rig.patches(Route.STEP)))
         async with member.again() as back:
-            assert contents((await back.committed(STREAM, 17)).path) == contents(rig.last)
+            assert read_tree((await back.committed(STREAM, 17)).path) == read_tree(rig.last)

@@ -12,7 +12,6 @@ from support.timing import MS, until
 
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.publish import snapshots
-from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.patch.replay import Replay
 
 
@@ -22,10 +21,6 @@ async def cluster(root, request, monkeypatch):
     async with Cluster(root, storage=getattr(request, "param", {})) as running:
         await asyncio.to_thread(running.client().publish, write_tree(root / "base", model(1)), stream=STREAM, base=True)
         yield running
-
-
-def snapshot_versions(cluster):
-    return [each.version for each in cluster.head.driver.swarm.gossip.routes(STREAM) if each.kind is Route.FULL]
 
 
 async def rolled_back(cluster, version):
@@ -39,7 +34,7 @@ async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
     lose(root / "base")
     for step in (1, 2):
         await cluster.publish(model(1, step))
-    await until(lambda: snapshot_versions(cluster) == [1])
+    await until(lambda: cluster.head.snapshots() == [1])
     assert await rolled_back(cluster, 2) == model(1, 1)
     assert await rolled_back(cluster, 1) == model(1)
     assert cluster.problems() == ""
@@ -49,7 +44,7 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     for step in (1, 2):
         await cluster.publish(model(1, step))
     (root / "base").rename(root / "moved")
-    await until(lambda: snapshot_versions(cluster) == [3])
+    await until(lambda: cluster.head.snapshots() == [3])
     assert str(root / "base") in cluster.problems()
     await cluster.publish(model(1, 3))
     assert await rolled_back(cluster, 3) == model(1, 2)
@@ -69,7 +64,7 @@ async def test_a_base_that_was_only_touched_needs_no_snapshot(cluster, root):
     os.utime(root / "base" / "config.json", (1, 1))
     await cluster.publish(model(1, 1))
     assert await rolled_back(cluster, 1) == model(1)
-    assert snapshot_versions(cluster) == []
+    assert cluster.head.snapshots() == []
 
 
 async def test_a_rollback_starts_from_a_pin_if_the_base_is_gone(cluster, root):

@@ -3,14 +3,12 @@
 import shutil
 
 import pytest
-from daemon.single import Single, head_of, member_of
+from daemon.single import STREAM, Single, head_of, member_of
 from support.streams import model, read_tree
 
 from patchswarm.daemon.errors import RefusedError
 from patchswarm.storage.catalog.database import log_path
 from patchswarm.storage.recovery import open_catalog
-
-STREAM = "qwen"
 
 
 def restarted(home, config):

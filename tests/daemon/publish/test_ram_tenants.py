@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import math
 import shutil
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -112,7 +113,7 @@ async def test_a_baseline_that_no_chain_restores_is_kept_as_the_only_copy(head, 
 
 
 async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.sharded.trainer_node._TIDY_S", 3600)  # it would delete the share of "b"
+    monkeypatch.setattr("patchswarm.daemon.sharded.trainer_node._TIDY_S", math.inf)  # it would delete the share of "b"
     async with head_of(root, baseline="slot_dir") as head:
         token = head.invite(uses=1, publish="a")
         home = Home.at(root / "trainer")

@@ -6,9 +6,10 @@ from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
-from daemon.publish.heads import STREAM, contents
+from daemon.publish.heads import STREAM
 from daemon.single import member_of
 from support.checkpoints import stepped, write
+from support.streams import read_tree
 from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.net.driver import SwarmDriver
@@ -27,7 +28,7 @@ async def step(rig, **options):
     rig.tensors, rig.count = stepped(rig.tensors, rig.random, 0.002), rig.count + 1
     folder = write(rig.root / f"c{rig.count}", rig.tensors)
     await rig.head.publish(STREAM, folder, **options)
-    return contents(folder)
+    return read_tree(folder)
 
 
 def reboot(rig):
@@ -36,9 +37,9 @@ def reboot(rig):
 
 
 async def serves(rig, version, files):
-    assert contents((await rig.head.committed(STREAM, version)).path) == files
+    assert read_tree((await rig.head.committed(STREAM, version)).path) == files
     async with member_of(rig.head, rig.root) as host:
-        assert contents((await host.committed(STREAM, version)).path) == files
+        assert read_tree((await host.committed(STREAM, version)).path) == files
 
 
 async def test_failed_publishes_cost_no_version(rig, monkeypatch):
@@ -95,7 +96,7 @@ async def test_versions_with_distant_numbers_survive_without_another_snapshot(ri
     async with rig.running() as head:
         await serves(rig, 4000, second)
         await head.node.service.history.pin(STREAM, 2000)
-        assert contents(head.home.root / "pins" / STREAM / "1-2000/files") == first
+        assert read_tree(head.home.root / "pins" / STREAM / "1-2000/files") == first
         assert [each.version for each in rig.patches(Route.FULL)] == [2000]
 
 
@@ -128,7 +129,7 @@ async def test_pending_steps_outlast_the_window_on_a_host_that_gets_only_records
     async with host.again() as again:
         assert again.node.service.status(STREAM).files.pending_steps == 2
         async with again.node.service.open_version(STREAM, 6000) as opened:
-            assert contents(opened.path) == files
+            assert read_tree(opened.path) == files
 
 
 async def test_the_stored_recipe_grows_with_each_step_and_ends_with_a_lost_chunk(rig):

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from daemon.single import member_of
-from support.daemons.homes import STREAM, Cluster
+from support.daemons.homes import STREAM
 from support.streams import model, read_tree, safetensors_bytes, write_tree
 from support.timing import until
 
@@ -35,25 +35,24 @@ async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root)
 
 @pytest.mark.virtual_clock
 @pytest.mark.extended
-async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(root):
-    async with Cluster(root) as cluster:
-        await cluster.join("trainer")
-        host = await cluster.join("host")
-        for step in range(2):
-            await cluster.served("host", (await cluster.publish_sharded(model(1, step))).version)
-        home, own = cluster.head.home, cluster.head.identity
-        await cluster.stop("head")
-        epoch = rotation.rotate(home, own, own.ca_key)[STREAM]
-        await cluster.start("head")
-        await until(lambda: len(list(cluster.head.driver.swarm.connected())) == 2)
-        nodes = cluster.head.driver.view.records.nodes
-        await until(lambda: [each.version for each in nodes[host.driver.node].heads] == [2])
-        file = await cluster.backup()
-        result = await cluster.head.node.service.history.rollback(STREAM, 1, "")
-        assert result.epoch == epoch
-        assert await cluster.served("host", result.version) == model(1, 0)
-        assert host.driver.view.transition_to(STREAM, bytes.fromhex(result.manifest)).source
-        await cluster.restore(file)
-        await until(lambda: cluster.head.driver.swarm.gossip.head_digest(STREAM).hex() == result.manifest)
-        await until(lambda: cluster.head.node.service.status(STREAM).state == "seeding")
-        assert not cluster.head.node.replicas[STREAM].slots.slots()
+async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(cluster):
+    await cluster.join("trainer")
+    host = await cluster.join("host")
+    for step in range(2):
+        await cluster.served("host", (await cluster.publish_sharded(model(1, step))).version)
+    home, own = cluster.head.home, cluster.head.identity
+    await cluster.stop("head")
+    epoch = rotation.rotate(home, own, own.ca_key)[STREAM]
+    await cluster.start("head")
+    await until(lambda: len(list(cluster.head.driver.swarm.connected())) == 2)
+    nodes = cluster.head.driver.view.records.nodes
+    await until(lambda: [each.version for each in nodes[host.driver.node].heads] == [2])
+    file = await cluster.backup()
+    result = await cluster.head.node.service.history.rollback(STREAM, 1, "")
+    assert result.epoch == epoch
+    assert await cluster.served("host", result.version) == model(1, 0)
+    assert host.driver.view.transition_to(STREAM, bytes.fromhex(result.manifest)).source
+    await cluster.restore(file)
+    await until(lambda: cluster.head.driver.swarm.gossip.head_digest(STREAM).hex() == result.manifest)
+    await until(lambda: cluster.head.node.service.status(STREAM).state == "seeding")
+    assert not cluster.head.node.replicas[STREAM].slots.slots()

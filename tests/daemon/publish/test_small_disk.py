@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import shutil
-import threading
 from functools import partial
 from random import Random
 from unittest.mock import AsyncMock, Mock
@@ -12,12 +11,13 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 from daemon.nodes import make_head
-from daemon.single import Single, member_of
+from daemon.publish.heads import slow_encoder
+from daemon.single import STREAM, Single, member_of
 from daemon_simulator.disk import Disks
 from msgspec.structs import replace
 from support.checkpoints import files_of, stepped, tensor, write
 from support.running.ram import use_as_ram
-from support.timing import MS, PATIENCE_S, until
+from support.timing import MS, until
 
 from patchswarm.daemon.node import node
 from patchswarm.daemon.publish import snapshots
@@ -30,7 +30,6 @@ from patchswarm.storage.files import Files
 from patchswarm.storage.patch.sums import digests_and_sums
 from patchswarm.storage.space import DISK_SHARE, Space
 
-STREAM = "qwen"
 SIZE = 1 << 20
 
 
@@ -211,15 +210,7 @@ async def test_a_disk_that_is_too_small_is_named_and_recovers_with_room(rig):
 
 
 async def test_a_publish_waits_for_a_snapshot_that_leaves_it_no_room(rig, monkeypatch):
-    began, go = threading.Event(), threading.Event()
-
-    class Slow(snapshots.PatchEncoder):
-        def run(self):
-            began.set()
-            go.wait(PATIENCE_S)
-            return super().run()
-
-    monkeypatch.setattr(snapshots, "PatchEncoder", Slow)
+    began, go = slow_encoder(snapshots, monkeypatch)
     async with rig.running() as head:
         training = asyncio.create_task(rig.steps(10))
         await until(lambda: began.is_set() and head.node.publisher.is_publishing(STREAM))

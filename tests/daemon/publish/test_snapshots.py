@@ -4,15 +4,15 @@ import asyncio
 import os
 import re
 import shutil
-import threading
 from functools import partial
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import EACH_STEP, head_of, member_of
+from daemon.publish.heads import slow_encoder
+from daemon.single import EACH_STEP, STREAM, head_of, member_of
 from structlog.testing import CapturingLogger
 from support.streams import model, read_tree, write_tree
-from support.timing import PATIENCE_S, until
+from support.timing import until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish import snapshots
@@ -23,7 +23,6 @@ from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.space import Space
 
-STREAM = "qwen"
 WINDOW = 12
 
 
@@ -34,9 +33,9 @@ def short_window(monkeypatch):
     monkeypatch.setattr(snapshot_policy, "_FAR", WINDOW // 2)
 
 
-async def published(head, root, steps):
+async def published(head, steps):
     """Publish a step; the publisher has signed every base again that is about to be forgotten."""
-    made = await head.publish(STREAM, write_tree(root / "trainer" / str(steps), model(1, steps)))
+    made = await head.publish_step(steps)
     await until(lambda: not due_renewals(made.slot.order, head.driver.swarm.gossip.routes(STREAM)))
     return made
 
@@ -52,7 +51,7 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(he
     directory = write_tree(root / "trainer" / "0", model(1, 0))
     registered = await head.publish(STREAM, directory, register_only=True)
     for steps in range(1, 3 * WINDOW):
-        made = await published(head, root, steps)
+        made = await published(head, steps)
         await until(partial(way_from, head, registered.slot.manifest, made))
     await until(lambda: not head.driver.swarm.gossip.expired(STREAM))
     assert registered.slot.manifest not in head.driver.swarm.gossip.manifests, "the base's own manifest is forgotten"
@@ -74,10 +73,10 @@ async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is
         await head.publish(STREAM, base, register_only=True)
         shutil.rmtree(base)
         for steps in range(1, WINDOW):
-            await published(head, root, steps)
-        await until(lambda: fulls(head) and missed.called)
+            await published(head, steps)
+        await until(lambda: head.snapshots() and missed.called)
         tried = missed.call_count
-        await published(head, root, WINDOW)
+        await published(head, WINDOW)
         await until(lambda: missed.call_count > tried)
         (error,) = (each.args[0] for each in log.calls if each.method_name == "error")
         assert "cumulative patch" in error
@@ -97,50 +96,37 @@ async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_th
 
         monkeypatch.setattr(Space, "reserve", watched)
         for steps in range(WINDOW // 2):
-            last = await published(head, root, steps)
+            last = await published(head, steps)
         await until(lambda: last.full_bytes in asked)
         await asyncio.sleep(1)  # an attempt for an earlier version must not get the room
-        assert fulls(head) == [1]
+        assert head.snapshots() == [1]
         room = last.full_bytes
-        await until(lambda: fulls(head) == [1, last.slot.version])
+        await until(lambda: head.snapshots() == [1, last.slot.version])
 
 
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_snapshot_in_progress_survives_any_number_of_publishes(root, monkeypatch, slots):
-    began, resume = threading.Event(), threading.Event()
-
-    class Slow(snapshots.PatchEncoder):
-        def run(self):
-            began.set()
-            resume.wait(PATIENCE_S)
-            return super().run()
-
     async def train():
         for steps in range(3, 7):
-            await published(head, root, steps)
+            await published(head, steps)
 
     def waits():
         return any(re.search("waits.*snapshot", call.args[0]) for call in log.calls)
 
-    monkeypatch.setattr(snapshots, "PatchEncoder", Slow)
+    began, resume = slow_encoder(snapshots, monkeypatch)
     monkeypatch.setattr(snapshots, "_log", log := CapturingLogger())
     async with head_of(
         root, sections={"stream": {STREAM: Stream(full_every=2)}}, **EACH_STEP | {"slots": slots}
     ) as head:
         for steps in range(3):
-            await published(head, root, steps)
+            await published(head, steps)
         await until(began.is_set)
         training = asyncio.create_task(train())
         await until(lambda: training.done() or waits())
         resume.set()
         assert waits() == (slots == 1)
         await training
-        await until(lambda: 3 in fulls(head))
-
-
-def fulls(head):
-    """Versions that a full transition leads to."""
-    return sorted(each.version for each in head.driver.swarm.gossip.routes(STREAM) if each.kind is Route.FULL)
+        await until(lambda: 3 in head.snapshots())
 
 
 async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged_base(root, monkeypatch):
@@ -165,6 +151,6 @@ async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged
                 data[-1] ^= 1
                 path.write_bytes(data)
                 os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
-            await published(head, root, steps)
+            await published(head, steps)
             await until(lambda count=steps: len(passes) == count and not head.node._anchors[STREAM]._working)
     assert passes == [(False, 0, 0), (True, 0, 0), (True, 0, 1)]

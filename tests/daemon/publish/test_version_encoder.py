@@ -7,7 +7,7 @@ import threading
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import EACH_STEP, each_step, head_of, member_of
+from daemon.single import EACH_STEP, STREAM, each_step, head_of, member_of
 from support.streams import flip, model, read_tree, write_tree
 from support.timing import PATIENCE_S, until
 
@@ -18,8 +18,6 @@ from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import NoSpaceError, NotACheckpointError, SlotsBusyError
 from patchswarm.storage.slots.manager import StreamSlots
-
-STREAM = "qwen"
 
 
 def trained(root, steps):
@@ -127,9 +125,6 @@ class Gate:
         self.reached.set()
         assert self.open.wait(PATIENCE_S)
 
-    async def until_reached(self):
-        await until(self.reached.is_set)
-
 
 @each_step
 async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, member, root):
@@ -171,7 +166,7 @@ async def cancelled(head, root, gate, *, times=1, **options):
     """Publish a step, and cancel it at the gate, so many times."""
     directory, _ = trained(root, 1)
     task = asyncio.create_task(head.publish(STREAM, directory, **options))
-    await gate.until_reached()
+    await until(gate.reached.is_set)
     for _ in range(times):
         task.cancel()
         for _ in range(5):  # turns of the loop: it is heard at every depth
@@ -217,7 +212,7 @@ async def test_a_daemon_that_is_stopped_in_mid_publish_leaves_none_of_its_chunks
         gate = gated(monkeypatch, head.driver._store, "add", after=True)
         directory, _ = trained(root, 1)
         task = asyncio.create_task(head.publish(STREAM, directory))
-        await gate.until_reached()
+        await until(gate.reached.is_set)
         head.node._tasks._aborting = True  # as a task group is whose node is stopping
         task.cancel()
         await asyncio.sleep(0)
@@ -292,7 +287,7 @@ async def test_peers_drop_what_they_have_of_a_publish_that_failed_with_the_next_
     monkeypatch.setattr(head.node.replicas[STREAM].slots, "commit_building", full)
     directory, _ = trained(root, 1)
     task = asyncio.create_task(head.publish(STREAM, directory))
-    await gate.until_reached()
+    await until(gate.reached.is_set)
     open_series = [each for each in head.driver.swarm.downloader.inventory.patches.values() if each.transition is None]
     failed = {name for each in open_series for name, _ in each.chunks.values()}
     assert failed

@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import each_step
+from daemon.single import STREAM, each_step
 from support.streams import model, read_tree, write_tree
 from support.timing import until
 
@@ -12,7 +12,6 @@ from patchswarm.daemon.publish.version_encoder import VersionEncoder
 from patchswarm.storage.errors import NoSpaceError
 
 pytestmark = each_step
-STREAM = "qwen"
 
 
 @pytest.fixture

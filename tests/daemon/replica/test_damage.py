@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
+import math
 from functools import partial
 from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from daemon.single import EACH_STEP, Pair, head_of, short_path
+from daemon.single import EACH_STEP, STREAM, Pair, head_of, short_path
 from support.checkpoints import Tensor, files_of, weights
 from support.timing import MS, until
 
@@ -24,7 +25,6 @@ from patchswarm.storage.patch.damage import locate
 from patchswarm.storage.patch.sums import digests_and_sums
 from patchswarm.storage.slots.doubts import ANYWHERE
 
-STREAM = "qwen"
 FILES, UNTOUCHED = 8, 1000
 """Each file is one block. Version N flips the lowest bit of byte 2N in each tensor."""
 
@@ -121,7 +121,7 @@ async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
 async def test_the_deltas_of_an_undisturbed_step_hash_no_slot(pair_of, monkeypatch, dtype):
     pair = await pair_of(dtype, slots=3)
     monkeypatch.setattr(delta_sources, "VERIFY_BYTES_PER_S", 1)  # as for a large model
-    monkeypatch.setattr(delta_sources, "_FRESH_S", 1000)
+    monkeypatch.setattr(delta_sources, "_FRESH_S", math.inf)
     for owner, name in (delta_sources, "block_digests"), (delta_sources, "wrong_blocks"), (Exporter, "_is_intact"):
         monkeypatch.delattr(owner, name)
     with Exporter(client := Client(pair.host.config.local.socket), STREAM, pair.root / "out", Options()) as exporter:

@@ -3,13 +3,11 @@
 import asyncio
 
 import pytest
-from daemon.single import member_of
+from daemon.single import STREAM, member_of
 from support.streams import model, write_tree
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.replica.building import local_base
-
-STREAM = "qwen"
 
 
 @pytest.fixture

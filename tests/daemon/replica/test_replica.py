@@ -9,7 +9,7 @@ import time
 from unittest.mock import Mock
 
 import pytest
-from daemon.single import Single, each_step, head_of
+from daemon.single import STREAM, Single, each_step, head_of
 from support.protocol.versions import Publisher
 from support.streams import model, read_tree
 from support.timing import PATIENCE_S, until
@@ -25,8 +25,6 @@ from patchswarm.storage.patch.sources import Parent
 from patchswarm.storage.slots.disk.directories import Directories
 from patchswarm.storage.slots.leasing import Leases
 from patchswarm.storage.slots.manager import StreamSlots
-
-STREAM = "qwen"
 
 
 async def travels(head, member, root, steps):

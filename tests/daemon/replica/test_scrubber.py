@@ -1,16 +1,15 @@
 """The progress of requested verifications, and the repair of slots that have lost a file."""
 
 import asyncio
+import math
 import os
 import threading
 from functools import partial
 
 import pytest
-from daemon.single import EACH_STEP, head_of, member_of
+from daemon.single import EACH_STEP, STREAM, head_of, member_of
 from support.checkpoints import files_of, model, write
 from support.timing import PATIENCE_S, until
-
-STREAM = "qwen"
 
 
 def held_up(slots, monkeypatch):
@@ -82,7 +81,7 @@ async def repaired(single, directory):
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
 async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root, tmp_path, harm, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.replica.monitor.AUDIT_S", 3600)
+    monkeypatch.setattr("patchswarm.daemon.replica.monitor.AUDIT_S", math.inf)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)
@@ -97,7 +96,7 @@ async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root,
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
 async def test_a_slot_that_has_lost_a_file_is_repaired(root, tmp_path, harm, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.replica.monitor.AUDIT_S", 3600)
+    monkeypatch.setattr("patchswarm.daemon.replica.monitor.AUDIT_S", math.inf)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)

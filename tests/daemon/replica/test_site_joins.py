@@ -1,10 +1,9 @@
 """What a join and an outage cost: bytes across sites, and bytes written."""
 
-import numpy as np
 import pytest
 from daemon.nodes import free_port
 from msgspec.structs import replace
-from support.checkpoints import files_of, stepped, weights, write
+from support.checkpoints import Training, files_of, weights
 from support.running import patient_peers
 from support.timing import MS, PATIENCE_S, until
 
@@ -23,12 +22,12 @@ from patchswarm.storage.patch import encoder
 from patchswarm.storage.slots.partial_copy import PartialCopy
 
 
-class Run:
+class Run(Training):
     """A head at one site, and hosts at another."""
 
     def __init__(self, head, root):
-        self.head, self.root, self.random = head, root, np.random.default_rng(2)
-        self.version, self.written = 0, []
+        super().__init__(root, fraction=0.0005, shards=1, seed=2)
+        self.head, self.written = head, []
 
     async def begin(self, rows, bands="auto", **options):
         self.head.node.config = replace(self.head.config, stream={"s": Stream(bands=bands)})
@@ -37,9 +36,7 @@ class Run:
         await self.step(**options)
 
     async def step(self, *hosts, **options):
-        self.version, self.tensors = self.version + 1, stepped(self.tensors, self.random, 0.0005)
-        self.directory = write(self.root / "trainer" / str(self.version), self.tensors)
-        await self.head.publish("s", self.directory, **options)
+        await self.head.publish("s", self.save(), **options)
         await self.reaches(*hosts)
 
     async def reaches(self, *hosts):
@@ -53,7 +50,7 @@ class Run:
     async def check(self, host):
         await self.reaches(host)
         async with host.node.service.open_version("s", None) as opened:
-            assert files_of(opened.path) == files_of(self.directory)
+            assert files_of(opened.path) == self.truth[self.version]
 
     async def drop_snapshots(self, *hosts):
         """Do what retention does after 16 versions."""

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 from daemon.replica.hosts import left_behind
-from daemon.single import EACH_STEP, head_of, member_of
+from daemon.single import EACH_STEP, STREAM, head_of, member_of
 from support.timing import MS, until
 
 from patchswarm.daemon.net.driver import SwarmDriver
@@ -13,8 +13,6 @@ from patchswarm.daemon.replica.upkeep import maintenance, retention
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.shares.baseline import State
-
-STREAM = "qwen"
 
 
 @pytest.fixture(autouse=True)

@@ -74,8 +74,7 @@ async def fleet(root, monkeypatch):
     require_haproxy()
     async with contextlib.AsyncExitStack() as stack:
         head = await stack.enter_async_context(head_of(root))
-        write_weights(root / "v1", 1)
-        await head.publish("qwen", root / "v1")
+        await head.publish("qwen", write_weights(root / "v1", 1))
         session = await stack.enter_async_context(aiohttp.ClientSession())
 
         async def router(node=head, *, allows=lambda _: False, ca_file=None, has_api=False):

@@ -31,18 +31,23 @@ def require_haproxy():
 
 
 @contextlib.asynccontextmanager
+async def own_haproxy(config, folder):
+    """Run HAProxy as a user does, with the printed configuration."""
+    socket = folder / "admin.sock"
+    async with haproxy._process(socket, config.render(socket)) as process:
+        proxy = haproxy.Haproxy(socket, None, process)
+        await proxy.wait_until_started()
+        yield proxy
+
+
+@contextlib.asynccontextmanager
 async def router_of(head, stream="qwen", *, max_lag=1, printed_in=None, allows=lambda _: False, **settings):
     """Yield a client, whose `using` waits for a number of servers. Other nodes are reached through tunnels."""
     require_haproxy()
     config = haproxy.RouterConfig(listen=("127.0.0.1", free_port()), **settings)
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        if printed_in:
-            socket = printed_in / "admin.sock"
-            proxy = haproxy.Haproxy(socket, None, await enter(haproxy._process(socket, config.render(socket))))
-            await proxy.wait_until_started()
-        else:
-            proxy = await enter(haproxy.run_haproxy(config))
+        proxy = await enter(own_haproxy(config, printed_in) if printed_in else haproxy.run_haproxy(config))
         me = head.identity.node_id.hex()
         selector = WorkerSelector(me, allows, max_lag=max_lag, require_tls=False, identify=identify)
         syncer = _Syncer(await enter(AsyncClient(head.config.local.socket)), stream, selector, config)

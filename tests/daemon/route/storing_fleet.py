@@ -57,8 +57,7 @@ class StoringEngine(ContractVllm):
 @pytest.fixture
 async def fleet(head, root):
     async def publish(stream, version):
-        write_weights(root / f"{stream}{version}", version)
-        await head.publish(stream, root / f"{stream}{version}")
+        await head.publish(stream, write_weights(root / f"{stream}{version}", version))
 
     async def join(*, tunneled=False, **settings):
         for stream in "ab":

@@ -7,14 +7,14 @@ import shutil
 import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.route.routers import complete, until_up
+from daemon.route.routers import complete, own_haproxy, until_up
 from local_fleet import free_port
 from msgspec.structs import replace
 
 from daemon.gateway import host
 from patchswarm.daemon.route.api import FleetApi, Target
 from patchswarm.daemon.route.caller import Caller
-from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, _process, run_haproxy
+from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import _serve_api
 from patchswarm.daemon.route.workers import Worker
 
@@ -32,14 +32,6 @@ async def serving(folder, port, stream=host.STREAM, cluster=CLUSTER):
         async with host.gateway(socket, engine="vllm", engine_url=engine.url, **settings) as gateway:
             await gateway.at(1)
             yield engine, gateway
-
-
-@contextlib.asynccontextmanager
-async def own_haproxy(config, folder):
-    async with _process(folder / "own.sock", config.render(folder / "own.sock")) as process:
-        router = Haproxy(folder / "own.sock", None, process)
-        await router.wait_until_started()
-        yield router
 
 
 @pytest.mark.extended_after(1)

@@ -217,8 +217,7 @@ async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(head
         client, router = await enter(AsyncClient(head.config.local.socket)), await enter(router_of(head))
 
         async def publish(number):
-            write_weights(root / str(number), number)
-            await head.publish(host.STREAM, root / str(number), label=f"weight_v{number:06d}")
+            await head.publish(host.STREAM, write_weights(root / str(number), number), label=f"weight_v{number:06d}")
 
         async def join(name, hosts):
             life = await enter(contextlib.AsyncExitStack())

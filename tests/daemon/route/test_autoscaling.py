@@ -51,8 +51,7 @@ async def test_the_metrics_follow_a_fleet_from_no_host_to_a_busy_one(head, root,
         assert set((await shown()).values()) == {0}
         assert (await router.generate()).status == 503
         await shown(refused_requests_total=1)
-        write_weights(root / "v1", 1)
-        await head.publish(host.STREAM, root / "v1")
+        await head.publish(host.STREAM, write_weights(root / "v1", 1))
         member, engine = await enter(member_of(head, root)), await enter(ContractSglang())
         client = await enter(AsyncClient(member.config.local.socket))
         starting = Registration(streams={host.STREAM: None}, problem="starting", restarting=True, ttl_s=600)

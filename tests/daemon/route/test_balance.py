@@ -100,8 +100,8 @@ async def test_queued_requests_are_shared_out_before_an_abort_and_end_when_no_ho
 
 @pytest.mark.usefixtures("haproxy")
 async def test_a_host_that_fails_at_once_gets_no_more_than_its_share_and_then_rests(monkeypatch):
-    monkeypatch.setattr(balancer, "_FIRST_REST_S", 600.0)
-    monkeypatch.setattr(balancer, "_LAST_REST_S", 600.0)
+    monkeypatch.setattr(balancer, "_FIRST_REST_S", 600_000 * MS)
+    monkeypatch.setattr(balancer, "_LAST_REST_S", 600_000 * MS)
     good, bad = stalled(), Host(status=500)
     async with routed([good, bad]) as (router,):
         await router.step()  # failures count from here
@@ -116,8 +116,8 @@ async def test_a_host_that_fails_at_once_gets_no_more_than_its_share_and_then_re
 
 @pytest.mark.usefixtures("haproxy")
 async def test_a_resting_host_takes_the_queue_when_it_is_the_last(monkeypatch):
-    monkeypatch.setattr(balancer, "_FIRST_REST_S", 600.0)
-    monkeypatch.setattr(balancer, "_LAST_REST_S", 600.0)
+    monkeypatch.setattr(balancer, "_FIRST_REST_S", 600_000 * MS)
+    monkeypatch.setattr(balancer, "_LAST_REST_S", 600_000 * MS)
     monkeypatch.setattr("patchswarm.daemon.gateway.load._FAILURE_S", 0)
     full, resting = stalled(slots=8), Host(status=500)
     async with routed([full, resting]) as (router,):

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import math
 from dataclasses import replace
 
 import aiohttp
@@ -86,8 +87,7 @@ class Parties:
 @pytest.fixture
 async def fleet(head, root, monkeypatch):
     monkeypatch.setattr(fleet_pause, "ROUND_S", 20 * MS)
-    write_weights(root / "1", 1)
-    await head.publish(host.STREAM, root / "1")
+    await head.publish(host.STREAM, write_weights(root / "1", 1))
     return Parties(head, await head.enter(aiohttp.ClientSession()))
 
 
@@ -112,9 +112,7 @@ async def test_gateways_converge_through_cuts_restarts_and_several_routers(fleet
     steady, flaky, first = await fleet.gateway(), await fleet.gateway(), await fleet.router()
 
     # One misses the pause, and then its running request is aborted all the same.
-    await flaky.engine.allow(0)
-    running = asyncio.create_task(flaky.generate())
-    await flaky.engine.until(lambda: flaky.engine.running)
+    running = await flaky.engine.start_stalled(flaky.generate())
     await first.api._pause._read()  # it now knows that both read records
     fleet.cut = {flaky.port}
     await call(first, "/pause_generation")
@@ -233,6 +231,7 @@ async def test_a_caller_without_the_token_changes_nothing_through_a_gateway_that
 
 
 @pytest.mark.extended
+@pytest.mark.virtual_clock
 async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
     async def gateway(token, version, delay_s=0.0):
         async def answer(request):
@@ -328,7 +327,7 @@ async def test_a_gateway_of_an_earlier_release_gets_the_missed_call_again(fleet)
 
 async def test_the_first_request_through_haproxy_pauses_a_gateway_that_has_lost_the_state(fleet, root, monkeypatch):
     require_haproxy()
-    monkeypatch.setattr(fleet_pause, "ROUND_S", 3600)
+    monkeypatch.setattr(fleet_pause, "ROUND_S", math.inf)
     head, config = fleet.head, RouterConfig(listen=("127.0.0.1", free_port()))
     client, gateway = await fleet.enter(AsyncClient(head.config.local.socket)), await fleet.gateway()
     selector = WorkerSelector(head.identity.node_id.hex(), lambda _: False, max_lag=1, require_tls=False)
@@ -347,8 +346,7 @@ async def test_the_first_request_through_haproxy_pauses_a_gateway_that_has_lost_
 
         held = tasks.create_task(until(generate))
         await becomes(gateway, paused=True)
-        write_weights(root / "2", 2)
-        await head.publish(host.STREAM, root / "2", label="weight_v000002")
+        await head.publish(host.STREAM, write_weights(root / "2", 2), label="weight_v000002")
         assert (await router.ask("/update_weights_from_disk", {"weight_version": "2"})).status == 200
         await call(router, "/continue_generation")
         assert (await held).json()["output_ids"] == [2] * 4

@@ -115,9 +115,7 @@ async def test_sessions_stay_when_a_host_joins_and_move_when_theirs_dies(site):
 async def test_a_running_request_survives(site, fault, name, haproxy_version):
     a, b = await site.gateway(1, name), await site.gateway(1)
     haproxy, client = await site.router([a], haproxy_version=haproxy_version)
-    await a.engine.allow(0)
-    request = asyncio.create_task(served_by(client))
-    await a.engine.until(lambda: a.engine.running)
+    request = await a.engine.start_stalled(served_by(client))
     for _ in range(2):
         await haproxy.sync([b.worker] if fault == "removed" else [a.worker, b.worker])
     await (a.engine.allow(None) if fault == "removed" else a.engine.stop())
@@ -396,9 +394,7 @@ def test_a_worker_cannot_hold_what_haproxy_would_misread(changes):
 async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_stops(site):
     gateway = await site.gateway(1)
     haproxy, client = await site.router([gateway])
-    await gateway.engine.allow(0)
-    request = asyncio.create_task(complete(client))
-    await gateway.engine.until(lambda: gateway.engine.running)
+    request = await gateway.engine.start_stalled(complete(client))
     end_requests = gateway.engine.stop  # a 503, which HAProxy retries
     syncer = SimpleNamespace(end_requests=end_requests, outages=SimpleNamespace())
     await _drain(haproxy, syncer, asyncio.Future(), RouterConfig(listen=("127.0.0.1", free_port()), grace_s=0))
@@ -457,8 +453,7 @@ async def test_the_command_follows_gateways_of_a_real_fleet(root):
 
         try:
             await logged(b"no stream")
-            write_weights(root / "v1", 1)
-            await head.publish("qwen", root / "v1")
+            await head.publish("qwen", write_weights(root / "v1", 1))
             async with host.gateway(member.config.local.socket, engine="vllm", engine_url=engine.url) as gateway:
                 await logged(b"gateway added")
                 assert await served_by(host.Gateway(f"http://{address}", gateway.session, None)) in gateway.url

@@ -79,9 +79,7 @@ async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkey
     assert {await run.who(each) for each in sessions} == {("trainee", 2)}
     assert await run.who(min_version=2, max_version=2) == await run.who(exact_version=2) == ("trainee", 2)
 
-    await run.judge.engine.allow(0)
-    evaluation = asyncio.create_task(complete(run.router, held.headers))
-    await until(lambda: run.judge.engine.running)
+    evaluation = await run.judge.engine.start_stalled(complete(run.router, held.headers))
     assert (await run.router.ask("/pause", {})).headers["X-Patchswarm-Gateways"] == "1/1"
     assert (await run.step(3)).total == 1
     await run.judge.engine.allow(None)

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from daemon.route.join_router import Router, cluster_behind_nat
 from daemon.route.routers import command, complete, require_haproxy, succeeds
 from local_fleet import free_port
-from support.daemons.homes import STREAM, Cluster
+from support.daemons.homes import STREAM
 from support.system.cleaner import clean
 from support.timing import PATIENCE_S, until
 
@@ -142,21 +142,18 @@ async def test_haproxys_sockets_survive_a_cleaner_and_come_back_after_a_deletion
         assert not list(router.tmp.iterdir())
 
 
-async def test_only_join_joins_and_a_mistake_spends_no_token(root):
-    async with Cluster(root) as cluster:
-        token = await publish_token(cluster)
-        taken = cluster.head.config.node.listen
-        line = ["route", "--stream", STREAM, "--home", str(root / "new"), "--listen", f"127.0.0.1:{free_port()}"]
-        for arguments, code in (
-            ([], Exit.HOME),
-            (["--advertise", taken], Exit.BAD_INPUT),
-            (["--join", ""], Exit.BAD_INPUT),
-            (["--join", token, "--stream", "other"], Exit.BAD_INPUT),
-            (["--join", token, "--listen", taken], Exit.IN_USE),
-            (["--join", token, "--peer-listen", taken], Exit.IN_USE),
-        ):
-            done = await asyncio.to_thread(
-                CliRunner(env={"PATCHSWARM_JOIN_TOKEN": token}).invoke, main, line + arguments
-            )
-            assert done.exit_code == code, done.output
-        assert not (root / "new").exists()
+async def test_only_join_joins_and_a_mistake_spends_no_token(root, cluster):
+    token = await publish_token(cluster)
+    taken = cluster.head.config.node.listen
+    line = ["route", "--stream", STREAM, "--home", str(root / "new"), "--listen", f"127.0.0.1:{free_port()}"]
+    for arguments, code in (
+        ([], Exit.HOME),
+        (["--advertise", taken], Exit.BAD_INPUT),
+        (["--join", ""], Exit.BAD_INPUT),
+        (["--join", token, "--stream", "other"], Exit.BAD_INPUT),
+        (["--join", token, "--listen", taken], Exit.IN_USE),
+        (["--join", token, "--peer-listen", taken], Exit.IN_USE),
+    ):
+        done = await asyncio.to_thread(CliRunner(env={"PATCHSWARM_JOIN_TOKEN": token}).invoke, main, line + arguments)
+        assert done.exit_code == code, done.output
+    assert not (root / "new").exists()

@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.routers import complete, served_by
-from daemon.route.tunneled import gateway_of, restarted, serving, start_request
+from daemon.route.tunneled import gateway_of, restarted, serving
 from daemon.single import member_of
 from support.daemons.copied_home import copy_of, said
 from support.timing import MS, PATIENCE_S, until
@@ -63,7 +63,7 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as first, gateway_of(first, fleet):
         await serving(fleet)
-        request = await start_request(fleet, endpoint)
+        request = await fleet.engine.start_stalled(complete(endpoint))
         async with (
             ContractVllm() as engine,
             member_of(fleet.head, root, "second") as second,
@@ -74,9 +74,7 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
                 assert (await request).status == 200
                 assert len(engine.generated) == 1
                 await fleet.engine.allow(None)
-                await engine.allow(0)
-                running = asyncio.create_task(complete(endpoint, {"X-Session-Id": "s"}))
-                await engine.until(lambda: engine.running)
+                running = await engine.start_stalled(complete(endpoint, {"X-Session-Id": "s"}))
                 with cut_off(second):
                     await until(lambda: held() == 1)
                     new = [asyncio.create_task(complete(endpoint, prompt=each)) for each in ("hi", "long " * 40_000)]
@@ -113,7 +111,7 @@ async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, hel
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet), contextlib.AsyncExitStack() as stack:
         await serving(fleet)
         for node in (member, fleet.head):
-            running = await start_request(fleet, endpoint)
+            running = await fleet.engine.start_stalled(complete(endpoint))
             stopping = asyncio.create_task(node.stop())
             await until(lambda node=node: node.node._routing._is_stopping)
             new = asyncio.create_task(complete(endpoint))
@@ -211,7 +209,7 @@ async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, mo
             copy.driver.renewal.copies._gone_at_s = 0.0
             with cut_off(member):  # as if its machine had died
                 await until(lambda: "this one serves" in said(copy))
-                monkeypatch.setattr(copies, "GONE_S", 60.0)
+                monkeypatch.setattr(copies, "GONE_S", PATIENCE_S)
 
                 async def reaches_the_copy():
                     await complete(endpoint)

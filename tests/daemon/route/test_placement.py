@@ -165,9 +165,7 @@ async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit
     assert await answers(router, "a") == {(fresh.url, "3")}
     assert await answers(router, "b") == {(fresh.url, "1"), (lagging.url, "1")}
     monkeypatch.setattr(fan_out, "UNLISTED_S", 0)
-    await lagging.engine.allow(0)
-    running = asyncio.create_task(complete(lagging, model="b"))
-    await lagging.engine.until(lambda: lagging.engine.running)
+    running = await lagging.engine.start_stalled(complete(lagging, model="b"))
     pausing = asyncio.create_task(router.ask("/pause?mode=wait", {}))
     await until(lambda: fresh.updater.state.holds and lagging.updater.state.holds)
     await router.using(2, kept=limit == "router")
@@ -184,9 +182,7 @@ async def test_a_pause_awaits_a_host_that_came_up_after_the_last_sync(fleet, mon
     await router.using(2)  # a sync that was under way has ended by now
     for each in router.selector.gateways:
         each.working.clear()
-    await busy.engine.allow(0)
-    running = asyncio.create_task(complete(busy))
-    await busy.engine.until(lambda: busy.engine.running)
+    running = await busy.engine.start_stalled(complete(busy))
     pausing = asyncio.create_task(router.ask("/pause?mode=wait", {}))
     await until(lambda: idle.updater.state.holds and busy.updater.state.holds)
     await router.using(2)
@@ -238,9 +234,7 @@ async def test_the_attempts_of_a_request_outlast_the_drain_of_its_adapter(fleet,
     await busy.until(lambda status: status.ready)
     await router.using(1 + has_other)
     began = await respond(busy, model="a") if case == "follow-up" else None
-    await busy.engine.allow(0)
-    running = asyncio.create_task(complete(busy, model="a"))
-    await busy.engine.until(lambda: busy.engine.running)
+    running = await busy.engine.start_stalled(complete(busy, model="a"))
     await fleet.publish("a", 2)
     await until(lambda: busy.updater.gate.updates)
     if has_other:
@@ -268,9 +262,7 @@ async def test_the_held_bodies_have_a_common_limit(fleet, monkeypatch):
     owner, _, router = await fleet.join(), await fleet.join(), await fleet.router()
     await router.using(2)
     began = await respond(owner)
-    await owner.engine.allow(0)
-    running = asyncio.create_task(respond(router, began, max(SIZES), stream=True))
-    await owner.engine.until(lambda: owner.engine.running)
+    running = await owner.engine.start_stalled(respond(router, began, max(SIZES), stream=True))
     packed = gzip.compress(json.dumps({"input": "x" * max(SIZES)}).encode())
     refused = await router.ask("/v1/responses", data=packed, headers={"Content-Encoding": "gzip"})
     assert (refused.status, refused.json()["error"]["type"]) == (503, "RequestNotHeld")

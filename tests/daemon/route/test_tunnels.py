@@ -11,7 +11,7 @@ import pytest
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.nodes import UTC_NOW
 from daemon.route.routers import TOKEN, complete, route_command, served_by, succeeds
-from daemon.route.tunneled import NO_RECORD, gateway_of, restarted, serving, start_request
+from daemon.route.tunneled import NO_RECORD, gateway_of, restarted, serving
 from daemon.single import member_of
 from local_fleet import free_port
 from support.system.certificates import write_certificate
@@ -157,7 +157,7 @@ async def test_a_revocation_closes_the_tunnel_and_keeps_it_closed(fleet, root, r
     ):
         endpoint = await fleet.router(router)
         await serving(fleet)
-        request = await start_request(fleet, endpoint)
+        request = await fleet.engine.start_stalled(complete(endpoint))
         target, other = (member, router) if revoked == "host" else (router, member)
 
         other.driver.publish(ObjectKind.REVOCATION, revocation(fleet.head.identity, target.identity.node_id, None))
@@ -202,7 +202,7 @@ async def test_a_daemon_that_stops_lets_the_requests_in_its_tunnels_finish(fleet
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
         await serving(fleet)
-        request = await start_request(fleet, endpoint)
+        request = await fleet.engine.start_stalled(complete(endpoint))
         stopping = asyncio.create_task(member.stop())
         await until(lambda: member.node._routing._is_stopping)
         assert (await complete(endpoint)).status in {502, 503}

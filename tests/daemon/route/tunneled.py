@@ -1,10 +1,8 @@
 """Hosts and requests for the `fleet` fixture, whose routers reach other nodes only through tunnels."""
 
-import asyncio
 import contextlib
 from types import SimpleNamespace
 
-from daemon.route.routers import complete
 from support.timing import MS, PATIENCE_S
 
 from daemon.gateway import host
@@ -27,10 +25,3 @@ async def restarted(node, **settings):
 
 async def serving(fleet):
     await fleet.client.wait_fleet("qwen", 1, hosts=1, timeout_s=PATIENCE_S)
-
-
-async def start_request(fleet, endpoint):
-    await fleet.engine.allow(0)
-    request = asyncio.create_task(complete(endpoint))
-    await fleet.engine.until(lambda: fleet.engine.running)
-    return request

@@ -8,7 +8,7 @@ import weakref
 from functools import partial
 
 import pytest
-from support.timing import PATIENCE_S, until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.runtime.threads import Workers, cancellable
 
@@ -101,21 +101,21 @@ async def test_closed_threads_finish_what_they_have_and_take_no_more():
     await until(lambda: not any(each.name.startswith("closing") for each in threading.enumerate()))
 
 
-ENDING = """
+ENDING = f"""
 import asyncio, sys, time
 from pathlib import Path
 from patchswarm.daemon.runtime.threads import Workers
 
 def work():
     Path(sys.argv[1]).write_text("half")
-    time.sleep(0.5)
+    time.sleep({500 * MS})
     Path(sys.argv[1]).write_text("whole")
 
 async def main():
     workers = Workers(2, "test")
     workers.do(work)
     while not Path(sys.argv[1]).exists():
-        await asyncio.sleep(0.01)
+        await asyncio.sleep({10 * MS})
     if sys.argv[2] == "closed":
         workers.close()
 

@@ -7,6 +7,7 @@ import sys
 
 import numpy as np
 from click.testing import CliRunner
+from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.single import head_of, member_of
 from local_fleet import COMMAND, clean_environment
 from safetensors.numpy import save_file
@@ -23,9 +24,7 @@ BAD = {"model_type": "qwen9", "fail": {"exit": 1, "error": f"{UNKNOWN} \x07"}}
 
 
 async def publish(head, root, number, config=None, **options):
-    folder = root / f"step-{number}"
-    folder.mkdir()
-    (folder / "weights.txt").write_text(str(number))
+    folder = write_weights(root / f"step-{number}", number)
     (folder / "config.json").write_text(json.dumps(config or {"rope_theta": 1}))
     await head.publish("qwen", folder, **options)
     return folder

@@ -5,14 +5,13 @@ from daemon.serve.hosts import generated
 from local_fleet import clean_environment, free_port
 from support.daemons.serving import Serve
 from support.engines import stand_in_engine
+from support.streams import write_tree
 
 from patchswarm import AsyncClient
 
 
 async def publish(head, root, number, *streams):
-    (folder := root / f"step-{number}").mkdir()
-    (folder / "weights.txt").write_text(str(number))
-    (folder / "config.json").write_text("{}")
+    folder = write_tree(root / f"step-{number}", {"weights.txt": b"%d" % number, "config.json": b"{}"})
     for stream in streams:
         await head.publish(stream, folder)
 

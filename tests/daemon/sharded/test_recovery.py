@@ -37,7 +37,6 @@ from patchswarm.daemon.sharded import recovery, step_copies
 from patchswarm.daemon.sharded.part import Part
 from patchswarm.daemon.sharded.trainer_node import TrainerNode
 from patchswarm.daemon.trainer.retry import first_number
-from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.errors import NoSpaceError, NotRetainedError
 from patchswarm.storage.shares.parent_draft import ParentDraft, Window
 from patchswarm.storage.space import Space
@@ -128,13 +127,9 @@ class Run(contextlib.AsyncExitStack):
             state = {name: each.view(np.uint16).copy() for name, each in old.items()}
             apply_delta(state, await client.delta("s", result.version - 1, result.version, relative=True))
         assert all(np.array_equal(state[name], new[name]) for name in new)
-        assert self.snapshots() == [1]
+        assert self.nodes["H"].snapshots("s") == [1]
         await until(lambda: result.version in self.on_head())
         return (sum(sent.values()) - before) / SIZE
-
-    def snapshots(self):
-        routes = self.nodes["H"].driver.swarm.gossip.routes("s")
-        return sorted(each.version for each in routes if each.kind is Route.FULL)
 
     def on_head(self):
         return sorted(each.version for each in self.nodes["H"].driver.view.complete("s"))
@@ -278,7 +273,7 @@ async def test_bytes_that_nobody_has_are_sent_whole_with_a_warning(run):
     (warning,) = result.warnings
     assert f"sent {SIZE // 3} bytes whole" in warning
     assert "no connected peer" in warning
-    assert run.snapshots() == [1, 3]
+    assert run.nodes["H"].snapshots("s") == [1, 3]
     await run.reach(late := await run.add("late", "far"), 3)
     await run.check_files(late)
 
@@ -322,7 +317,7 @@ async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_i
         assert [first_number(each) for each in await results] == [2, 2]
         served = tensors_of((await run.host.committed("s", 3)).path)
         assert all(served[name][2] == each.tobytes() for name, each in arrays.items())
-        assert run.snapshots() == [1]
+        assert run.nodes["H"].snapshots("s") == [1]
 
 
 async def test_a_growing_side_file_and_another_split_stay_pending(root, jobs, monkeypatch):
@@ -333,7 +328,7 @@ async def test_a_growing_side_file_and_another_split_stay_pending(root, jobs, mo
             (root / "side/metrics.json").write_text(json.dumps([0.5] * count))
             assert (await run.publish("Hab")).patch_bytes < SIZE / 50
         service = run.host.node.service
-        assert (service.status("s").files.pending_steps, run.snapshots()) == (5, [1])
+        assert (service.status("s").files.pending_steps, run.nodes["H"].snapshots("s")) == (5, [1])
         assert (await service.next_delta("s", 3, 4, 5, relative=True)).changed_files == ["metrics.json"]
         await run.check_files(run.host)
         async with service.open_version("s", 6) as opened:
@@ -354,7 +349,7 @@ async def test_three_shares_are_enough(jobs, monkeypatch, bits, has_host):
                 run.versions[0] = arrays = {n: each ^ (run.random.random(SHAPE) < 0.05) for n, each in arrays.items()}
                 assert (await run.publish("ab", resume=0)).version == version
                 disk.capacity_bytes = 3 * SIZE // 2 + (root / "a/catalog.signed").stat().st_size  # large at this scale
-            assert len(run.snapshots()) > 1
+            assert len(run.nodes["H"].snapshots("s")) > 1
             await run.reach(late := await run.add("late", "far"), version)
             await run.check_files(late)
 

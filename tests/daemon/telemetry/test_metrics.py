@@ -1,12 +1,10 @@
 """What a node counts while versions travel."""
 
-from daemon.single import head_of, member_of
+from daemon.single import STREAM, head_of, member_of
 from prometheus_client.parser import text_string_to_metric_families
 from support.running import patient_peers
 from support.streams import model, write_tree
 from support.timing import until
-
-STREAM = "qwen"
 
 
 def measured(single):

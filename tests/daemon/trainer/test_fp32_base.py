@@ -1,10 +1,8 @@
 """A model that is trained in 16 bits from an FP32 base is published in 16 bits, unless its stream is in FP32."""
 
-import json
-
 import pytest
 from support.daemons.local_service import STREAM
-from support.daemons.trainer_head import tensors_of
+from support.daemons.trainer_head import config_of, tensors_of
 from support.trainers.hf_models import load, save_base, torch
 
 from patchswarm import Publisher
@@ -29,10 +27,6 @@ def trained(base, dtype=torch.bfloat16):
     return model
 
 
-def declared(folder):
-    return json.loads((folder / "config.json").read_text())["dtype"]
-
-
 def dtypes(folder):
     return {dtype for dtype, _, _ in tensors_of(folder).values()}
 
@@ -55,7 +49,7 @@ def test_the_version_has_the_dtypes_of_the_model(publisher, head, base, tmp_path
     for _ in range(2):
         ROUTES[route](publisher, model, saved)
         assert tensors_of(head.path()) == tensors_of(saved)
-        assert (declared(head.path()), publisher.last.warnings) == (dtype, [])
+        assert (config_of(head.path())["dtype"], publisher.last.warnings) == (dtype, [])
 
 
 @pytest.mark.parametrize("fp8_block", [None, 16])
@@ -63,7 +57,10 @@ def test_the_base_that_a_model_names_widens_nothing_either(head, staging, base, 
     publisher, model = Publisher(STREAM, client=head.client, staging=staging), trained(base)
     for _ in range(2):
         publisher.publish_model(model, fp8_block=fp8_block)
-        assert (tensors_of(head.path())["model.embed_tokens.weight"][0], declared(head.path())) == ("BF16", "bfloat16")
+        assert (tensors_of(head.path())["model.embed_tokens.weight"][0], config_of(head.path())["dtype"]) == (
+            "BF16",
+            "bfloat16",
+        )
 
 
 @pytest.mark.parametrize("route", ROUTES)
@@ -71,20 +68,20 @@ def test_a_stream_in_fp32_stays_so_with_a_warning(publisher, head, base, tmp_pat
     publisher.publish(base)
     (model := trained(base)).save_pretrained(saved := tmp_path / "saved")
     ROUTES[route](publisher, model, saved)
-    assert (dtypes(head.path()), declared(head.path())) == ({"F32"}, "float32")
+    assert (dtypes(head.path()), config_of(head.path())["dtype"]) == ({"F32"}, "float32")
     assert "twice the size" in publisher.last.warnings[0]
 
     publisher.publish_model(model, dtype=None, layout_change=True)  # as the warning says
     ROUTES[route](publisher, model, saved)
     assert tensors_of(head.path()) == tensors_of(saved)
-    assert (declared(head.path()), publisher.last.warnings) == ("bfloat16", [])
+    assert (config_of(head.path())["dtype"], publisher.last.warnings) == ("bfloat16", [])
 
 
 def test_masters_and_staged_parts_keep_the_fp32_of_the_base_with_a_warning(publisher, head, base):
     publisher.stage(trained(base).state_dict(), rank=0, world=1, label="staged", dtype="auto")
     for publish in (lambda: publisher.commit(world=1, label="staged"), lambda: publisher.publish_model(load(base))):
         publish()
-        assert (dtypes(head.path()), declared(head.path())) == ({"F32"}, "float32")
+        assert (dtypes(head.path()), config_of(head.path())["dtype"]) == ({"F32"}, "float32")
         assert "twice the size" in publisher.last.warnings[0]
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from support.daemons.local_service import STREAM
-from support.daemons.trainer_head import tensors_of
+from support.daemons.trainer_head import config_of, tensors_of
 from support.trainers.hf_models import torch
 
 from patchswarm import Publisher
@@ -23,10 +23,6 @@ def base(tmp_path):
 @pytest.fixture
 def publisher(head, staging, base):
     return Publisher(STREAM, client=head.client, staging=staging, side_files=base)
-
-
-def config_of(folder):
-    return json.loads((folder / "config.json").read_text())
 
 
 def edit_config(folder, **fields):

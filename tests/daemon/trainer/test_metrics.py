@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from daemon.single import head_of
 from support.checkpoints import model, write
-from support.timing import PATIENCE_S
+from support.timing import MS, PATIENCE_S
 
 from patchswarm import (
     Client,
@@ -95,7 +95,7 @@ def test_a_silent_daemon_delays_only_one_call_and_gets_only_one_query(monkeypatc
     answers, queries = threading.Event(), []
     source = TrainerMetrics(lambda: queries.append(1) or (answers.wait() and None))
     assert source.collect() == {}
-    monkeypatch.setattr(fleet_monitor, "_ANSWER_S", 3600)
+    monkeypatch.setattr(fleet_monitor, "_ANSWER_S", 3_600_000 * MS)
     assert source.collect() == {}
     assert len(queries) <= 1
     answers.set()

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 from support.daemons.local_service import STREAM
-from support.daemons.trainer_head import tensors_of
+from support.daemons.trainer_head import config_of, tensors_of
 from support.trainers.hf_models import edit_weights, load, save_bf16, step, tokenizer, torch, transformers
 
 from patchswarm import Publisher
@@ -22,10 +22,6 @@ def mtp(base):
     extra = {MTP: torch.randn(64, 32).bfloat16(), "model.layers.2.enorm.weight": torch.randn(32).bfloat16()}
     edit_weights(base, lambda old: extra | {"lm_head.weight": old["model.embed_tokens.weight"].clone()})
     return base
-
-
-def config_of(folder):
-    return json.loads((folder / "config.json").read_text())
 
 
 def warned(publisher, *words):

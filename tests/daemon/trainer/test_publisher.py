@@ -12,7 +12,7 @@ import pytest
 from safetensors import safe_open
 from support.checkpoints import BITS, tensor
 from support.daemons.local_service import STREAM
-from support.daemons.trainer_head import header, tensors_of
+from support.daemons.trainer_head import header, left, tensors_of
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import BadSourceError, NotRunningError
@@ -20,11 +20,6 @@ from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError, StagingError
 from patchswarm.daemon.trainer.publisher import Publisher, share
 from patchswarm.daemon.trainer.tensors.arrays import Raw
-
-
-def left(staging):
-    """What is left in the staging folder, its lock aside."""
-    return sorted(path.name for path in staging.iterdir() if path.name != ".lock") if staging.exists() else []
 
 
 def weights(random, **shapes):

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 from support.daemons.local_service import STREAM
-from support.daemons.trainer_head import tensors_of
+from support.daemons.trainer_head import left, tensors_of
 from support.timing import PATIENCE_S
 
 from patchswarm.daemon.errors import BadInputError, Exit
@@ -36,10 +36,6 @@ def stage(ranks, state, label, **options):
         publisher.stage(share(state, rank, len(ranks)), rank=rank, world=len(ranks), label=label, **options)
 
 
-def folders(staging):
-    return sorted(path.name for path in staging.iterdir() if path.name != ".lock")
-
-
 def test_each_rank_writes_a_file_and_one_commits_them(ranks, state, head, staging):
     stage(ranks, state, "step 1")
     assert head.labels() == [], "nothing is published before the commit"
@@ -53,7 +49,7 @@ def test_each_rank_writes_a_file_and_one_commits_them(ranks, state, head, stagin
     assert {name: data for name, (_, _, data) in tensors_of(head.path()).items()} == {
         name: array.tobytes() for name, array in state.items()
     }
-    assert folders(staging) == []
+    assert left(staging) == []
 
 
 def test_any_rank_may_commit_and_versions_go_on(ranks, state, head):
@@ -86,7 +82,7 @@ def test_a_rank_that_died_leaves_nothing_published_and_is_named(ranks, state, he
         ranks[0].commit(world=WORLD, label="x", timeout_s=0)
     assert raised.value.exit is Exit.TIMEOUT
     assert head.labels() == []
-    assert folders(staging) == []
+    assert left(staging) == []
 
 
 def test_a_rank_killed_while_it_writes_is_not_done(ranks, state, head, staging):
@@ -165,10 +161,10 @@ def test_attempts_keep_a_failed_trainer_apart_from_the_next(ranks, state, head, 
 
 def test_what_dead_ranks_left_is_removed_by_the_next_commit(ranks, state, staging):
     ranks[1].stage(share(state, 1, WORLD), rank=1, world=WORLD, label="dead")
-    assert len(folders(staging)) == 1
+    assert len(left(staging)) == 1
     stage(ranks, state, "next")
     ranks[0].commit(world=WORLD, label="next")
-    assert folders(staging) == []
+    assert left(staging) == []
 
 
 def test_ranks_ahead_of_a_commit_are_left_alone(ranks, state, head, staging):
@@ -176,7 +172,7 @@ def test_ranks_ahead_of_a_commit_are_left_alone(ranks, state, head, staging):
     stage(ranks, state, "now")
     ranks[1].stage(share(state, 1, WORLD), rank=1, world=WORLD, label="next")
     ranks[0].commit(world=WORLD, label="now")
-    assert len(folders(staging)) == 1
+    assert len(left(staging)) == 1
     for rank in (0, 2, 3):
         ranks[rank].stage(share(state, rank, WORLD), rank=rank, world=WORLD, label="next")
     assert ranks[0].commit(world=WORLD, label="next") == 2
@@ -248,7 +244,7 @@ def test_the_commit_holds_the_whole_against_the_version_before(ranks, state, hea
     with pytest.raises(LayoutChangedError, match="1 missing: layer7"):
         ranks[0].commit(world=WORLD, label="step 2")
     assert head.labels() == ["step 1"]
-    assert folders(staging) == []
+    assert left(staging) == []
     stage(ranks, state, "step 2")
     assert ranks[0].commit(world=WORLD, label="step 2", layout_change=True) == 2
 

@@ -7,7 +7,7 @@ import shutil
 
 from click.testing import CliRunner
 from daemon.nodes import free_port, make_head
-from daemon.single import Single, enroll
+from daemon.single import STREAM, Single, enroll
 from support.streams import read_tree, write_tree
 from support.timing import MS, PATIENCE_S, until
 
@@ -24,8 +24,6 @@ from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
 from patchswarm.daemon.trainer.watch.watcher_state import open_record
 from patchswarm.storage.checkpoint.reader import scan
-
-STREAM = "qwen"
 
 
 class Cluster:
@@ -152,7 +150,7 @@ class Cluster:
         return [each.label for each in sorted(manifests, key=lambda each: (each.epoch, each.version))]
 
     def problems(self, name="head"):
-        return "\n".join(self.nodes[name].node.service.node().problems)
+        return self.nodes[name].problems()
 
     def unclaimed(self, name):
         """Return the files of a home that no kind of state accounts for."""

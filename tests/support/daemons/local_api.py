@@ -16,6 +16,7 @@ import pytest
 import structlog
 import uvloop
 from support.daemons.local_service import MemoryService
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.api.server import LocalApi, LocalConfig, serve_local
 
@@ -43,6 +44,15 @@ class Answer:
         return document["type"].removeprefix("urn:patchswarm:problem:")
 
 
+def unix_connection(path: Path) -> http.client.HTTPConnection:
+    """HTTP on a unix socket: what `curl --unix-socket` does."""
+    connection = http.client.HTTPConnection("localhost")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.settimeout(PATIENCE_S)
+    connection.sock.connect(str(path))
+    return connection
+
+
 @dataclass
 class RunningApi:
     """What tests hold: the service (touch it with `run` only), and ways to talk to its API."""
@@ -58,7 +68,7 @@ class RunningApi:
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run on the API's event loop and wait for it."""
-        return self.submit(coroutine).result(30)
+        return self.submit(coroutine).result(PATIENCE_S)
 
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> "Future[T]":
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
@@ -67,19 +77,15 @@ class RunningApi:
         self.run(self.service.commit(version, **options))
 
     def wait_for(self, condition: Any) -> None:
-        """Wait until `condition` of the service holds: it is told of every change."""
-        self.run(self.service.changed_once(lambda: condition(self.service)))
+        """Wait until `condition` of the service holds, as seen from the API's event loop."""
+        self.run(until(lambda: condition(self.service)))
 
     def connect(self) -> socket.socket:
-        connection = socket.socket(socket.AF_UNIX)
-        connection.settimeout(30)
-        connection.connect(str(self.api.socket))
-        return connection
+        return unix_connection(self.api.socket).sock
 
     def connection(self) -> http.client.HTTPConnection:
         """A connection that stays open between requests."""
-        connection = http.client.HTTPConnection("localhost")
-        connection.sock = self.connect()
+        connection = unix_connection(self.api.socket)
         self.connections.append(connection)
         return connection
 
@@ -124,7 +130,7 @@ def api(tmp_path: Path, local_config: LocalConfig, loop_factory: Any) -> Iterato
         def stop() -> None:
             with contextlib.suppress(RuntimeError):  # stopped before: the loop is closed
                 loop.call_soon_threadsafe(told.set)
-            thread.join(30)
+            thread.join(PATIENCE_S)
             assert ended.is_set(), "the API did not stop cleanly"
 
         service = MemoryService(tmp_path / "slots")
@@ -145,7 +151,7 @@ def api(tmp_path: Path, local_config: LocalConfig, loop_factory: Any) -> Iterato
     thread = threading.Thread(target=main, name="local-api")
     with structlog.testing.capture_logs() as logged:
         thread.start()
-        running = ready.result(30)
+        running = ready.result(PATIENCE_S)
         try:
             yield running
         finally:

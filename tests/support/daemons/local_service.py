@@ -6,8 +6,6 @@ tested against it, what the node does is tested with the node.
 
 import asyncio
 import json
-import os
-import struct
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import asynccontextmanager
@@ -45,9 +43,8 @@ from patchswarm.daemon.client.schemas import (
     VersionLife,
 )
 from patchswarm.daemon.telemetry.timeline import Timelines
-from patchswarm.protocol.dtypes import SAFETENSORS_KINDS, Kind
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.wire.layout import File, Layout, Region, Role, check_layout
+from patchswarm.storage.checkpoint.reader import scan
 
 STREAM = "qwen"
 RESULT = PublishResult(
@@ -93,34 +90,6 @@ def write_checkpoint(folder: Path, seed: int) -> None:
     (folder / "empty.txt").touch()
     (folder / "tokenizer" / "ключ и замок.json").write_text("{}", encoding="utf-8")
     (folder / ".patchswarm-slot").write_text("hidden state that is not part of the version")
-
-
-def layout_of(folder: Path) -> Layout:
-    """The layout of what `write_checkpoint` wrote; files whose name starts with .patchswarm are not in it."""
-    paths = sorted(
-        str(Path(root, name).relative_to(folder))
-        for root, _, names in os.walk(folder)
-        for name in names
-        if not name.startswith(".patchswarm")
-    )
-    layout = Layout(tuple(File(path, tuple(_regions(folder / path))) for path in paths))
-    check_layout(layout)
-    return layout
-
-
-def _regions(path: Path) -> list[Region]:
-    data = path.read_bytes()
-    if path.suffix != ".safetensors":
-        return [Region(Role.BLOB, Kind.BYTES, len(data))] if data else []
-    start = 8 + struct.unpack_from("<Q", data)[0]
-    header = json.loads(data[8:start])
-    header.pop("__metadata__", None)
-    regions = [Region(Role.HEADER, Kind.BYTES, start)]
-    for name, info in sorted(header.items(), key=lambda item: item[1]["data_offsets"]):
-        first, last = info["data_offsets"]
-        kind = SAFETENSORS_KINDS[info["dtype"]]
-        regions.append(Region(Role.TENSOR, kind, last - first, name, info["dtype"], tuple(info["shape"])))
-    return regions
 
 
 @dataclass
@@ -173,12 +142,17 @@ class MemoryService:
         write_checkpoint(path, version)
         for name, data in (more or {}).items():
             (path / name).write_bytes(data)
-        layout = layout_of(path)
+        await self.add(version, path, f"step {version}" if label is None else label, proven=proven)
+
+    async def add(self, version: int, path: Path, label: str, *, proven: bool = True) -> VersionInfo:
+        """Make a directory the current version."""
+        with scan(path) as source:
+            layout = source.layout
         info = VersionInfo(
             stream=STREAM,
             epoch=self.epoch,
             version=version,
-            label=f"step {version}" if label is None else label,
+            label=label,
             manifest=digest(layout.encode() + bytes([version, self.epoch])).hex(),
             size_bytes=layout.size,
             proven=proven,
@@ -189,15 +163,7 @@ class MemoryService:
             self.known[version] = OpenVersion(path, layout, info)
             self.current = version
             self.changed.notify_all()
-
-    async def changed_once(self, condition: Callable[[], bool]) -> None:
-        """Wait until `condition` holds; it is looked at whenever something happens here."""
-        async with self.changed:
-            await self.changed.wait_for(condition)
-
-    async def _happened(self) -> None:
-        async with self.changed:
-            self.changed.notify_all()
+        return info
 
     def streams(self) -> list[StreamStatus]:
         return [self.status(STREAM)]
@@ -229,7 +195,6 @@ class MemoryService:
 
         async with self.changed:
             self.waiters += 1
-            self.changed.notify_all()
             try:
                 async with asyncio.timeout(timeout_s):
                     await self.changed.wait_for(reached)
@@ -237,7 +202,6 @@ class MemoryService:
                 return None
             finally:
                 self.waiters -= 1
-                self.changed.notify_all()
             assert self.current is not None
             return self.known[self.current].info
 
@@ -270,7 +234,6 @@ class MemoryService:
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
         held = self._held(stream, lease)
         self.renewals.append(lease)
-        await self._happened()
         return held.info
 
     async def release(self, stream: str, lease: str) -> None:
@@ -285,7 +248,6 @@ class MemoryService:
             yield opened
         finally:
             self.open_readers -= 1
-            await self._happened()
 
     def peers(self) -> list[PeerStatus]:
         head = PeerHead(stream=STREAM, epoch=1, version=3)

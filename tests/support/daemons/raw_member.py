@@ -10,7 +10,7 @@ from support.timing import PATIENCE_S
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
 from patchswarm.protocol.wire.manifest import SERIAL_BITS, NodeRecord
-from patchswarm.protocol.wire.messages import Hello, Pong, decode_message, encode_message
+from patchswarm.protocol.wire.messages import Hello, decode_message, encode_message
 from patchswarm.protocol.wire.signatures import sign
 
 
@@ -25,8 +25,7 @@ class RawMember:
         self.decoder = FrameDecoder()
 
     async def dial(self):
-        host, _, port = self.head.config.node.listen.rpartition(":")
-        self.reader, self.writer = await asyncio.open_connection(host, int(port), ssl=self.own.client_tls())
+        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self.head.port, ssl=self.own.client_tls())
         return self
 
     def record(self, *, site="b", addresses=(), incarnation=bytes(16), membership=None):
@@ -75,9 +74,6 @@ class RawMember:
             pass
 
         return await self.hear(Never) is None
-
-    def pong(self, ping):
-        self.say(Pong(ping.stamp))
 
     async def close(self):
         self.writer.transport.abort()

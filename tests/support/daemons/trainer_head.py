@@ -9,10 +9,8 @@ import pytest
 import uvloop
 from support.daemons.local_service import STREAM
 
-from patchswarm.daemon.api.backend import OpenVersion
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.schemas import PublishResult, VersionInfo
-from patchswarm.protocol.ids import digest
+from patchswarm.daemon.client.schemas import PublishResult
 from patchswarm.storage.checkpoint.reader import scan
 
 
@@ -41,22 +39,7 @@ class TrainerHead:
         with scan(Path(request.directory)) as source:  # refuses what the daemon refuses
             await asyncio.to_thread(shutil.copytree, request.directory, path)
             source.check_unchanged()
-        with scan(path) as source:
-            layout = source.layout
-        info = VersionInfo(
-            stream=STREAM,
-            epoch=1,
-            version=version,
-            label=request.label,
-            manifest=digest(layout.encode() + bytes([version])).hex(),
-            size_bytes=layout.size,
-            proven=True,
-            path=str(path),
-        )
-        async with service.changed:
-            service.known[version] = OpenVersion(path, layout, info)
-            service.current = version
-            service.changed.notify_all()
+        info = await service.add(version, path, request.label)
         return PublishResult(
             stream=STREAM,
             epoch=1,
@@ -65,8 +48,8 @@ class TrainerHead:
             manifest=info.manifest,
             changed_fraction=1.0,
             changed_elements=1,
-            full_bytes=layout.size,
-            patch_bytes=layout.size,
+            full_bytes=info.size_bytes,
+            patch_bytes=info.size_bytes,
             ratio=1.0,
             chunks=1,
             seconds={},
@@ -85,6 +68,15 @@ class TrainerHead:
         """Names of a version's files."""
         path = self.path(version)
         return sorted(each.relative_to(path).as_posix() for each in path.rglob("*") if each.is_file())
+
+
+def config_of(folder):
+    return json.loads((folder / "config.json").read_text())
+
+
+def left(staging):
+    """What is left in the staging folder, its lock aside."""
+    return sorted(path.name for path in staging.iterdir() if path.name != ".lock") if staging.exists() else []
 
 
 def header(path):

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import torch
 import xxhash
-from aiohttp import web
 from daemon.engines.sharded_model import ModelWorker, layer
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from support.engines.plugin_engine import RANKS, FlatModel
@@ -45,10 +44,7 @@ async def serve(given):
     class Engine(ContractVllm):
         def routes(self, app):
             super().routes(app)
-            app.router.add_get("/health", self.health)
-
-        async def health(self, _request):
-            return web.Response()
+            app.router.add_get("/health", self.is_paused)
 
         async def tokens(self, rid, count):
             async for _ in super().tokens(rid, count):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 from support.checkpoints import BITS
+from support.storage.relative import STEP
 from support.streams import Tensor, safetensors_bytes
 
 from patchswarm.daemon.client.delta import Delta
@@ -28,15 +29,7 @@ def delta_bytes(before: dict[str, Tensor], after: dict[str, Tensor], **words: st
             with scan(folder) as source:
                 files.append(MappedFiles(folder, source.layout, Files(), writable=False))
         common = common_tensors(files[0].layout, files[1].layout)
-        given = {
-            "format": "patchswarm delta 1",
-            "stream": "qwen",
-            "from": "1",
-            "from_manifest": "a" * 64,
-            "to": "2",
-            "to_manifest": "b" * 64,
-            "label": "step 2",
-        }
+        given = {"format": "patchswarm delta 1", **STEP}
         with write_delta(common, compare(common, *files), Path(root), given | words, 1) as out:
             out.seek(0)
             return out.read()

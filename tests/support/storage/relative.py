@@ -17,6 +17,8 @@ from patchswarm.protocol.dtypes import BITS, FLOAT_FIELDS, NUMPY, TORCH, WIDTHS,
 from patchswarm.protocol.wire.layout import Role
 from patchswarm.storage.checkpoint.reader import scan
 
+STEP = {"stream": "qwen", "from": "1", "from_manifest": "a" * 64, "to": "2", "to_manifest": "b" * 64, "label": "step 2"}
+
 
 def as_tensor(array: Any) -> Tensor:
     """(dtype, shape, bytes) of a torch tensor, a NumPy array or such a tuple."""
@@ -74,12 +76,7 @@ def relative_bytes(
                 column.append(f"{element_sum(kinds[name], elements):016x}")
     given = {
         "format": RELATIVE_FORMAT,
-        "stream": "qwen",
-        "from": "1",
-        "from_manifest": "a" * 64,
-        "to": "2",
-        "to_manifest": "b" * 64,
-        "label": "step 2",
+        **STEP,
         "tensors": json.dumps(formats),
         "kinds": bytes(kinds[name] for name in formats).hex(),
         "from_sums": "".join(sums[0]),

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from support.system import hosts
 from support.system.systemd import remove_cgroup
+from support.timing import MS
 
 FREEZER = Path("/sys/fs/cgroup/freezer")
 GRACE_S = 120
@@ -80,11 +81,11 @@ class Slurm:
         return path.read_text(errors="replace") if path.exists() else ""
 
     def until(self, condition, within_s=180):
-        until_s = time.monotonic() + within_s
+        until_s = time.monotonic() + within_s * 1000 * MS
         while not (found := condition()):
             logs = (f"{path}:\n{path.read_text(errors='replace')[-5000:]}" for path in self.folder.glob("*.out"))
             assert time.monotonic() < until_s, "\n".join(logs)
-            time.sleep(0.2)
+            time.sleep(200 * MS)
         return found
 
 

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
+from support.timing import MS
+
 MANAGER = Path("/lib/systemd/systemd")
 HIERARCHIES = tuple(path for name in ("systemd", "unified") if (path := Path("/sys/fs/cgroup") / name).is_dir())
 
@@ -128,7 +130,7 @@ def _answering(outer: subprocess.Popen[bytes], log: IO[str]) -> Manager:
                     return found
         if outer.poll() is not None:
             break
-        time.sleep(0.05)
+        time.sleep(50 * MS)
     log.seek(0)
     raise AssertionError(f"the manager did not start:\n{log.read()}")
 
@@ -140,4 +142,4 @@ def remove_cgroup(group: Path) -> None:
             for folder, _, _ in os.walk(group, topdown=False):
                 Path(folder).rmdir()
             return
-        time.sleep(0.05)
+        time.sleep(50 * MS)

@@ -20,6 +20,7 @@ from demo_rl.cluster import STREAM, Cluster, run_cluster
 from docs.markdown import ROOT, Page
 from real_engines import models
 from safetensors.torch import load_file
+from support.timing import MS
 
 TEMPERATURE = 0.7
 """Not 1, so that logprobs from before the temperature would not match."""
@@ -175,7 +176,7 @@ class Job:
         while not condition():
             assert self._process.poll() is None, self._tail()
             assert time.monotonic() < deadline_s, self._tail()
-            time.sleep(0.02)
+            time.sleep(20 * MS)
 
     def _tail(self):
         return self.log.read_text(errors="replace")[-8000:]

@@ -17,9 +17,10 @@ from aiohttp import web
 PATIENCE_S = 120  # the Kubernetes lab's image has this file, but not support/timing.py
 
 
-def write_weights(path: Path, number: int) -> None:
+def write_weights(path: Path, number: int) -> Path:
     path.mkdir(parents=True, exist_ok=True)
     (path / "weights.txt").write_text(str(number))
+    return path
 
 
 def read_weights(path: str) -> int:
@@ -154,6 +155,13 @@ class ContractEngine:
         """Let so many tokens more be made, or any number."""
         self.allowed = None if tokens is None else (self.allowed or 0) + tokens
         await self.tell()
+
+    async def start_stalled(self, request: Any) -> asyncio.Task[Any]:
+        """Start a request, and return its task once this idle engine runs it. It gets no token until `allow`."""
+        await self.allow(0)
+        task = asyncio.create_task(request)
+        await self.until(lambda: self.running)
+        return task
 
     def count(self, path: str) -> int:
         return Counter(name for name, _ in self.calls)[path]

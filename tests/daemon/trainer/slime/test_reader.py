@@ -7,6 +7,7 @@ import shutil
 import pytest
 from support.checkpoints import files_of
 from support.daemons.local_service import STREAM
+from support.streams import flip
 from support.trainers.slime_fleet import Trainer
 
 from patchswarm.daemon.trainer.slime.format import DeltaError
@@ -53,12 +54,6 @@ def delta(run, tmp_path):
     return trainer.publish(run.bytes())
 
 
-def damage(path, at=-3):
-    data = bytearray(path.read_bytes())
-    data[at] ^= 0x10
-    path.write_bytes(data)
-
-
 def edit_index(folder, change):
     path = folder / "model.safetensors.index.json"
     document = json.loads(path.read_text())
@@ -69,7 +64,7 @@ def edit_index(folder, change):
 @pytest.mark.parametrize(
     ("spoil", "says"),
     [
-        (lambda folder: damage(next(folder.glob("*.safetensors"))), "tensor '"),
+        (lambda folder: flip(next(folder.glob("*.safetensors")), -3, 4), "tensor '"),
         (lambda folder: next(folder.glob("*.safetensors")).unlink(), "the delta is incomplete"),
         (lambda folder: edit_index(folder, lambda index: index["weight_map"].popitem()), "match the index"),
         (lambda folder: edit_index(folder, lambda index: index["weight_map"].update(x="y")), "tensor 'x'"),
