@@ -3,7 +3,6 @@
 What a program is too old for it refuses with one clear line, and touches nothing.
 """
 
-import hashlib
 import re
 import sqlite3
 import subprocess
@@ -89,11 +88,7 @@ def test_a_fleet_goes_to_a_later_version_and_back_and_keeps_versions_slots_and_l
 
 def snapshot(root):
     """Every file of a home and what is in it; not the lock, which whoever looks at a home takes."""
-    return {
-        str(path.relative_to(root)): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in sorted(root.rglob("*"))
-        if path.is_file() and path.name != "lock"
-    }
+    return {path: path.read_bytes() for path in root.rglob("*") if path.is_file() and path.name != "lock"}
 
 
 def refused(home, *command):

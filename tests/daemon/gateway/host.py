@@ -24,7 +24,6 @@ from patchswarm.daemon.client.schemas import (
     HeadInfo,
     LeaseInfo,
     NodeStatus,
-    Readiness,
     StreamFiles,
     StreamState,
     StreamStatus,
@@ -243,9 +242,6 @@ class MemoryDaemon:
 
     def peers(self):
         return []
-
-    def ready(self) -> Readiness:
-        return Readiness(ready=True)
 
     def close(self):
         pass

@@ -9,10 +9,10 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from daemon.single import STREAM, member_of
+from daemon.replica.hosts import travels
+from daemon.single import member_of
 from support.running import patient_peers
 from support.storage.chunk_files import chunk_file, contents
-from support.streams import model, read_tree
 from support.timing import MS, until
 
 from patchswarm.daemon.net import peer as peers
@@ -46,14 +46,6 @@ def connections_of(single):
 def state_of(single):
     (state,) = single.driver.swarm.connected()
     return state
-
-
-async def travels(head, member, steps=0):
-    """Check that a version gets from the head to the member, byte for byte."""
-    made = await head.publish_step(steps)
-    slot = await member.committed(STREAM, made.slot.version)
-    assert read_tree(slot.path) == model(1, steps)
-    return made
 
 
 def noting_ways(monkeypatch, head):

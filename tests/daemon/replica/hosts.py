@@ -1,8 +1,10 @@
-"""Hold up the rebuilds of a host, and leave orphaned chunks in a home."""
+"""Send a version to a host, hold up its rebuilds, and leave orphaned chunks in a home."""
 
 import threading
 
-from support.timing import PATIENCE_S
+from daemon.single import STREAM
+from support.streams import model, read_tree
+from support.timing import PATIENCE_S, until
 
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.chunk_store import ChunkStore
@@ -28,3 +30,12 @@ def left_behind(home, count=3):
     for chunk in orphans:
         store.put(digest(chunk), chunk)
     return {digest(chunk) for chunk in orphans}
+
+
+async def travels(head, member, steps=0):
+    """Check that a version gets from the head to the member, byte for byte."""
+    made = await head.publish_step(steps)
+    slot = await member.committed(STREAM, made.slot.version)
+    await until(lambda: member.node.replicas[STREAM].versions.committed_at(slot))  # the build's task has ended too
+    assert read_tree(slot.path) == model(1, steps)
+    return slot

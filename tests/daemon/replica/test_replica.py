@@ -9,6 +9,7 @@ import time
 from unittest.mock import Mock
 
 import pytest
+from daemon.replica.hosts import travels
 from daemon.single import STREAM, Single, each_step, head_of
 from support.protocol.versions import Publisher
 from support.streams import model, read_tree
@@ -25,15 +26,6 @@ from patchswarm.storage.patch.sources import Parent
 from patchswarm.storage.slots.disk.directories import Directories
 from patchswarm.storage.slots.leasing import Leases
 from patchswarm.storage.slots.manager import StreamSlots
-
-
-async def travels(head, member, root, steps):
-    """Check that a version gets from the head to the member, byte for byte."""
-    made = await head.publish_step(steps)
-    slot = await member.committed(STREAM, made.slot.version)
-    await until(lambda: member.node.replicas[STREAM].versions.committed_at(slot))  # the build's task has ended too
-    assert read_tree(slot.path) == model(1, steps)
-    return slot
 
 
 def slots_of(single, version):
@@ -54,16 +46,16 @@ def spoil(path):
 
 
 @each_step
-async def test_a_version_is_verified_when_it_is_committed(head, member, root):
+async def test_a_version_is_verified_when_it_is_committed(head, member):
     for steps in (0, 1):
-        await travels(head, member, root, steps)
+        await travels(head, member, steps)
         assert member.node.replicas[STREAM].current().proven
 
 
 @each_step
-async def test_after_a_commit_the_previous_slot_becomes_the_standby(head, member, root):
-    await travels(head, member, root, 0)
-    await travels(head, member, root, 1)
+async def test_after_a_commit_the_previous_slot_becomes_the_standby(head, member):
+    await travels(head, member, 0)
+    await travels(head, member, 1)
     await twin_made(member, 2)
     await until(lambda: member.node.replicas[STREAM].current().proven)
     (twin,) = [slot for slot in slots_of(member, 2) if slot.twin]
@@ -71,11 +63,11 @@ async def test_after_a_commit_the_previous_slot_becomes_the_standby(head, member
 
 
 @each_step
-async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member, root):
-    await travels(head, member, root, 0)
+async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member):
+    await travels(head, member, 0)
     await twin_made(member, 1)
     (first,) = member.driver.swarm.gossip.routes(STREAM)
-    await travels(head, member, root, 1)
+    await travels(head, member, 1)
     await twin_made(member, 2)
     of = member.node.replicas[STREAM]
     await until(lambda: member.driver.swarm.downloader.planner.following[STREAM].held == {of.current().manifest})
@@ -85,8 +77,8 @@ async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member, root):
 
 
 @each_step
-async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root):
-    await travels(head, member, root, 0)
+async def test_after_a_long_chain_the_standby_slot_is_copied(head, member):
+    await travels(head, member, 0)
     await twin_made(member, 1)
     of, steps = member.node.replicas[STREAM], builder.MAX_STANDBY_PATCHES + 2
     of.builder._apply = apply = Mock(wraps=of.builder._apply)
@@ -104,43 +96,44 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, member, root)
 
 @pytest.mark.virtual_clock
 @each_step
-async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member, root):
-    await travels(head, member, root, 0)
+async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member):
+    await travels(head, member, 0)
     await twin_made(member, 1)
     (twin,) = [slot for slot in slots_of(member, 1) if slot.twin]
     spoil(twin.path / "model-00001.safetensors")
-    await travels(head, member, root, 1)
+    await travels(head, member, 1)
     following = member.driver.swarm.downloader.planner.following[STREAM]
     assert following.bad == set(), "the patch was not at fault"
 
 
 @pytest.mark.virtual_clock
 @each_step
-async def test_truncated_slots_do_not_block_the_next_version(head, member, root):
-    await travels(head, member, root, 0)
+async def test_truncated_slots_do_not_block_the_next_version(head, member):
+    await travels(head, member, 0)
     await twin_made(member, 1)
     for slot in slots_of(member, 1):
         os.truncate(slot.path / "model-00001.safetensors", 5000)
-    await travels(head, member, root, 1)
+    await travels(head, member, 1)
     assert member.driver.swarm.downloader.planner.following[STREAM].bad == set(), "the patch was not at fault"
 
 
 @pytest.mark.virtual_clock
 @each_step
-async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, member, root):
-    first = await travels(head, member, root, 0)
+async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, member):
+    first = await travels(head, member, 0)
     await twin_made(member, 1)
     lease = await member.node.service.lease(STREAM, 1, 600.0)
-    await travels(head, member, root, 1)
-    os.truncate(first.path / "model-00001.safetensors", 5000)
-    await member.node.service.release(STREAM, lease.lease)
+    await travels(head, member, 1)
+    async with member.slots_left_alone(STREAM):  # or an audit could find the damage first, and void the lease
+        os.truncate(first.path / "model-00001.safetensors", 5000)
+        await member.node.service.release(STREAM, lease.lease)
     await twin_made(member, 2)
 
 
 @pytest.mark.virtual_clock
 @each_step
-async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(head, member, root, monkeypatch):
-    await travels(head, member, root, 0)
+async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(head, member, monkeypatch):
+    await travels(head, member, 0)
     await twin_made(head, 1)
     monkeypatch.setattr(Directories, "audit", lambda *_: False)
     for parent in slots_of(head, 1):
@@ -166,10 +159,10 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
 
 @pytest.mark.virtual_clock
 @each_step
-async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, member, root):
-    await travels(head, member, root, 0)
+async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, member):
+    await travels(head, member, 0)
     lease = await member.node.service.lease(STREAM, 1, 600.0)
-    await travels(head, member, root, 1)
+    await travels(head, member, 1)
     held = await member.node.service.lease(STREAM, 2, 600.0)
     made = await head.publish_step(2)
     of = member.node.replicas[STREAM]
@@ -187,8 +180,8 @@ async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, mem
 @pytest.mark.extended_after(1)
 @pytest.mark.parametrize("removed", ["*", "v*"])
 @each_step
-async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, root, removed):
-    await travels(head, member, root, 0)
+async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, removed):
+    await travels(head, member, 0)
     for each in (head, member):
         await twin_made(each, 1)
         failures = each.node.replicas[STREAM].failures
@@ -199,11 +192,11 @@ async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head
         await until(lambda report=report: "was removed" in str(report.mock_calls))
         slot = await each.committed(STREAM, 1)
         assert read_tree(slot.path) == model(1, 0)
-    await travels(head, member, root, 1)
+    await travels(head, member, 1)
 
 
-async def test_a_withdrawn_version_is_not_served_and_its_readers_are_cut_off(head, member, root):
-    await travels(head, member, root, 0)
+async def test_a_withdrawn_version_is_not_served_and_its_readers_are_cut_off(head, member):
+    await travels(head, member, 0)
     of = member.node.replicas[STREAM]
     async with member.node.service.open_version(STREAM, 1) as opened:
         (slot,) = [slot for slot in slots_of(member, 1) if not slot.twin]
@@ -212,8 +205,8 @@ async def test_a_withdrawn_version_is_not_served_and_its_readers_are_cut_off(hea
     assert of.current() is None or of.current().proven
 
 
-async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head, member, root, monkeypatch):
-    await travels(head, member, root, 0)
+async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head, member, monkeypatch):
+    await travels(head, member, 0)
     slots, lease = member.node.replicas[STREAM].slots, Leases.take
     entered, go_on = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -313,23 +306,23 @@ async def test_serials_rise_across_restarts(head):
     assert second.incarnation != first.incarnation
 
 
-async def test_the_commit_time_is_reported_or_unknown_but_never_invented(head, member, root):
-    await travels(head, member, root, 0)
+async def test_the_commit_time_is_reported_or_unknown_but_never_invented(head, member):
+    await travels(head, member, 0)
     replica = member.node.replicas[STREAM]
     first, first_s = replica.current(), replica.versions.committed_at(replica.current())
     assert first_s == pytest.approx(time.time(), abs=60)
     replica.versions._committed_at.clear()  # as after a restart
-    await travels(head, member, root, 1)
+    await travels(head, member, 1)
     assert replica.versions.committed_at(first) is None
     assert replica.versions.committed_at(replica.current()) >= first_s
 
 
 @each_step
-async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream(head, member, root, monkeypatch):
+async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream(head, member, monkeypatch):
     monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
     of = member.node.replica(STREAM)
     of.schedule._min_interval_s = None  # as on a disk, wherever the test runs
-    await travels(head, member, root, 0)
+    await travels(head, member, 0)
     await head.publish_step(1)
     await until(lambda: of.schedule.route)
     assert of.current().version == 1
@@ -337,13 +330,11 @@ async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream
         lease = await member.node.service.lease(STREAM, version, 60)
         await member.node.service.release(STREAM, lease.lease)
         await member.committed(STREAM, 2)
-    await travels(head, member, root, 2)
+    await travels(head, member, 2)
 
 
 @each_step
-async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that_version(
-    head, member, root, monkeypatch
-):
+async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that_version(head, member, monkeypatch):
     monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
     of, go_on = member.node.replica(STREAM), threading.Event()
     of.schedule._min_interval_s = None
@@ -362,7 +353,7 @@ async def test_a_lease_before_the_commit_is_announced_counts_as_a_reader_of_that
         await member.node.service.release(STREAM, lease.lease)
     finally:
         go_on.set()
-    await travels(head, member, root, 1)
+    await travels(head, member, 1)
     assert of.schedule.pause_left_s() > 600  # nobody has read the second version
 
 

@@ -1,4 +1,6 @@
-"""Hosts as a fleet reports them, and a selector that chooses among them."""
+"""Hosts as a fleet reports them, a selector that chooses among them, and the samples of metrics."""
+
+from prometheus_client.parser import text_string_to_metric_families
 
 from patchswarm.daemon.client.fleet import FleetGateway, FleetHost
 from patchswarm.daemon.route.workers import WorkerSelector
@@ -12,3 +14,7 @@ def host(port, lag=0, *, ready=True, url="", source="report"):
 
 def selector(*, allowed=True, require_tls=False):
     return WorkerSelector("1", lambda _: allowed, max_lag=1, require_tls=require_tls)
+
+
+def samples_of(text):
+    return [sample for family in text_string_to_metric_families(text) for sample in family.samples]

@@ -9,9 +9,9 @@ import subprocess
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.route.reported import samples_of
 from daemon.route.routers import router_of, succeeds
 from daemon.single import member_of
-from prometheus_client.parser import text_string_to_metric_families
 from support.system.chart import render
 from support.timing import until
 
@@ -24,13 +24,9 @@ from patchswarm.daemon.route.haproxy import ServerStats, Stats
 from patchswarm.daemon.route.metrics import render_metrics
 
 
-def samples(text):
-    return [each for family in text_string_to_metric_families(text) for each in family.samples]
-
-
 def values(text):
     return {
-        each.labels.get("state") or each.name.removeprefix("patchswarm_route_"): each.value for each in samples(text)
+        each.labels.get("state") or each.name.removeprefix("patchswarm_route_"): each.value for each in samples_of(text)
     }
 
 
@@ -82,7 +78,7 @@ def test_the_chart_counts_each_request_once_and_wakes_an_empty_fleet(tmp_path):
         ]
         for number, times in enumerate(routers):
             target = {"instance": number, "namespace": "rl", "release": "run"}
-            before, after = (samples(render_metrics("qwen", each, None, 2).decode()) for each in times)
+            before, after = (samples_of(render_metrics("qwen", each, None, 2).decode()) for each in times)
             for old, new in zip(before, after, strict=True):
                 labels = ",".join(f'{name}="{value}"' for name, value in (old.labels | target).items())
                 series.append({"series": f"{old.name}{{{labels}}}", "values": f"{old.value} {new.value}+0x8"})

@@ -6,18 +6,14 @@ import threading
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
+from daemon.route.reported import samples_of
 from hypothesis import given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
-from prometheus_client.parser import text_string_to_metric_families
 
 from patchswarm.daemon.route import api
 from patchswarm.daemon.route.engine_metrics import merge_metrics
 from patchswarm.daemon.route.workers import Worker
-
-
-def samples_of(text):
-    return [sample for family in text_string_to_metric_families(text) for sample in family.samples]
 
 
 def test_hosts_are_kept_apart_and_families_together():
