@@ -3,9 +3,10 @@
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
-from support.timing import PATIENCE_S
+from support.timing import PATIENCE_S, wait_until
 
 from patchswarm.daemon.errors import Exit
 
@@ -35,16 +36,22 @@ asyncio.run(main())
 """
 
 
+def terminate_blocked(process):
+    """Python runs no handler for a signal that arrives just before a blocking call until that call returns."""
+    wait_until(lambda: "State:\tS" in Path(f"/proc/{process.pid}/status").read_text())
+    process.terminate()
+
+
 @pytest.mark.parametrize(("program", "code"), [(UNWINDING, -signal.SIGTERM), (LOOP, 0)], ids=["command", "loop"])
 @pytest.mark.parametrize("twice", [False, True])
 def test_a_command_cleans_up_unless_it_is_signalled_again(program, code, twice):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-P", "-c", program], text=True, **pipes) as process:
         assert process.stdout.readline() == "working\n"
-        process.terminate()
+        terminate_blocked(process)
         assert process.stdout.readline() == "stopping\n"
         if twice:
-            process.terminate()
+            terminate_blocked(process)
         else:
             print(file=process.stdin, flush=True)
         assert process.wait(PATIENCE_S) == (Exit.INTERRUPTED if twice else code)
