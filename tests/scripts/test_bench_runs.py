@@ -23,7 +23,7 @@ from wanlab.cases import case
 from wanlab.namespaces import missing
 from workloads import codec_data
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]  # some take minutes of CPU time
 
 ROOT = Path(__file__).parents[2]
 BENCH = ROOT / "scripts/bench"
@@ -181,7 +181,6 @@ def test_soak(run):
 
 
 @needs_lab
-@pytest.mark.timeout(900)
 @pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")
 @pytest.mark.parametrize("only", ["--only rollback", pytest.param("", marks=pytest.mark.slow)])
 def test_week(run, rank_server, only):
