@@ -10,8 +10,8 @@ import pytest
 from daemon.nodes import free_port, make_head
 from daemon.single import Single, configured
 from support.checkpoints import model, write
-from support.daemons.local_api import unix_connection
 from support.daemons.local_service import MemoryService
+from support.daemons.unix_http import unix_connection
 from support.timing import PATIENCE_S
 
 from patchswarm.daemon.api import auth

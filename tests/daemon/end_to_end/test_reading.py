@@ -8,7 +8,7 @@ import threading
 import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
-from support.daemons.local_api import unix_connection
+from support.daemons.unix_http import unix_connection
 from support.timing import wait_until
 
 from patchswarm.daemon.client.errors import UnknownVersionError

@@ -16,6 +16,7 @@ import pytest
 import structlog
 import uvloop
 from support.daemons.local_service import MemoryService
+from support.daemons.unix_http import unix_connection
 from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.api.server import LocalApi, LocalConfig, serve_local
@@ -42,15 +43,6 @@ class Answer:
         assert document["title"]
         assert document["detail"]
         return document["type"].removeprefix("urn:patchswarm:problem:")
-
-
-def unix_connection(path: Path) -> http.client.HTTPConnection:
-    """HTTP on a unix socket: what `curl --unix-socket` does."""
-    connection = http.client.HTTPConnection("localhost")
-    connection.sock = socket.socket(socket.AF_UNIX)
-    connection.sock.settimeout(PATIENCE_S)
-    connection.sock.connect(str(path))
-    return connection
 
 
 @dataclass
