@@ -214,7 +214,9 @@ def _announce_restart(settings: Settings, version: int) -> None:
     """Hold slime until the online hosts have the new run's first version: before that, old folders look current."""
     publisher = settings.publisher()
     try:
-        if any(host.online and host.role != "publisher" for host in publisher.fleet().hosts):
+        # `Publisher.fleet` would repeat the warnings of the run's own publisher.
+        hosts = patience_of(publisher).call(partial(publisher.client.fleet, settings.stream)).hosts
+        if any(host.online and host.role != "publisher" for host in hosts):
             publisher.wait_fleet(version, until="committed", timeout_s=wait_s())
     except UnknownRouteError:  # a daemon of the first release has no barrier
         pass

@@ -38,6 +38,7 @@ class Declarer:
         self._stream, self._patience = stream, patience
         self._told: deque[object] = deque(maxlen=_REMEMBERED)
         self._next_look_s = 0.0
+        self._first_listed: tuple[int | None, int | None] | None = None
 
     @property
     def encoded(self) -> str | None:
@@ -55,9 +56,13 @@ class Declarer:
         """List the hosts, and warn of new findings. Raises LocalError."""
         self._next_look_s = time.monotonic() + _LOOK_S
         status = self._patience.client.fleet(self._stream)
+        self._first_listed = self._first_listed or (status.epoch, status.latest)
+        # Until an engine serves this run's first version, its report may be about an earlier run's declaration.
+        is_early = self._first_listed == (status.epoch, status.latest)
         found: dict[tuple[str, str], dict[str, None]] = {}
         for host in (each for each in status.hosts if each.online):
-            findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
+            current = (each for each in host.gateways if not (is_early and each.lag and each.settings == "differs"))
+            findings = [(each.settings, each.settings_note) for each in current if not each.restarting]
             if not host.gateways and host.warning:  # it is too old to send reports
                 findings.append(("unchecked", host.warning))
             for finding in (each for each in findings if each[0] in _VERDICTS):

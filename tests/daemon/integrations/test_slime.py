@@ -11,6 +11,7 @@ import pytest
 from support.checkpoints import files_of, model, stepped, write
 from support.trainers.slime_fleet import Host, Trainer
 
+from patchswarm import Client
 from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.client.errors import VersionNotReadyError
 from patchswarm.daemon.errors import BadInputError
@@ -180,6 +181,17 @@ def test_a_new_updater_in_the_same_process_announces_its_restart(head, run, monk
     for number in (1, 2, 1, 2):
         made[0](run.base, number)
     assert announced == [3]
+
+
+def test_a_restart_warns_once_of_a_host_that_differs(head, run, monkeypatch, caplog):
+    gateway = Namespace(settings="differs", settings_note="--dtype", restarting=False, lag=0)
+    hosts = [Namespace(name="a", role="rollout", online=True, gateways=[gateway])]
+    monkeypatch.setattr(Client, "fleet", lambda *_: Namespace(epoch=0, latest=1, hosts=hosts))
+    monkeypatch.setattr(Client, "wait_fleet", lambda *_, **__: None)
+    publisher = slime._publisher(run.args)
+    slime._announce_restart(slime.settings_of(run.args), 1)
+    publisher.fleet()
+    assert caplog.text.count("whose engine settings differ") == 1
 
 
 def test_an_adapter_folder_is_published_under_its_name(hook, head, run, tmp_path, random):
