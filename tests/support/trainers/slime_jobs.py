@@ -26,7 +26,7 @@ TEMPERATURE = 0.7
 """Not 1, so that logprobs from before the temperature would not match."""
 SAMPLES = 16
 NOISE = 0.03
-"""The most that BF16 kernels move a sample's logprobs, on average. One step moves them several times as far."""
+"""The most that BF16 kernels move a sample's logprobs, on average. They usually move them half as far."""
 TIMEOUT_S = 1500
 
 _MODEL = f"""
@@ -210,7 +210,7 @@ def assert_sampled_from(fleet, samples, trained):
     for other in (trained - 1, trained + 1) if trained >= 0 else (0,):
         theirs = errors(samples, fleet.export(other))
         print(f"    from {fleet.export(other).name} by {torch.cat(theirs).mean():.4f}")
-        assert torch.cat(theirs).mean() > 3 * NOISE
+        assert torch.cat(theirs).mean() > 6 * torch.cat(own).mean()  # both shrink as the policy becomes certain
         for near, far in zip(own, theirs, strict=True):
             assert len(near) < 8 or near.mean() < far.mean() / 2  # a few tokens can be close by chance
 
