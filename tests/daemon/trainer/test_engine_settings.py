@@ -31,8 +31,8 @@ def listing(*hosts, latest=1):
     return SimpleNamespace(epoch=0, latest=latest, hosts=hosts)
 
 
-def reporting(name, verdict, lag=0):
-    gateway = SimpleNamespace(settings=verdict, settings_note="--dtype", restarting=False, lag=lag)
+def reporting(name, verdict, lag=0, held_at=None):
+    gateway = SimpleNamespace(settings=verdict, settings_note="--dtype", restarting=False, lag=lag, held_at=held_at)
     return SimpleNamespace(name=name, online=True, gateways=[gateway])
 
 
@@ -174,8 +174,20 @@ def test_a_trainer_hears_of_each_finding_once_whenever_its_host_joins(caplog):
 def test_a_new_run_is_not_warned_of_what_an_earlier_run_declared(caplog, verdict, lag, latest, warnings):
     publisher = offline(engine_settings={"dtype": "half"})
     publisher.client.fleet = lambda _: listing(reporting("a", "differs", lag=1), latest=7)
-    publisher.fleet()
+    declarer_of(publisher).poll()
     assert not caplog.messages
     publisher.client.fleet = lambda _: listing(reporting("a", verdict, lag), latest=latest)
-    publisher.fleet()
+    declarer_of(publisher).poll()
     assert len(caplog.messages) == warnings
+
+
+@pytest.mark.parametrize(
+    ("verdict", "held_at", "at_poll"), [("differs", None, 0), ("differs", 3, 1), ("refused", None, 1)]
+)
+def test_a_publisher_of_one_version_hears_of_a_host_that_lags(caplog, verdict, held_at, at_poll):
+    publisher = offline(engine_settings={"dtype": "half"})
+    publisher.client.fleet = lambda _: listing(reporting("a", verdict, 1, held_at))
+    declarer_of(publisher).poll()
+    assert len(caplog.messages) == at_poll
+    declarer_of(publisher).look()
+    assert len(caplog.messages) == 1
