@@ -30,6 +30,7 @@ def slime(monkeypatch):
     pytest.importorskip("httpx")
     for name in ("ray", "pylatexenc"):  # it imports them for its actors and rewards
         monkeypatch.setitem(sys.modules, name, mock.MagicMock())
+    sys.modules["ray"].is_initialized.return_value = False
     return importlib.import_module("slime.rollout.sglang_rollout")
 
 
