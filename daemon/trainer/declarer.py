@@ -10,7 +10,7 @@ from typing import Final
 
 from ..client.engine_settings import Declaration, confirmed
 from ..client.errors import LocalError
-from ..client.fleet import FleetGateway, FleetStatus, printable
+from ..client.fleet import FleetStatus, printable
 from ..client.schemas import PublishResult
 from ..config.units import format_names
 from .outage import Patience
@@ -38,7 +38,6 @@ class Declarer:
         self._stream, self._patience = stream, patience
         self._told: deque[object] = deque(maxlen=_REMEMBERED)
         self._next_look_s = 0.0
-        self._first_polled: tuple[int | None, int | None] | None = None
 
     @property
     def encoded(self) -> str | None:
@@ -55,22 +54,10 @@ class Declarer:
     def fleet(self) -> FleetStatus:
         """List the hosts, and warn of new findings. Raises LocalError."""
         self._next_look_s = time.monotonic() + _LOOK_S
-        return self._warn_of(self._patience.client.fleet(self._stream))
-
-    def poll(self) -> FleetStatus:
-        """Do as `fleet`, for a caller that polls from the moment of a publish until the engines serve it.
-
-        An engine that does not yet serve the run's first version may still report on an earlier run's declaration.
-        """
         status = self._patience.client.fleet(self._stream)
-        self._first_polled = self._first_polled or (status.epoch, status.latest)
-        return self._warn_of(status, is_early=self._first_polled == (status.epoch, status.latest))
-
-    def _warn_of(self, status: FleetStatus, *, is_early: bool = False) -> FleetStatus:
         found: dict[tuple[str, str], dict[str, None]] = {}
         for host in (each for each in status.hosts if each.online):
-            current = (each for each in host.gateways if not (is_early and _may_be_outdated(each)))
-            findings = [(each.settings, each.settings_note) for each in current if not each.restarting]
+            findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
             if not host.gateways and host.warning:  # it is too old to send reports
                 findings.append(("unchecked", host.warning))
             for finding in (each for each in findings if each[0] in _VERDICTS):
@@ -93,8 +80,3 @@ class Declarer:
         if (finding := finding or text) not in self._told:
             self._told.append(finding)
             _log.warning("stream %s: %s", self._stream, text)
-
-
-def _may_be_outdated(engine: FleetGateway) -> bool:
-    """Return whether a finding can wait until the engine has caught up, which a refused or held one does not."""
-    return engine.settings == "differs" and engine.lag != 0 and engine.held_at is None

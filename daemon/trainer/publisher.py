@@ -184,7 +184,7 @@ class Publisher:
         self._shard_bytes = shard_bytes
         self._patience = Patience(client or Client(), retry_s)
         self._declarer = Declarer(stream, self._patience)
-        self._metrics = TrainerMetrics(self._declarer.poll)
+        self._metrics = TrainerMetrics(self._declarer.fleet)
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
         self._checked: Memo[None] = Memo()

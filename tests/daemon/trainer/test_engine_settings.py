@@ -27,15 +27,6 @@ def offline(**options):
     return Publisher("s", client=Client("/none"), **options)
 
 
-def listing(*hosts, latest=1):
-    return SimpleNamespace(epoch=0, latest=latest, hosts=hosts)
-
-
-def reporting(name, verdict, lag=0, held_at=None):
-    gateway = SimpleNamespace(settings=verdict, settings_note="--dtype", restarting=False, lag=lag, held_at=held_at)
-    return SimpleNamespace(name=name, online=True, gateways=[gateway])
-
-
 def test_the_type_the_table_and_the_manual_list_the_same_settings():
     page = (Path(__file__).parents[3] / "docs/reference/engine-settings.md").read_text()
     assert tuple(SETTINGS) == EngineSettings.__struct_fields__
@@ -121,7 +112,8 @@ def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
             raise BarrierTimeoutError("1 of 2 hosts")
         return "open"
 
-    fleet = listing(reporting("a", "refused", lag=1))
+    gateway = SimpleNamespace(settings="refused", settings_note="--dtype", restarting=False)
+    fleet = SimpleNamespace(hosts=[SimpleNamespace(name="a", online=True, gateways=[gateway])])
     publisher = offline(engine_settings={"dtype": "half"}, retry_s=60)
     publisher.client.wait_fleet, publisher.client.fleet = wait_fleet, lambda _: fleet
     assert publisher.wait_fleet(1, hosts=2, timeout_s=600) == "open"
@@ -131,7 +123,7 @@ def test_a_trainer_hears_of_a_host_without_reports_and_its_name_stays_text(caplo
     older = SimpleNamespace(name="a\n\x1b[2J", online=True, gateways=[], warning="settings unchecked")
     head = SimpleNamespace(name="head", online=True, gateways=[], warning="")
     publisher = offline(engine_settings={"dtype": "half"})
-    publisher.client.fleet = lambda _: listing(head, older)
+    publisher.client.fleet = lambda _: SimpleNamespace(hosts=[head, older])
     declarer_of(publisher).look()
     (message,) = caplog.messages
     assert r"rollouts also go to a\n\x1b[2J, whose engine settings cannot be checked" in message
@@ -158,36 +150,12 @@ async def test_a_held_version_keeps_its_declaration_after_the_cluster_has_forgot
 
 def test_a_trainer_hears_of_each_finding_once_whenever_its_host_joins(caplog):
     hosts = []
-    publisher = Publisher("s", client=SimpleNamespace(fleet=lambda _: listing(*hosts)))
+    publisher = Publisher("s", client=SimpleNamespace(fleet=lambda _: SimpleNamespace(hosts=hosts)))
     declare(publisher, None, {"dtype": "half"})
     for name, verdict in zip("abcd", ("match", "differs", "differs", "unchecked"), strict=True):
-        hosts.append(reporting(name, verdict))
+        gateway = SimpleNamespace(settings=verdict, settings_note="--dtype", restarting=False)
+        hosts.append(SimpleNamespace(name=name, online=True, gateways=[gateway]))
         publisher.fleet()
     differs, unchecked = caplog.messages
     assert all(part in differs for part in ("to b,", "--dtype", "engine_settings=True"))
     assert "to d, whose engine settings cannot be checked" in unchecked
-
-
-@pytest.mark.parametrize(
-    ("verdict", "lag", "latest", "warnings"), [("match", 0, 7, 0), ("differs", 0, 7, 1), ("differs", 1, 8, 1)]
-)
-def test_a_new_run_is_not_warned_of_what_an_earlier_run_declared(caplog, verdict, lag, latest, warnings):
-    publisher = offline(engine_settings={"dtype": "half"})
-    publisher.client.fleet = lambda _: listing(reporting("a", "differs", lag=1), latest=7)
-    declarer_of(publisher).poll()
-    assert not caplog.messages
-    publisher.client.fleet = lambda _: listing(reporting("a", verdict, lag), latest=latest)
-    declarer_of(publisher).poll()
-    assert len(caplog.messages) == warnings
-
-
-@pytest.mark.parametrize(
-    ("verdict", "held_at", "at_poll"), [("differs", None, 0), ("differs", 3, 1), ("refused", None, 1)]
-)
-def test_a_publisher_of_one_version_hears_of_a_host_that_lags(caplog, verdict, held_at, at_poll):
-    publisher = offline(engine_settings={"dtype": "half"})
-    publisher.client.fleet = lambda _: listing(reporting("a", verdict, 1, held_at))
-    declarer_of(publisher).poll()
-    assert len(caplog.messages) == at_poll
-    declarer_of(publisher).look()
-    assert len(caplog.messages) == 1
