@@ -11,7 +11,7 @@ from typing import Final
 
 from ...protocol.gossip.barrier import counts
 from ...protocol.gossip.fleet_table import HostState
-from ...protocol.wire.reports import GatewayReport, Order, Role
+from ...protocol.wire.reports import GatewayReport, Order, Role, SettingsReport, declaration_id
 from ..client.actual_settings import ActualSettings
 from ..client.engine_settings import Declaration, Value
 from ..client.fleet import FleetHost, printable
@@ -27,11 +27,12 @@ _OLDER: Final = "its gateway or daemon does not report engine settings, as in 0.
 
 
 class FleetSettings:
-    """The settings of one stream's online engines."""
+    """The settings of one stream's online engines. Without `declared`, each engine's own verdict stands."""
 
-    def __init__(self, hosts: Iterable[HostState] = (), declared: str = "") -> None:
+    def __init__(self, hosts: Iterable[HostState] = (), declared: str | None = None) -> None:
         self.is_declared = bool(declared)
-        given = Declaration.decode(declared).settings.given()
+        self._declaration = None if declared is None else declaration_id(declared)
+        given = Declaration.decode(declared or "").settings.given()
         gateways = (each for host in hosts if host.online for each in host.report.gateways)
         kinds = Counter(each.settings.values for each in gateways if each.settings)
         votes: defaultdict[str, Counter[Value]] = defaultdict(Counter)
@@ -58,6 +59,9 @@ class FleetSettings:
         """Return `FleetGateway.settings` and its note. None is the engine of a host that sends no reports."""
         if gateway is None or (report := gateway.settings) is None:
             return ("unchecked", f"settings unchecked: {_OLDER}") if self.is_declared else ("", "")
+        is_outdated = self._declaration not in (None, report.declaration) and gateway.held_at is None
+        if is_outdated and report.verdict != "refused":
+            report = SettingsReport(report.values)  # it has yet to judge the newest declaration
         note = f"settings unchecked: {report.note}" if report.verdict == "unchecked" else report.note
         if report.verdict != "refused" and (difference := self._differences.get(report.values)):
             return "differs", "; ".join(filter(None, [note, difference]))

@@ -47,6 +47,8 @@ class SettingsReport(msgspec.Struct, frozen=True, array_like=True):
     note: Annotated[str, msgspec.Meta(max_length=MAX_TEXT, pattern="^[ -~]*$")] = ""
     refused_through: Order | None = None
     """The newest version that the engine will not serve unless somebody changes its flags."""
+    declaration: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
+    """The `declaration_id` of the declaration that the verdict is about."""
 
 
 class GatewayReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -93,6 +95,11 @@ class StreamReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
 def gateway_id(node: bytes, url: str) -> bytes:
     """Return the 8 bytes that name a gateway in the fleet. Its URL alone does not: private addresses repeat."""
     return digest(node + url.encode())[:8]
+
+
+def declaration_id(declared: str) -> bytes:
+    """Return the 8 bytes that name a version's declared engine settings, or none if it declares nothing."""
+    return digest(declared.encode())[:8] if declared else b""
 
 
 class RouterReport(msgspec.Struct, frozen=True, array_like=True):

@@ -22,7 +22,7 @@ from patchswarm.daemon.service import fleet_service
 from patchswarm.daemon.service.fleet_settings import FleetSettings, all_refuse, summary
 from patchswarm.daemon.service.fleet_views import fleet_hosts
 from patchswarm.protocol.gossip.fleet_table import HostState, Source
-from patchswarm.protocol.wire.reports import GatewayReport, Role, SettingsReport, StreamReport
+from patchswarm.protocol.wire.reports import GatewayReport, Role, SettingsReport, StreamReport, declaration_id
 from patchswarm.protocol.wire.serialization import pack
 
 REFUSED = SettingsReport(b"", "refused", "why", (1, 2))
@@ -62,6 +62,8 @@ async def test_training_goes_on_with_the_host_that_has_the_flag(root, monkeypatc
             assert (result.reached, result.total, [each.site for each in result.refused]) == (1, 1, ["odd"])
         (row,) = (each for each in (await printed(fleet, "--stream", "qwen")).splitlines() if " odd " in each)
         assert (RecordedVllm.flag in row, "current" in row) == (True, False)
+        hosts = (await client.fleet("qwen")).hosts
+        assert [each.settings for member in hosts for each in member.gateways] == ["match", "refused"]
         with pytest.raises(BarrierTimeoutError, match=RecordedVllm.flag):
             await client.wait_fleet("qwen", 3, hosts=2, timeout_s=0)
 
@@ -109,6 +111,24 @@ def test_an_older_host_is_unchecked_only_under_a_declaration():
     assert summary(listed([None])) == []
     (older,) = listed([None], declaration_of({"dtype": "float16"}).encode())
     assert (older.gateways[0].settings, older.gateways[0].ready, "0.4.0" in older.warning) == ("unchecked", True, True)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "judged", "held_at", "shown"),
+    [
+        ("differs", "float16", None, "differs"),
+        ("differs", "float32", None, ""),
+        ("match", "float32", None, ""),
+        ("differs", "float32", 1, "differs"),
+        ("refused", "float32", None, "refused"),
+    ],
+)
+def test_a_verdict_on_an_earlier_declaration_is_shown_only_while_it_applies(verdict, judged, held_at, shown):
+    latest, judged = (declaration_of({"dtype": each}).encode() for each in ("float16", judged))
+    report = SettingsReport(b"", verdict, "why", None, declaration_id(judged))
+    gateway = GatewayReport("", (1, 1), settings=report, held_at=held_at)
+    assert FleetSettings([], latest).of(gateway) == (shown, shown and "why")
+    assert FleetSettings().of(gateway) == (verdict, "why")
 
 
 @pytest.mark.parametrize(

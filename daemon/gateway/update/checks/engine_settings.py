@@ -17,7 +17,7 @@ from typing import Final
 import structlog
 
 from .....protocol.backoff import doubled
-from .....protocol.wire.reports import MAX_TEXT, SettingsReport
+from .....protocol.wire.reports import MAX_TEXT, SettingsReport, declaration_id
 from ....client.actual_settings import ActualSettings
 from ....client.engine_settings import Declaration, Value
 from ....runtime.threads import first
@@ -69,18 +69,17 @@ class SettingsCheck:
 
     def declaration(self, stream: str = "") -> Declaration:
         """Return the declaration of a stream's newest version, or of its held one. The default is the model's."""
-        return self._declared(stream or self._state.model.name)[1]
+        return Declaration.decode(self._declared(stream or self._state.model.name)[1])
 
-    def _declared(self, stream: str) -> tuple[Order, Declaration]:
+    def _declared(self, stream: str) -> tuple[Order, str]:
         follower = self._context.followers.get(stream)
         if follower is None or follower.view.status is None:
-            return (0, 0), Declaration.decode("")
+            return (0, 0), ""
         if held := follower.view.hold_target:
-            return (held.epoch, held.version), Declaration.decode(held.engine_settings)
+            return (held.epoch, held.version), held.engine_settings
         known = (*follower.view.known[:1], follower.view.ahead, follower.view.status.current, follower.view.status.head)
         declared = (((each.epoch, each.version), each.engine_settings) for each in known if each)
-        order, text = max(declared, key=lambda each: each[0], default=((0, 0), ""))
-        return order, Declaration.decode(text)
+        return max(declared, key=lambda each: each[0], default=((0, 0), ""))
 
     def _verdict(self, stream: str, declaration: Declaration) -> tuple[str, str]:
         """Return the verdict on the last reading, and its reason."""
@@ -105,7 +104,7 @@ class SettingsCheck:
 
     def refusal(self, stream: str) -> EngineSettingsError | None:
         """Return the error for a stream's requests, if they must not run."""
-        declaration = self._declared(stream)[1]
+        declaration = Declaration.decode(self._declared(stream)[1])
         verdict, why = self._verdict(stream, declaration)
         if declaration.binding and not self._is_fresh:
             why = "the engine's settings have not been checked yet" + (self._failure and f": {self._failure}")
@@ -117,7 +116,8 @@ class SettingsCheck:
 
     def report(self, stream: str) -> SettingsReport:
         """Return what the fleet is told."""
-        order, declaration = self._declared(stream)
+        order, text = self._declared(stream)
+        declaration = Declaration.decode(text)
         verdict, why = self._verdict(stream, declaration)
         is_final = verdict == "refused" and self._is_final(stream, declaration)
         if not (self._is_fresh or is_final):
@@ -126,9 +126,8 @@ class SettingsCheck:
             why += f"; {self.note}"
         note = "".join(each if " " <= each <= "~" else "?" for each in why)
         note = note if len(note) <= MAX_TEXT else note[: MAX_TEXT - 3] + "..."
-        return SettingsReport(
-            self._found.encode() if self._is_fresh else b"", verdict, note, order if is_final else None
-        )
+        values = self._found.encode() if self._is_fresh else b""
+        return SettingsReport(values, verdict, note, order if is_final else None, declaration_id(text))
 
     def _is_final(self, stream: str, declaration: Declaration) -> bool:
         since = self._refused_since_s.get(stream)
