@@ -302,7 +302,9 @@ class FleetService:
 
     def _status(self, stream: str, hosts: list[HostState]) -> FleetStatus:
         epoch, latest = self._latest(stream) or (None, None)
-        settings = FleetSettings(hosts, self._driver.view.engine_settings(stream))
+        head = self._gossip.head(stream)  # only a node that follows the stream has the latest manifest
+        is_latest = head is not None and (head.epoch, head.version) == (epoch, latest)
+        settings = FleetSettings(hosts, self._driver.view.engine_settings(stream), is_latest=is_latest)
         listed = fleet_hosts(hosts, self._published(stream), self._routers(stream), settings)
         return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=listed, warnings=summary(listed))
 

@@ -27,12 +27,12 @@ _OLDER: Final = "its gateway or daemon does not report engine settings, as in 0.
 
 
 class FleetSettings:
-    """The settings of one stream's online engines. Without `declared`, each engine's own verdict stands."""
+    """The settings of one stream's online engines. `is_latest` says that `declared` is the latest version's."""
 
-    def __init__(self, hosts: Iterable[HostState] = (), declared: str | None = None) -> None:
+    def __init__(self, hosts: Iterable[HostState] = (), declared: str = "", *, is_latest: bool = False) -> None:
         self.is_declared = bool(declared)
-        self._declaration = None if declared is None else declaration_id(declared)
-        given = Declaration.decode(declared or "").settings.given()
+        self._declaration = declaration_id(declared) if is_latest else None
+        given = Declaration.decode(declared).settings.given()
         gateways = (each for host in hosts if host.online for each in host.report.gateways)
         kinds = Counter(each.settings.values for each in gateways if each.settings)
         votes: defaultdict[str, Counter[Value]] = defaultdict(Counter)

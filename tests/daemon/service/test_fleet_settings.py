@@ -12,7 +12,7 @@ from daemon.single import head_of, member_of
 from support.timing import MS, until
 
 from daemon.gateway import host
-from patchswarm import AsyncClient, BarrierTimeoutError, SettingsRefusedError
+from patchswarm import AsyncClient, BarrierTimeoutError, SettingsRefusedError, UnknownStreamError
 from patchswarm.daemon.cli.monitoring.fleet import fleet
 from patchswarm.daemon.cli.monitoring.status import status
 from patchswarm.daemon.client.actual_settings import ActualSettings
@@ -26,6 +26,13 @@ from patchswarm.protocol.wire.reports import GatewayReport, Role, SettingsReport
 from patchswarm.protocol.wire.serialization import pack
 
 REFUSED = SettingsReport(b"", "refused", "why", (1, 2))
+
+
+async def lists(node, verdicts):
+    async with AsyncClient(node.socket) as client:
+        with contextlib.suppress(UnknownStreamError):
+            hosts = (await client.fleet("qwen")).hosts
+            return [each.settings for member in hosts for each in member.gateways] == verdicts
 
 
 async def test_training_goes_on_with_the_host_that_has_the_flag(root, monkeypatch):
@@ -62,8 +69,9 @@ async def test_training_goes_on_with_the_host_that_has_the_flag(root, monkeypatc
             assert (result.reached, result.total, [each.site for each in result.refused]) == (1, 1, ["odd"])
         (row,) = (each for each in (await printed(fleet, "--stream", "qwen")).splitlines() if " odd " in each)
         assert (RecordedVllm.flag in row, "current" in row) == (True, False)
-        hosts = (await client.fleet("qwen")).hosts
-        assert [each.settings for member in hosts for each in member.gateways] == ["match", "refused"]
+        assert await lists(head, ["match", "refused"])
+        async with member_of(head, root, "router", sections={"streams": {"follow": ()}}) as router:
+            await until(lambda: lists(router, ["match", "refused"]))
         with pytest.raises(BarrierTimeoutError, match=RecordedVllm.flag):
             await client.wait_fleet("qwen", 3, hosts=2, timeout_s=0)
 
@@ -127,7 +135,7 @@ def test_a_verdict_on_an_earlier_declaration_is_shown_only_while_it_applies(verd
     latest, judged = (declaration_of({"dtype": each}).encode() for each in ("float16", judged))
     report = SettingsReport(b"", verdict, "why", None, declaration_id(judged))
     gateway = GatewayReport("", (1, 1), settings=report, held_at=held_at)
-    assert FleetSettings([], latest).of(gateway) == (shown, shown and "why")
+    assert FleetSettings([], latest, is_latest=True).of(gateway) == (shown, shown and "why")
     assert FleetSettings().of(gateway) == (verdict, "why")
 
 
