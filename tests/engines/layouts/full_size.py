@@ -86,6 +86,8 @@ def share_memory(model, short, counterpart):
         other = real.get(key._replace(module=counterpart(key.module)))
         if other is None or (other.dtype, other.shape) != (tensor.dtype, tensor.shape):
             continue
+        if storage_id(other) == storage_id(tensor):
+            continue  # engines share rotary tables between models, and an alias does not own its memory
         memory = other.untyped_storage()
         alias = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), memory.device, memory.nbytes())
         _, alias = storages.setdefault(storage_id(tensor), (tensor.data, alias))
