@@ -19,6 +19,7 @@ import structlog
 from aiohttp import web
 
 from ..errors import ConfigError, InUseError, reason
+from ..runtime.threads import finish
 from .auth import Right, token_guard, user_guard
 from .backend import LocalService
 from .openapi import OpenApiEndpoint
@@ -250,8 +251,8 @@ async def _running(app: web.Application) -> AsyncIterator[web.AppRunner]:
 @asynccontextmanager
 async def _site(runner: web.AppRunner, listener: socket.socket) -> AsyncIterator[None]:
     site = web.SockSite(runner, listener)
-    await site.start()
     try:
+        await finish(site.start())  # a cancelled start would leave the closed listener registered with the loop
         yield
     finally:
         await site.stop()
