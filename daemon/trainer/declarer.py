@@ -60,6 +60,8 @@ class Declarer:
             findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
             if not host.gateways and host.warning:  # it is too old to send reports
                 findings.append(("unchecked", host.warning))
+            if any(not verdict for verdict, _ in findings):  # a gateway has yet to judge the declaration
+                self._next_look_s = 0.0
             for finding in (each for each in findings if each[0] in _VERDICTS):
                 found.setdefault(finding, {})[host.name or host.node[:8]] = None
         for (verdict, note), names in list(found.items())[: _REMEMBERED // 2]:

@@ -119,6 +119,18 @@ def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
     assert publisher.wait_fleet(1, hosts=2, timeout_s=600) == "open"
 
 
+def test_a_trainer_looks_again_until_every_gateway_has_a_verdict(caplog):
+    gateway = SimpleNamespace(settings="", settings_note="--dtype", restarting=False)
+    publisher = offline(engine_settings={"dtype": "half"})
+    publisher.client.fleet = lambda _: SimpleNamespace(
+        hosts=[SimpleNamespace(name="a", online=True, gateways=[gateway])]
+    )
+    for gateway.settings in "", "differs", "refused":
+        declarer_of(publisher).look()
+    (message,) = caplog.messages
+    assert "to a, whose engine settings differ" in message
+
+
 def test_a_trainer_hears_of_a_host_without_reports_and_its_name_stays_text(caplog):
     older = SimpleNamespace(name="a\n\x1b[2J", online=True, gateways=[], warning="settings unchecked")
     head = SimpleNamespace(name="head", online=True, gateways=[], warning="")
