@@ -38,6 +38,7 @@ class Declarer:
         self._stream, self._patience = stream, patience
         self._told: deque[object] = deque(maxlen=_REMEMBERED)
         self._next_look_s = 0.0
+        self._declared_since: tuple[str | None, float] = None, 0.0
 
     @property
     def encoded(self) -> str | None:
@@ -54,13 +55,16 @@ class Declarer:
     def fleet(self) -> FleetStatus:
         """List the hosts, and warn of new findings. Raises LocalError."""
         self._next_look_s = time.monotonic() + _LOOK_S
+        if self._declared_since[0] != self.encoded:
+            self._declared_since = self.encoded, time.monotonic()
+        is_new = time.monotonic() < self._declared_since[1] + _LOOK_S
         status = self._patience.client.fleet(self._stream)
         found: dict[tuple[str, str], dict[str, None]] = {}
         for host in (each for each in status.hosts if each.online):
             findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
             if not host.gateways and host.warning:  # it is too old to send reports
                 findings.append(("unchecked", host.warning))
-            if any(not verdict for verdict, _ in findings):  # a gateway has yet to judge the declaration
+            if is_new and any(not verdict for verdict, _ in findings):  # a gateway has yet to judge the declaration
                 self._next_look_s = 0.0
             for finding in (each for each in findings if each[0] in _VERDICTS):
                 found.setdefault(finding, {})[host.name or host.node[:8]] = None
