@@ -50,13 +50,13 @@ class Declarer:
         if self.declaration is None and (kept := Declaration.decode(result.engine_settings)).binding:
             given = kept.settings.given()
             self.warn(f"its versions keep the engine settings {given} of an earlier publish; declare({{}}) ends that")
+        if self._declared_since[0] != self.encoded:
+            self._declared_since, self._next_look_s = (self.encoded, time.monotonic()), 0.0
         return confirmed(result, self.encoded)
 
     def fleet(self) -> FleetStatus:
         """List the hosts, and warn of new findings. Raises LocalError."""
         self._next_look_s = time.monotonic() + _LOOK_S
-        if self._declared_since[0] != self.encoded:
-            self._declared_since = self.encoded, time.monotonic()
         is_new = time.monotonic() < self._declared_since[1] + _LOOK_S
         status = self._patience.client.fleet(self._stream)
         found: dict[tuple[str, str], dict[str, None]] = {}

@@ -125,6 +125,7 @@ def test_a_trainer_looks_again_until_every_gateway_has_a_verdict(caplog):
     publisher.client.fleet = lambda _: SimpleNamespace(
         hosts=[SimpleNamespace(name="a", online=True, gateways=[gateway])]
     )
+    declarer_of(publisher).published(SimpleNamespace(engine_settings=declarer_of(publisher).encoded))
     for gateway.settings in "", "differs", "refused":
         declarer_of(publisher).look()
     (message,) = caplog.messages
