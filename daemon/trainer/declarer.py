@@ -50,8 +50,8 @@ class Declarer:
         if self.declaration is None and (kept := Declaration.decode(result.engine_settings)).binding:
             given = kept.settings.given()
             self.warn(f"its versions keep the engine settings {given} of an earlier publish; declare({{}}) ends that")
-        if self._declared_since[0] != self.encoded:
-            self._declared_since, self._next_look_s = (self.encoded, time.monotonic()), 0.0
+        if self._declared_since[0] != result.engine_settings:
+            self._declared_since, self._next_look_s = (result.engine_settings, time.monotonic()), 0.0
         return confirmed(result, self.encoded)
 
     def fleet(self) -> FleetStatus:
