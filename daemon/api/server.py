@@ -202,7 +202,7 @@ async def serve_local(service: LocalService, config: LocalConfig) -> AsyncIterat
             address = tcp.getsockname()[:2]
             guarded = make_app(table, [token_guard(tokens, PAGE)])
             runner = await stack.enter_async_context(_running(guarded))
-            await web.SockSite(runner, tcp).start()
+            await stack.enter_async_context(_site(runner, tcp))
         yield LocalApi(config.socket, address)
 
 

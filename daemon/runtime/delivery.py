@@ -44,6 +44,7 @@ async def serve_http(
     await runner.setup()
     server, ports = runner.server, {each.getsockname()[1] for each in listeners}
     assert server is not None
+    close_s = _TLS_CLOSE_S if tls else None
 
     async def delivered() -> None:
         await written()
@@ -54,9 +55,10 @@ async def serve_http(
         stack.push_async_callback(runner.cleanup)
         for each in listeners:
             accepting = await asyncio.get_running_loop().create_server(
-                server, sock=each, backlog=_BACKLOG, ssl=tls, ssl_shutdown_timeout=_TLS_CLOSE_S if tls else None
+                server, sock=each, backlog=_BACKLOG, ssl=tls, ssl_shutdown_timeout=close_s, start_serving=False
             )
-            stack.push_async_callback(_close, accepting)
+            stack.push_async_callback(_close, accepting)  # first, because the start can be cancelled
+            await accepting.start_serving()
         yield delivered
 
 

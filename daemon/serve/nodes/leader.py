@@ -36,6 +36,7 @@ from ...gateway.update.links import Links
 from ...gateway.update.updater import Updater
 from ...gateway.version_policy import Applied
 from ...gateway.version_policy import Order as Version
+from ...runtime.threads import finish
 from ..other_nodes import FOLDER, NodeEnd, OtherNodes
 from ..placement import Placement
 from ..processes import Process, describe_exit
@@ -192,7 +193,7 @@ class Leader(OtherNodes):
         with listening(self._placement.listen_host, port) as listener:
             await runner.setup()
             try:
-                await web.SockSite(runner, listener, ssl_context=self._credentials.server).start()
+                await finish(web.SockSite(runner, listener, ssl_context=self._credentials.server).start())
                 yield
             finally:
                 await runner.cleanup()

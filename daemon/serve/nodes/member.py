@@ -134,7 +134,7 @@ class MemberNode:
         with listening(*given.listen) as listener:
             await runner.setup()
             try:
-                await web.SockSite(runner, listener, ssl_context=given.access.tls).start()
+                await finish(web.SockSite(runner, listener, ssl_context=given.access.tls).start())
                 yield
             finally:
                 await runner.cleanup()

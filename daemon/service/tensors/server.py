@@ -67,7 +67,9 @@ class TensorServer:
 
     @contextlib.asynccontextmanager
     async def _accepting(self, listener: socket.socket) -> AsyncIterator[None]:
-        with contextlib.closing(await asyncio.start_unix_server(self._accept, sock=listener)):
+        server = await asyncio.start_unix_server(self._accept, sock=listener, start_serving=False)
+        with contextlib.closing(server):  # first, because the start can be cancelled
+            await server.start_serving()
             yield
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

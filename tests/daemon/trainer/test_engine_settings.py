@@ -132,6 +132,19 @@ def test_a_trainer_looks_again_until_every_gateway_has_a_verdict(caplog):
     assert "to a, whose engine settings differ" in message
 
 
+def test_a_gateway_without_a_verdict_causes_extra_looks_only_for_30_s_after_a_new_declaration(monkeypatch):
+    clock, looks = SimpleNamespace(monotonic=lambda: now_s), []
+    monkeypatch.setattr("patchswarm.daemon.trainer.declarer.time", clock)
+    host = SimpleNamespace(online=True, gateways=[SimpleNamespace(settings="", settings_note="", restarting=False)])
+    publisher = offline()
+    publisher.client.fleet = lambda _: looks.append(now_s) or SimpleNamespace(hosts=[host])
+    for now_s in 100, 110, 135, 140, 150, 160, 185, 190:
+        publisher.declare({"dtype": "half" if now_s < 150 else "float32"})
+        declarer_of(publisher).published(SimpleNamespace(engine_settings=declarer_of(publisher).encoded))
+        declarer_of(publisher).look()
+    assert looks == [100, 110, 135, 150, 160, 185]
+
+
 def test_a_trainer_hears_of_a_host_without_reports_and_its_name_stays_text(caplog):
     older = SimpleNamespace(name="a\n\x1b[2J", online=True, gateways=[], warning="settings unchecked")
     head = SimpleNamespace(name="head", online=True, gateways=[], warning="")
