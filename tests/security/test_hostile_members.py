@@ -51,9 +51,7 @@ NAME, ATTEMPT = bytes(32), bytes(16)
 @pytest.fixture
 async def hostile(head, root):
     """A raw member that is connected and has said nothing."""
-    member = await RawMember(head, root / "hostile").dial()
-    yield member
-    await member.close()
+    return await RawMember(head, root / "hostile").dial()
 
 
 def again_as(member):
@@ -217,8 +215,6 @@ async def test_who_broke_a_rule_comes_back_only_after_a_while(head, hostile, che
     await later.dial()
     assert await later.greet()
     assert await lives_on(head, checkpoints)
-    for each in (again, later):
-        await each.close()
 
 
 async def test_who_still_talks_while_it_is_hung_up_on_breaks_no_rule(head, hostile):
@@ -230,7 +226,6 @@ async def test_who_still_talks_while_it_is_hung_up_on_breaks_no_rule(head, hosti
     again = again_as(hostile)
     await again.dial()
     assert await again.greet(), "it is let in at once"
-    await again.close()
 
 
 def test_each_offence_is_longer_remembered_and_the_last_forgiven():
@@ -266,9 +261,8 @@ async def test_request_flood_is_answered_and_bounded(head, hostile, checkpoints)
 async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, root, checkpoints, monkeypatch):
     keep_little(monkeypatch)
     monkeypatch.setattr(message_limit, "PING", 0.0)
-    hostile = await RawMember(head, root / "hostile").dial()  # only a new connection gets the small buffer
+    hostile = await RawMember(head, root / "hostile").dial(take_little)  # only a new connection gets the small buffer
     await hostile.greet()
-    take_little(hostile.writer)
     hostile.reader._transport.pause_reading()
     for number in range(200_000):
         if not head.driver.peers.by_number:
@@ -277,7 +271,6 @@ async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, root, chec
         if number % 100 == 0:
             await asyncio.sleep(0)
     await until(lambda: not head.driver.peers.by_number)
-    await hostile.close()
     assert await lives_on(head, checkpoints)
 
 
@@ -318,8 +311,6 @@ async def test_one_member_has_few_connections(head, hostile, monkeypatch):
         others.append(await other.dial())
     await until(lambda: len(head.driver.peers.by_number) == 2)
     await until(lambda: sum(other.reader.at_eof() for other in others) >= 3)
-    for other in others:
-        await other.close()
 
 
 # -- chunks and blocks ---------------------------------------------------------------------------------------

@@ -79,7 +79,6 @@ async def test_certificate_with_an_expired_membership_is_no_way_in_either(head, 
     late.say(Hello(1, late.record(membership=expired)))
     assert await late.hung_up()
     await until(lambda: unchanged(head))
-    await late.close()
 
 
 @pytest.mark.virtual_clock

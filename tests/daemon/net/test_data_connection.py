@@ -41,9 +41,11 @@ class Ends:
             closed=lambda _: None,
         )
 
-    async def open(self):
+    async def open(self, receive_bytes=None):
         loop, self.far = asyncio.get_running_loop(), self.connection(dialler=False)
         self.server = await loop.create_server(lambda: self.far, "127.0.0.1", 0)
+        if receive_bytes:  # the connection inherits it; shrinking an open one's buffer would drop segments
+            self.server.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
         _, self.near = await loop.create_connection(
             lambda: self.connection(dialler=True), *self.server.sockets[0].getsockname()
         )
@@ -70,6 +72,15 @@ async def ends():
 
 
 @pytest.fixture
+async def narrow():
+    """Ends whose buffers together do not hold a chunk."""
+    made = await Ends().open(SIZE // 16)
+    made.near._out.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SIZE // 16)
+    yield made
+    await made.close()
+
+
+@pytest.fixture
 def store(tmp_path):
     return ChunkStore(tmp_path / "chunks")
 
@@ -77,10 +88,6 @@ def store(tmp_path):
 async def stalled(ends, name, chunk):
     """Send to a peer that does not read until the socket is full, and return the sending task."""
     ends.far.pause_reading()
-    ends.near._out.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SIZE // 16)
-    ends.far._out.setsockopt(
-        socket.SOL_SOCKET, socket.SO_RCVBUF, SIZE // 16
-    )  # otherwise the two buffers together hold a chunk
     task = asyncio.create_task(ends.near.send(name, chunk))
     await until(lambda: ends.near.is_full and time.monotonic() - ends.near._sent_at_s > 100 * MS)
     return task
@@ -100,17 +107,17 @@ async def test_both_ends_send_at_once(ends):
     assert {await ends.next(), await ends.next()} == {(digest(there), there), (digest(back), back)}
 
 
-async def test_a_chunk_that_is_removed_while_being_sent_arrives_whole(ends, store):
+async def test_a_chunk_that_is_removed_while_being_sent_arrives_whole(narrow, store):
     data, others = sealed(1), [sealed(number) for number in range(2, 6)]
     name = store.add(data)
     with closing(store.open(name)) as chunk:
-        task = await stalled(ends, name, chunk)
+        task = await stalled(narrow, name, chunk)
         store.remove(name)
         for other in others:  # a reusable file would be overwritten by now
             store.add(other)
-        ends.far.resume_reading()
+        narrow.far.resume_reading()
         assert await task
-    assert await ends.next() == (name, data)
+    assert await narrow.next() == (name, data)
 
 
 async def test_a_chunk_that_is_removed_when_the_kernel_has_all_of_it_arrives_whole(ends, store):
@@ -127,31 +134,31 @@ async def test_a_chunk_that_is_removed_when_the_kernel_has_all_of_it_arrives_who
     assert await ends.next() == (name, data)
 
 
-async def test_a_peer_that_does_not_read_does_not_block_the_event_loop(ends):
+async def test_a_peer_that_does_not_read_does_not_block_the_event_loop(narrow):
     data = sealed(1)
-    task = await stalled(ends, digest(data), chunk_file(data))
+    task = await stalled(narrow, digest(data), chunk_file(data))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(50 * MS):
-            await ends.near.ready()
+            await narrow.near.ready()
     assert not task.done()
-    ends.far.resume_reading()
+    narrow.far.resume_reading()
     assert await task
-    assert await ends.next() == (digest(data), data)
-    await ends.near.ready()
-    assert not ends.near.is_full
+    assert await narrow.next() == (digest(data), data)
+    await narrow.near.ready()
+    assert not narrow.near.is_full
 
 
 @pytest.mark.parametrize("side", ["near", "far"])
-async def test_a_connection_that_breaks_in_mid_chunk_ends_the_send(ends, side):
+async def test_a_connection_that_breaks_in_mid_chunk_ends_the_send(narrow, side):
     data = sealed(1)
-    task = await stalled(ends, digest(data), chunk_file(data))
-    getattr(ends, side).close()
+    task = await stalled(narrow, digest(data), chunk_file(data))
+    getattr(narrow, side).close()
     async with asyncio.timeout(PATIENCE_S):
         assert not await task
-        await ends.near.gone.wait()
-        await ends.near.ready()
-    assert not await ends.near.send(digest(data), chunk_file(data))
-    assert ends.came.empty()
+        await narrow.near.gone.wait()
+        await narrow.near.ready()
+    assert not await narrow.near.send(digest(data), chunk_file(data))
+    assert narrow.came.empty()
 
 
 async def test_a_file_that_is_shorter_than_its_chunk_closes_the_connection(ends, store, tmp_path):

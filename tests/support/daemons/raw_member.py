@@ -24,9 +24,12 @@ class RawMember:
         self.heard = []
         self.decoder = FrameDecoder()
 
-    async def dial(self):
-        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self.head.port, ssl=self.own.client_tls())
-        return self
+    async def dial(self, connect=None):
+        """Connect until the head stops, at the latest. `connect(port)` may supply the socket."""
+        where = {"sock": connect(self.head.port)} if connect else {"host": "127.0.0.1", "port": self.head.port}
+        tls = {"ssl": self.own.client_tls(), "server_hostname": "127.0.0.1"}
+        self.reader, self.writer = await asyncio.open_connection(**where, **tls)
+        return await self.head.enter(contextlib.aclosing(self))
 
     def record(self, *, site="b", addresses=(), incarnation=bytes(16), membership=None):
         """A new record of its own, dated now."""
@@ -75,7 +78,7 @@ class RawMember:
 
         return await self.hear(Never) is None
 
-    async def close(self):
+    async def aclose(self):
         self.writer.transport.abort()
         with contextlib.suppress(OSError):
             await self.writer.wait_closed()

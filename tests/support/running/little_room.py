@@ -19,6 +19,13 @@ def keep_little(monkeypatch):
     monkeypatch.setattr(peers.Peer, "__init__", begin_with_little)
 
 
-def take_little(writer):
-    """Have the system take no more than about BYTES for this end of a connection."""
-    writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BYTES)
+def take_little(port):
+    """Return a socket that is connected to a port on loopback, and for which the system takes about BYTES.
+
+    The size is set first. An open connection has promised a larger window, so its segments would be dropped, and both
+    directions would back off.
+    """
+    connection = socket.socket()
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BYTES)
+    connection.connect(("127.0.0.1", port))
+    return connection
