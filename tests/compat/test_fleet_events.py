@@ -8,7 +8,7 @@ from compat.mixed_fleet import CURRENT
 from daemon.conftest import WAIT_S, Fleet
 from local_fleet import Node
 from local_fleet.polling import until
-from support.released import FIFTH, FOURTH, RELEASES, released_command
+from support.released import FIFTH, FOURTH, RELEASES, SIXTH, released_command
 from workloads.sharded_trainer import ShardedTrainer, flip_bit
 
 pytestmark = [
@@ -33,7 +33,7 @@ def test_hosts_of_every_release_follow_through_the_events_of_a_week(root):
 
     def host(release=None):
         program = released_command(release) if release else CURRENT
-        return add(program, "eu-west/b", head.invite(), *ON_DEMAND * (release in (None, FOURTH, FIFTH)))
+        return add(program, "eu-west/b", head.invite(), *ON_DEMAND * (release in (None, FOURTH, FIFTH, SIXTH)))
 
     def follow(result, *others):
         assert result.version == 1 or result.patch_bytes < 0.02 * result.full_bytes

@@ -2,7 +2,7 @@
 
 import pytest
 from compat.mixed_fleet import CURRENT, add, checkpoints
-from support.released import FIFTH, FOURTH, RELEASES, THIRD, released_command
+from support.released import FIFTH, FOURTH, RELEASES, SIXTH, THIRD, released_command
 from support.timing import PATIENCE_S, wait_until
 
 from patchswarm import __version__
@@ -46,7 +46,7 @@ def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(fleet, tm
     client.wait("qwen", 1, PATIENCE_S)
     client.wait_fleet("qwen", 1, hosts=2, until="committed", timeout_s=PATIENCE_S)
     found = {each.site: each.release for each in client.fleet("qwen").hosts}
-    named = "0.4.0" if release == FIFTH else "older"
+    named = {FIFTH: "0.4.0", SIXTH: "0.5.0"}.get(release, "older")
     assert found == {"region/a": __version__, "region/b": __version__, "region/head": named}
     assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2
     if release in {THIRD, FOURTH}:  # the earlier ones do not list the fleet

@@ -20,7 +20,7 @@ from daemon.conftest import WAIT_S
 from local_fleet import Node, free_port
 from support.logs import said
 from support.ranks.plain_job import job
-from support.released import FIFTH, FOURTH, THIRD, released_command, released_python
+from support.released import FIFTH, FOURTH, SIXTH, THIRD, released_command, released_python
 from support.timing import until
 
 from patchswarm import AsyncClient
@@ -188,6 +188,7 @@ def fleet(fleet, root, release):
         pytest.param(FOURTH, HEAD_LAST, id="0.3.0, head last"),
         pytest.param(FOURTH, HEAD_FIRST, id="0.3.0, head first", marks=pytest.mark.slow),
         pytest.param(FIFTH, HEAD_LAST, id="0.4.0, head last"),
+        pytest.param(SIXTH, HEAD_LAST, id="0.5.0, head last"),
     ],
 )
 @pytest.mark.usefixtures("patient_peers")

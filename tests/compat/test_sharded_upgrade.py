@@ -9,7 +9,7 @@ import pytest
 from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch
 from support.logs import said
 from support.ranks.plain_job import job
-from support.released import FIFTH, FOURTH, SECOND, THIRD, released_command, released_python
+from support.released import FIFTH, FOURTH, SECOND, SIXTH, THIRD, released_command, released_python
 from support.timing import MS, wait_until
 
 from patchswarm.daemon.config.home import Home
@@ -23,7 +23,7 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("release", [SECOND, pytest.param(THIRD, marks=pytest.mark.slow), FOURTH, FIFTH])
+@pytest.mark.parametrize("release", [SECOND, pytest.param(THIRD, marks=pytest.mark.slow), FOURTH, FIFTH, SIXTH])
 @pytest.mark.parametrize("order", [("trainer", "head"), pytest.param(("head", "trainer"), marks=pytest.mark.slow)])
 def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(fleet, root, tmp_path, order, release):
     released, steps = released_command(release), checkpoints(tmp_path)

@@ -10,7 +10,8 @@ from functools import cache
 import pytest
 from local_fleet.releases import UnknownCommitError, python_of
 
-FIRST, SECOND, THIRD, FOURTH, FIFTH = RELEASES = ("b788435", "907d539", "636e4a4", "4759acf", "73d1808")
+RELEASES = ("b788435", "907d539", "636e4a4", "4759acf", "73d1808", "94a9ab88")
+FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES
 
 
 @cache
