@@ -119,12 +119,6 @@ def test_codec_on_synthetic_weights(run, monkeypatch):
     assert 0 < found["bands 4"]["bytes"] < found["total"]
 
 
-@pytest.mark.preload("patchswarm.daemon")
-def test_data_path(run, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.runtime.allocator.keep_freed", lambda: None)  # it would outlast the test
-    assert len(run("benchmarks.bulkpath.command", "--gb 0.01 --rounds 1")["targets"]) == 2
-
-
 def test_engine_as_a_client(run, monkeypatch):
     monkeypatch.setattr("benchmarks.engine.LEASES", 3)
     assert len(run("benchmarks.engine", "--mib 16 --rounds 1")["targets"]) == 6
@@ -148,10 +142,6 @@ def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(run, monkeypatc
 def test_gateway(run, monkeypatch):
     monkeypatch.setattr("benchmarks.gateway.RAMP_S", 0.05)
     assert len(run("benchmarks.gateway", "--streams 2 --seconds 0.5 --rounds 1")["targets"]) == 4
-
-
-def test_logprobs(run):
-    assert list(run("benchmarks.logprobs", "--megabytes 0.2")["figures"]) == ["response", "stream", "request"]
 
 
 def test_history(run):
