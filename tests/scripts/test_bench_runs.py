@@ -139,11 +139,6 @@ def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(run, monkeypatc
     assert found["fsdp2"]["planned_gb"] == found["megatron"]["planned_gb"] == found["gb"]
 
 
-def test_gateway(run, monkeypatch):
-    monkeypatch.setattr("benchmarks.gateway.RAMP_S", 0.05)
-    assert len(run("benchmarks.gateway", "--streams 2 --seconds 0.5 --rounds 1")["targets"]) == 4
-
-
 def test_history(run):
     rows = run("benchmarks.history", "--versions 20")["rows"]
     assert [row["version"] for row in rows] == list(range(1, 21))

@@ -17,6 +17,7 @@ import numpy as np
 import uvloop
 from aiohttp import ClientSession, ClientTimeout, TCPConnector, web
 from local_fleet import COMMAND, LocalFleet, Node, free_port, scratch
+from local_fleet.piped import first_line, running
 from measuring.options import Parser
 from measuring.processes import children, cpu_s, proc_bytes
 from measuring.targets import Target, close, show
@@ -28,8 +29,9 @@ from patchswarm.daemon.client.fleet import Registration, ServedVersion
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
 
 from .balance import balance
-from .gateway import STREAM, Load, first_line, round_of, running
+from .token_client import Load, round_of
 
+STREAM = "bench"
 LARGE_REQUESTS, LARGE_BYTES = 700, 200_000
 
 
@@ -97,7 +99,7 @@ async def hold(head: Node, host: Node, endpoint: int, requests: int, size_bytes:
 
 async def tokens(head: Node, direct: Node, tunneled: Node, endpoint: int, load: Load) -> dict[str, float]:
     """Return the tokens' median age in ms on both paths, and each daemon's CPU time per token in the tunnel."""
-    engine, figures = TokenEngine(load.rate, together=True), {}
+    engine, figures = TokenEngine(load.rate), {}
     server = await asyncio.get_running_loop().create_server(engine.connection, "127.0.0.1", 0, backlog=1024)
     clock = asyncio.create_task(engine.run())
     for path, host in (("direct", direct), ("tunnel", tunneled)):
@@ -154,7 +156,7 @@ def main() -> int:
     if options.balance:
         return count(options.json)
     with scratch() as root:
-        figures = uvloop.run(bench(root, options.requests, Load(options.streams, 20, 5, 1)))
+        figures = uvloop.run(bench(root, options.requests, Load(options.streams, 20, 5)))
     show(figures)
     each_kib = (figures["small_mib"] - figures["idle_mib"]) * 1024 / options.requests
     targets = [

@@ -1,4 +1,4 @@
-"""Emit timestamped tokens at a fixed rate, for the gateway benchmark.
+"""Emit timestamped tokens at a fixed rate, for the router and soak benchmarks.
 
 Implements the SGLang control routes that the gateway needs, on bare asyncio protocols to keep its own overhead low.
 """
@@ -16,10 +16,8 @@ HEAD: Final = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream; charset=utf-
 class TokenEngine:
     """Serve it with `asyncio.Server`s made from `connection`; `run` is its clock."""
 
-    def __init__(self, rate: float, *, together: bool) -> None:
+    def __init__(self, rate: float) -> None:
         self.step_s = 1.0 / rate
-        self.together = together
-        """Whether all streams get their token in one step, as engines decode, or spread over it."""
         self.streams: dict[asyncio.Transport, int] = {}
         self.label = "default"
         self.path = ""
@@ -29,17 +27,13 @@ class TokenEngine:
         return Connection(self)
 
     async def run(self) -> None:
-        """Make tokens until cancelled."""
+        """Make tokens until cancelled. All streams get theirs in one step, as engines decode."""
         loop = asyncio.get_running_loop()
         next_s = loop.time()
         while True:
             next_s = max(next_s + self.step_s, loop.time())
-            streams = list(self.streams)
-            for number, stream in enumerate(streams):
-                if self.together:
-                    self.token(stream)
-                else:
-                    loop.call_at(next_s + self.step_s * number / len(streams), self.token, stream)
+            for stream in list(self.streams):
+                self.token(stream)
             await asyncio.sleep(next_s - loop.time())
 
     def token(self, stream: asyncio.Transport) -> None:

@@ -21,8 +21,8 @@ from typing import Any
 import aiohttp
 import openai
 import torch
-from benchmarks.gateway import first_line, running
 from local_fleet import COMMAND, LocalFleet, Node, free_port, scratch
+from local_fleet.piped import first_line, running
 from rich.console import Console
 from rich.table import Table
 from torch import nn

@@ -53,7 +53,7 @@ class SoakEngine(TokenEngine):
     """`root` is the run's folder. `fault` is "" or one of the schedule's ways."""
 
     def __init__(self, rate: float, root: Path, host: str) -> None:
-        super().__init__(rate, together=True)
+        super().__init__(rate)
         self.root, self.host = root, host
         self.weights = UNKNOWN
         self.paused = False
