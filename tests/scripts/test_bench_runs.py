@@ -108,10 +108,6 @@ def test_hostile_member(run, monkeypatch):
     assert found["honest hosts left out"] == found["honest hosts that sent wrong bytes"] == 0
 
 
-def test_barrier(start):
-    assert list(start("benchmarks.barrier", "--hosts 50")["hosts"]) == ["50"]
-
-
 def test_codec_on_synthetic_weights(run, monkeypatch):
     synthetic = codec_data.synthetic
     monkeypatch.setattr(codec_data, "synthetic", lambda _, *rest, **named: synthetic(1 << 17, *rest, **named))

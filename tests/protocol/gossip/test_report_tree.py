@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 from simulator.places import GBIT, Patch, map_of_sites
 from simulator.release import STREAM
-from simulator.reporting import ReportingWorld
 from simulator.trust import remembered_signatures
 from simulator.world import Options
+from support.protocol.reporting_world import ReportingWorld
 
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.gossip import report_tree

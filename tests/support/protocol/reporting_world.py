@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
-from typing import Final
 
 from msgspec.structs import replace
+from simulator.node import Node
+from simulator.places import Host, Map, Patch
+from simulator.release import STREAM
+from simulator.wire import OVERHEAD_BYTES
+from simulator.world import Options, World
 
 from patchswarm.protocol.gossip.barrier import Quorum, Tally, Until, tally
 from patchswarm.protocol.gossip.fleet_table import HostState
@@ -16,15 +20,6 @@ from patchswarm.protocol.wire.messages import Message, Report, Subscribe
 from patchswarm.protocol.wire.reports import GatewayReport, Role, StreamReport
 from patchswarm.protocol.wire.signatures import peek, sign
 
-from .node import Node
-from .places import Host, Map, Patch
-from .release import STREAM
-from .wire import OVERHEAD_BYTES
-from .world import Options, World
-
-LOAD_S: Final = (0.2, 1.5)
-"""Range of an engine's time from commit to serving."""
-
 
 class ReportingWorld(World):
     """A world with an engine on each rollout host. The hosts at the places in `released` run protocol revision 0."""
@@ -32,7 +27,6 @@ class ReportingWorld(World):
     def __init__(self, map_: Map, patch: Patch, options: Options, released: Collection[int] = ()) -> None:
         self.report_bytes = 0
         """Subscriptions and reports, summed over every hop, with frame, TLS and TCP overhead."""
-        self.served_s: dict[Node, float] = {}
         self._serving: dict[Node, int] = {}
         self._released = released
         super().__init__(map_, patch, options)
@@ -52,23 +46,9 @@ class ReportingWorld(World):
         """Run the simulation for a while."""
         self.clock.run(self.clock.now_s + seconds)
 
-    def publish(self) -> None:
-        """Start publishing version 2."""
-        self._publish(self.releases[0])
-
     def serve(self, node: Node, version: int) -> None:
         """Let a host's engine confirm a version."""
-        self._serving[node], self.served_s[node] = version, self.clock.now_s
-        self._changed(node)
-
-    def finished(self, node: Node) -> None:
-        """Report a commit and start the engine's load."""
-        super().finished(node)
-        self._changed(node)
-        if node is not self.head:
-            self.clock.at(self.clock.now_s + self.rng.uniform(*LOAD_S), self.serve, node, node.version)
-
-    def _changed(self, node: Node) -> None:
+        self._serving[node] = version
         if node.alive:
             node.swarm.reports.changed(STREAM, self.clock.now_s)
             node.carry_out()
@@ -85,7 +65,7 @@ class ReportingWorld(World):
                 self.report_bytes += size + OVERHEAD_BYTES
             return size
 
-        node.size_of = counted  # type: ignore[method-assign]
+        node.size_of = counted
         return node
 
     def _describe(self, node: Node, stream: str) -> StreamReport:
