@@ -141,11 +141,6 @@ def test_history(run):
     assert rows[-1]["head, files"] > rows[0]["head, files"]
 
 
-def test_idle(run, monkeypatch):
-    monkeypatch.setattr("benchmarks.idle.MEETING_S", 0)
-    assert run("benchmarks.idle", "--peers 1 --seconds 0.1")["figures"]["links_of_the_head"] == 1
-
-
 @needs_haproxy
 def test_router(run, monkeypatch):
     monkeypatch.setattr("benchmarks.route.LARGE_REQUESTS", 2)

@@ -10,12 +10,12 @@ from statistics import mean
 import numpy as np
 from local_fleet import LocalFleet, Node, scratch, sha256_of_files
 from measuring.options import Parser
-from measuring.processes import cpu_s
+from measuring.processes import cpu_s, proc_bytes
 from measuring.targets import Target, close
 from safetensors.numpy import save_file
 
-from .idle import MIB, STREAM, rss_bytes
-
+STREAM = "bench"
+MIB = 2**20
 ROWS = 20
 WEIGHTS = 2**19
 CHANGED = 2**9
@@ -28,7 +28,8 @@ def usage(node: Node) -> dict[str, float]:
     for path in node.home.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
             sizes += [path.stat().st_size] if path.is_file() else []
-    return {"memory MiB": rss_bytes(node.pid) / MIB, "files": len(sizes), "home MiB": sum(sizes) / MIB}
+    memory_bytes = proc_bytes(node.pid, "status", "RssAnon", "RssFile")
+    return {"memory MiB": memory_bytes / MIB, "files": len(sizes), "home MiB": sum(sizes) / MIB}
 
 
 def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:

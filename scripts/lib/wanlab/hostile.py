@@ -43,7 +43,7 @@ MEETING_S = 20.0
 LOOK_S = 0.1
 MOST = 1.5
 MOST_MEMORY_MIB = 768
-"""A node at rest (256 MiB, as scripts/bench idle holds it to) and its `storage.memory_limit` (512 MiB)."""
+"""An allowance for a node at rest (256 MiB), and its `storage.memory_limit` (512 MiB)."""
 
 _SKIPPED = 4
 _MEMORY = Path("/dev/shm")  # noqa: S108 -- only mkdtemp makes anything there
