@@ -1,6 +1,6 @@
 """Every benchmark and each of its parts runs at a tiny size.
 
-test_bench_downloads.py has those that need downloads. test_bench_start.py and test_bench_sharded.py have one each.
+test_bench_downloads.py has those that need downloads. test_bench_sharded.py has one more.
 """
 
 import importlib.util
