@@ -17,6 +17,7 @@ from benchmarks.step import command as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
 from benchmarks.week import events as week
+from local_fleet import LocalFleet, scratch
 from support.running import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
@@ -176,19 +177,16 @@ def test_the_schedule_of_a_week_has_every_event_and_depends_only_on_its_seed():
 
 
 def test_metadata_of_deleted_versions_does_not_pile_up(start):
-    found = start("benchmarks.scale.command", "--quick --only metadata")
+    found = start("benchmarks.scale.command", "--quick")
     assert found["metadata"]["history_growth"] < 1.02
 
 
-@pytest.mark.parametrize(("part", "cases"), [("bytes", ["16 MiB", "64 MiB"]), ("join", ["snapshot", "blocks"])])
-def test_the_parts_with_real_daemons_deliver_the_trainers_bytes(run, part, cases):
-    assert list(run("benchmarks.scale.command", f"--quick --only {part}")[part]) == cases
-
-
-def test_every_job_of_a_cold_start_is_measured(run):
-    found = run("benchmarks.scale.command", "--quick --only cold")["cold"]
-    assert len(found) == 7
-    assert all(0 <= each["gil_s"] < 1.05 * each["cpu_s"] for each in found.values())
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+def test_the_gil_meter_counts_a_part_of_a_daemons_cpu_time():
+    with scratch() as root, LocalFleet(root) as fleet:
+        meter.start(head := fleet.add("head", "a", start=False), count_gil=True)
+        used = meter.Meter.of(head).read()
+    assert 0 < used.gil_s < 1.05 * used.cpu_s
 
 
 STEP_RUNS = {
@@ -212,7 +210,7 @@ def test_every_row_of_the_step_benchmark_has_a_run():
 @pytest.mark.real_sync
 @pytest.mark.parametrize("rows", STEP_RUNS)
 def test_step(run, monkeypatch, rank_server, rows):
-    # The cold start's test runs the GIL meter. Daemons that preload it cannot come from the fork server.
+    # The GIL meter has a test of its own. Daemons that preload it cannot come from the fork server.
     monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
     monkeypatch.setattr("benchmarks.step.fleet.WARM_UP_STEPS", 0)
     monkeypatch.setattr("benchmarks.step.join.BACKLOG_STEPS", 2)

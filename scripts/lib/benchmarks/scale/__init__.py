@@ -1,1 +1,1 @@
-"""The scale benchmark: terabyte bookkeeping, cost per GiB, and joins under constant publishing."""
+"""The scale benchmark: the bookkeeping of a 1 TB model over a long history."""
