@@ -20,15 +20,10 @@ def test_a_run_prints_its_figures_and_writes_them(tmp_path, capsys):
     assert gc.isenabled()
 
 
-@pytest.mark.parametrize("policy", ["star", "tree", "rarest"])
-def test_baselines_run_in_the_same_world(policy, capsys):
-    assert main([*SMALL, "--baseline", policy]) == 0
-    assert f"{policy}: 4 hosts at 2 sites" in capsys.readouterr().out
-
-
-def test_the_star_sends_a_copy_to_every_host(tmp_path):
+def test_the_star_sends_a_copy_to_every_host(tmp_path, capsys):
     assert main([*SMALL, "--baseline", "star", "--json", str(tmp_path / "found.json")]) == 0
     found = json.loads((tmp_path / "found.json").read_text())
+    assert "star: 4 hosts at 2 sites" in capsys.readouterr().out
     assert found["seed_copies_out"] == pytest.approx(2.0, rel=0.01)
 
 

@@ -18,12 +18,12 @@ from wanlab.cases import NAMES
 from patchswarm.daemon.config.units import Rate, Size
 from patchswarm.protocol.ids import MAX_CHUNK_BYTES
 
-from .baselines import POLICIES, Baseline
 from .compiled import WORTH_CHUNKS, restart
 from .lab import lab_case, lab_world
 from .places import Map, Patch, chunk_count, map_of_sites, mixed
 from .report import Report, measure
 from .scenarios import SCENARIOS, Scenario
+from .star import Star
 from .tcp import Tcp
 from .trust import remembered_signatures
 from .world import Options, World
@@ -43,7 +43,7 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--churn", type=parse_churn, default=0.0, help="hosts replaced, like 20%%/min")
     found.add_argument("--bbr", action="store_true", help="senders use BBR instead of cubic")
     found.add_argument("--seed", type=int, default=1)
-    found.add_argument("--baseline", choices=POLICIES, help="another policy in the same world")
+    found.add_argument("--baseline", choices=["star"], help="the head sends everything to every host instead")
     found.add_argument(
         "--targets", nargs="*", metavar="WORD", help="judge the scenarios (whose names have a WORD in them)"
     )
@@ -88,7 +88,7 @@ def main(arguments: list[str]) -> int:
     options = Options(asked.seed, Tcp(bbr=asked.bbr), churn_per_s=asked.churn)
     map_, patch = what_is_asked(asked)
     if asked.baseline:
-        report = run(lambda: Baseline(map_, patch, replace(options, give_up_s=math.inf), asked.baseline))
+        report = run(lambda: Star(map_, patch, replace(options, give_up_s=math.inf)))
     elif asked.lab:
         report = run(lambda: lab_world(asked.lab, options, asked.encode))
     else:
@@ -151,7 +151,7 @@ def run_targets(scenarios: list[Scenario], seed: int, json_path: Path | None) ->
     return exit_code(targets)
 
 
-def run(make: Callable[[], World | Baseline]) -> Report:
+def run(make: Callable[[], World | Star]) -> Report:
     """Make a world and run it to its end."""
     began_s, began_cpu_s = time.perf_counter(), time.process_time()
     with remembered_signatures():
