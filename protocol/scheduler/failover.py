@@ -28,7 +28,7 @@ class Failover:
         uploader: Uploader,
         requester: Requester,
         rebalancer: RequestRebalancer,
-        emit: Callable[[Effect], None],
+        emit: Callable[[Effect], None],  # noqa: ARG002 -- part of the released signature
         site: Callable[[], str],
     ) -> None:
         self._inventory = inventory
@@ -37,7 +37,6 @@ class Failover:
         self._uploader = uploader
         self._requester = requester
         self._rebalancer = rebalancer
-        self._emit = emit
         self._site = site
 
     def take_over_stalled(self, patch: PatchState, alive: frozenset[bytes], now_s: float) -> None:
