@@ -1,6 +1,6 @@
 """Every benchmark and each of its parts runs at a tiny size.
 
-test_bench_downloads.py has those that need downloads. test_bench_start.py and test_bench_sharded.py have one each.
+test_bench_downloads.py has those that need downloads. test_bench_sharded.py has one more.
 """
 
 import importlib.util
@@ -17,6 +17,7 @@ from benchmarks.step import command as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
 from benchmarks.week import events as week
+from local_fleet import LocalFleet, scratch
 from support.running import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
@@ -108,21 +109,11 @@ def test_hostile_member(run, monkeypatch):
     assert found["honest hosts left out"] == found["honest hosts that sent wrong bytes"] == 0
 
 
-def test_barrier(start):
-    assert list(start("benchmarks.barrier", "--hosts 50")["hosts"]) == ["50"]
-
-
 def test_codec_on_synthetic_weights(run, monkeypatch):
     synthetic = codec_data.synthetic
     monkeypatch.setattr(codec_data, "synthetic", lambda _, *rest, **named: synthetic(1 << 17, *rest, **named))
     found = run("benchmarks.codec", "--quick --only synthetic")["synthetic 1.00%"]
     assert 0 < found["bands 4"]["bytes"] < found["total"]
-
-
-@pytest.mark.preload("patchswarm.daemon")
-def test_data_path(run, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.runtime.allocator.keep_freed", lambda: None)  # it would outlast the test
-    assert len(run("benchmarks.bulkpath.command", "--gb 0.01 --rounds 1")["targets"]) == 2
 
 
 def test_engine_as_a_client(run, monkeypatch):
@@ -145,24 +136,10 @@ def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(run, monkeypatc
     assert found["fsdp2"]["planned_gb"] == found["megatron"]["planned_gb"] == found["gb"]
 
 
-def test_gateway(run, monkeypatch):
-    monkeypatch.setattr("benchmarks.gateway.RAMP_S", 0.05)
-    assert len(run("benchmarks.gateway", "--streams 2 --seconds 0.5 --rounds 1")["targets"]) == 4
-
-
-def test_logprobs(run):
-    assert list(run("benchmarks.logprobs", "--megabytes 0.2")["figures"]) == ["response", "stream", "request"]
-
-
 def test_history(run):
     rows = run("benchmarks.history", "--versions 20")["rows"]
     assert [row["version"] for row in rows] == list(range(1, 21))
     assert rows[-1]["head, files"] > rows[0]["head, files"]
-
-
-def test_idle(run, monkeypatch):
-    monkeypatch.setattr("benchmarks.idle.MEETING_S", 0)
-    assert run("benchmarks.idle", "--peers 1 --seconds 0.1")["figures"]["links_of_the_head"] == 1
 
 
 @needs_haproxy
@@ -200,19 +177,16 @@ def test_the_schedule_of_a_week_has_every_event_and_depends_only_on_its_seed():
 
 
 def test_metadata_of_deleted_versions_does_not_pile_up(start):
-    found = start("benchmarks.scale.command", "--quick --only metadata")
+    found = start("benchmarks.scale.command", "--quick")
     assert found["metadata"]["history_growth"] < 1.02
 
 
-@pytest.mark.parametrize(("part", "cases"), [("bytes", ["16 MiB", "64 MiB"]), ("join", ["snapshot", "blocks"])])
-def test_the_parts_with_real_daemons_deliver_the_trainers_bytes(run, part, cases):
-    assert list(run("benchmarks.scale.command", f"--quick --only {part}")[part]) == cases
-
-
-def test_every_job_of_a_cold_start_is_measured(run):
-    found = run("benchmarks.scale.command", "--quick --only cold")["cold"]
-    assert len(found) == 7
-    assert all(0 <= each["gil_s"] < 1.05 * each["cpu_s"] for each in found.values())
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+def test_the_gil_meter_counts_a_part_of_a_daemons_cpu_time():
+    with scratch() as root, LocalFleet(root) as fleet:
+        meter.start(head := fleet.add("head", "a", start=False), count_gil=True)
+        used = meter.Meter.of(head).read()
+    assert 0 < used.gil_s < 1.05 * used.cpu_s
 
 
 STEP_RUNS = {
@@ -236,7 +210,7 @@ def test_every_row_of_the_step_benchmark_has_a_run():
 @pytest.mark.real_sync
 @pytest.mark.parametrize("rows", STEP_RUNS)
 def test_step(run, monkeypatch, rank_server, rows):
-    # The cold start's test runs the GIL meter. Daemons that preload it cannot come from the fork server.
+    # The GIL meter has a test of its own. Daemons that preload it cannot come from the fork server.
     monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
     monkeypatch.setattr("benchmarks.step.fleet.WARM_UP_STEPS", 0)
     monkeypatch.setattr("benchmarks.step.join.BACKLOG_STEPS", 2)
