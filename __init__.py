@@ -109,13 +109,13 @@ __all__ = [
 ]
 
 _MODULE_OF = {
-    **dict.fromkeys(("Declaration", "EngineSettings"), "daemon.client.engine_settings"),
+    **dict.fromkeys(("Declaration", "EngineSettings"), "daemon.ipc.engine_settings"),
     "AsyncClient": "daemon.client.aio_client",
     "AsyncLease": "daemon.client.aio_client",
     "Changed": "daemon.client.delta",
     "Client": "daemon.client.client",
     "Delta": "daemon.client.delta",
-    "HostHold": "daemon.client.holds",
+    "HostHold": "daemon.ipc.holds",
     "Lease": "daemon.client.lease",
     "MegatronModel": "daemon.trainer.export.megatron",
     "Publisher": "daemon.trainer.publisher",
@@ -133,9 +133,9 @@ _MODULE_OF = {
 
 # Errors and result types are looked up in these modules, which are cheap to import.
 _DEFINITIONS = (
-    "daemon.client.errors",
-    "daemon.client.schemas",
-    "daemon.client.fleet",
+    "daemon.ipc.errors",
+    "daemon.ipc.schemas",
+    "daemon.ipc.fleet",
     "daemon.errors",
     "daemon.trainer.errors",
     "protocol.errors",
@@ -146,8 +146,14 @@ if TYPE_CHECKING:
     from .daemon.client.applying import apply_delta
     from .daemon.client.client import Client
     from .daemon.client.delta import Changed, Delta
-    from .daemon.client.engine_settings import Declaration, EngineSettings
-    from .daemon.client.errors import (
+    from .daemon.client.lease import Lease
+    from .daemon.client.sums import check_sums
+    from .daemon.client.tensors import Tensors
+    from .daemon.errors import BadInputError
+    from .daemon.integrations.holds import hold, release
+    from .daemon.integrations.trl_rollout import RolloutError
+    from .daemon.ipc.engine_settings import Declaration, EngineSettings
+    from .daemon.ipc.errors import (
         AmbiguousTensorError,
         BadSourceError,
         BarrierTimeoutError,
@@ -178,10 +184,9 @@ if TYPE_CHECKING:
         VersionNotReadyError,
         VersionNotRisingError,
     )
-    from .daemon.client.fleet import BarrierResult, FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
-    from .daemon.client.holds import HostHold
-    from .daemon.client.lease import Lease
-    from .daemon.client.schemas import (
+    from .daemon.ipc.fleet import BarrierResult, FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
+    from .daemon.ipc.holds import HostHold
+    from .daemon.ipc.schemas import (
         ClusterStream,
         ClusterStreams,
         Doubt,
@@ -209,11 +214,6 @@ if TYPE_CHECKING:
         VersionInfo,
         VersionLife,
     )
-    from .daemon.client.sums import check_sums
-    from .daemon.client.tensors import Tensors
-    from .daemon.errors import BadInputError
-    from .daemon.integrations.holds import hold, release
-    from .daemon.integrations.trl_rollout import RolloutError
     from .daemon.trainer.errors import (
         BadTensorError,
         DaemonUnavailableError,

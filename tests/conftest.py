@@ -26,7 +26,7 @@ from patchswarm.storage.catalog.database import Catalog
 
 LONG_FIRST = (
     "scripts/test_bench_runs.py",
-    "daemon/sharded/",
+    "daemon/node/sharded/",
     "chaos/",
     "simulation/",
     "storage/slots/test_crash_points.py",

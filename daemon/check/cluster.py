@@ -15,11 +15,11 @@ import aiohttp
 
 from ...storage.checkpoint.reader import Source
 from ..client.aio_client import AsyncClient
-from ..client.engine_settings import Declarable
-from ..client.errors import LocalError
-from ..client.schemas import PublishProgress
 from ..config.home import Home
 from ..errors import DaemonError
+from ..ipc.engine_settings import Declarable
+from ..ipc.errors import LocalError
+from ..ipc.schemas import PublishProgress
 from ..runtime.threads import finish
 from ..serve import daemon, engine
 from ..serve.engine_command import HOST

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from ..config.home import Home
-from ..pki import enrollment, identity
+from ..node.pki import enrollment, identity
 
 _TOKEN_S: Final = 86400.0
 

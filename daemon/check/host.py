@@ -15,11 +15,11 @@ from typing import Any, Final, NoReturn
 import aiohttp
 import msgspec
 
-from ..client.actual_settings import ActualSettings
 from ..config.units import format_duration
 from ..errors import DaemonError, Exit
 from ..gateway.drivers.base import RANK_HEADER
 from ..gateway.status import Status
+from ..ipc.actual_settings import ActualSettings
 from ..runtime.threads import first
 from ..serve.engine_output import find_cause
 from ..serve.processes import Process

@@ -16,11 +16,11 @@ from typing import Final
 
 from ... import __version__
 from ...storage.errors import StorageError
-from ..client.engine_settings import Declarable
 from ..config.sizing import is_on_disk
 from ..config.units import format_size
 from ..engines.plugin_protocol import CHOSE
 from ..errors import BadInputError, DaemonError, Exit, UnreachableError
+from ..ipc.engine_settings import Declarable
 from ..runtime.signals import on_stop
 from ..runtime.threads import first
 from ..serve.base import Repository

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from ...protocol.dtypes import ALL_DTYPES, FLOAT_FIELDS, Kind, width_bytes
 from ...protocol.wire.layout import Region, Role
 from ...storage.checkpoint.reader import Source
-from ..client.schemas import PublishProgress, PublishResult
+from ..ipc.messages import Done, Progress, Publish
+from ..ipc.schemas import PublishProgress, PublishResult
 from ..trainer.transport.channel import Channel
-from ..trainer.transport.messages import Done, Progress, Publish
 
 PERIOD: Final = 499
 """A step changes one in this many elements. It is a prime, so the changes fall into all rows, columns and shards."""

@@ -69,7 +69,7 @@ def invites(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offe
     """Ids of the home's invites; no daemon is needed."""
 
     def held() -> Iterable[tuple[str, str]]:
-        from ..pki.invites import listing
+        from ..node.pki.invites import listing
 
         return [(invite.id, f"{invite.uses_left} uses left") for invite in listing(_home(ctx).invites)]
 

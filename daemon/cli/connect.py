@@ -49,7 +49,7 @@ def socket_of(home: Home, socket: Path | None) -> Path:
 def cause_of(error: DaemonError, ctx: click.Context) -> DaemonError:
     """Return `error`, unless the command's daemon is gone because that head was replaced."""
     if error.exit is Exit.NOT_RUNNING and _ASKED_HOME in ctx.meta:
-        from ..pki.term import ReplacedError, refuse_if_replaced
+        from ..node.pki.term import ReplacedError, refuse_if_replaced
 
         try:
             with contextlib.suppress(HomeError):  # another user may not read the term

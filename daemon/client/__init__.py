@@ -1,1 +1,1 @@
-"""Clients of the local daemon, and the schemas and errors of its HTTP API."""
+"""Clients of the local daemon."""

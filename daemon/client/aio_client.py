@@ -17,14 +17,8 @@ import msgspec
 import yarl
 
 from ..errors import BadInputError
-from ..runtime.threads import finish
-from . import calls
-from .calls import ApiCall
-from .client import Client
-from .connection import DaemonAddress, decode, error_of
-from .daemon_address import find_daemon
-from .engine_settings import Declarable
-from .errors import (
+from ..ipc.engine_settings import Declarable
+from ..ipc.errors import (
     BarrierTimeoutError,
     ConnectionLostError,
     LeaseGoneError,
@@ -35,8 +29,7 @@ from .errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from .fleet import (
-    BarrierCall,
+from ..ipc.fleet import (
     BarrierResult,
     Controllers,
     FleetStatus,
@@ -46,17 +39,9 @@ from .fleet import (
     Tunnels,
     Until,
     Vouches,
-    controllers_call,
-    fleet_call,
-    register_call,
-    router_call,
-    turns_call,
-    vouches_call,
 )
-from .job import job_header
-from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
-from .reading import not_arrived, open_tensors
-from .schemas import (
+from ..ipc.job import job_header
+from ..ipc.schemas import (
     Backlog,
     ClusterStreams,
     HoldRequest,
@@ -73,6 +58,15 @@ from .schemas import (
     VersionInfo,
     VersionLife,
 )
+from ..runtime.threads import finish
+from . import calls
+from .calls import ApiCall
+from .client import Client
+from .connection import DaemonAddress, decode, error_of
+from .daemon_address import find_daemon
+from .fleet import BarrierCall, controllers_call, fleet_call, register_call, router_call, turns_call, vouches_call
+from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
+from .reading import not_arrived, open_tensors
 
 if TYPE_CHECKING:
     from .delta import Delta

@@ -9,13 +9,12 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from http.client import HTTPResponse
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from .connection import DaemonAddress, decode, stream_path
-from .engine_settings import Declarable, confirmed, declaration_of
-from .errors import (
+from ..ipc.engine_settings import Declarable, confirmed, declaration_of
+from ..ipc.errors import (
     ConnectionLostError,
     InvalidRequestError,
     LoadInFullError,
@@ -23,7 +22,8 @@ from .errors import (
     NotReadyError,
     UnknownRouteError,
 )
-from .schemas import (
+from ..ipc.schemas import (
+    LONG_POLL_S,
     Backlog,
     ClusterStreams,
     Doubt,
@@ -52,10 +52,8 @@ from .schemas import (
     VersionInfo,
     VersionList,
 )
-from .text import check_text
-
-LONG_POLL_S: Final = 60.0
-"""The longest single poll. A longer wait is split into several, so that a dead connection is noticed."""
+from ..ipc.text import check_text
+from .connection import DaemonAddress, decode, stream_path
 
 T = TypeVar("T")
 

@@ -18,26 +18,10 @@ from http.client import HTTPResponse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from . import calls
-from .calls import ApiCall
-from .connection import DaemonAddress, read_json
-from .engine_settings import Declarable
-from .errors import BarrierTimeoutError, NotReadyError, UnknownVersionError, VersionNotReadyError
-from .fleet import (
-    BarrierCall,
-    BarrierResult,
-    Controllers,
-    FleetStatus,
-    Registration,
-    Until,
-    controllers_call,
-    fleet_call,
-    grant_call,
-    register_call,
-)
-from .lease import Lease
-from .reading import not_arrived, open_tensors
-from .schemas import (
+from ..ipc.engine_settings import Declarable
+from ..ipc.errors import BarrierTimeoutError, NotReadyError, UnknownVersionError, VersionNotReadyError
+from ..ipc.fleet import BarrierResult, Controllers, FleetStatus, Registration, Until
+from ..ipc.schemas import (
     ClusterStreams,
     NextDelta,
     NodeStatus,
@@ -52,6 +36,12 @@ from .schemas import (
     VersionInfo,
     VersionLife,
 )
+from . import calls
+from .calls import ApiCall
+from .connection import DaemonAddress, read_json
+from .fleet import BarrierCall, controllers_call, fleet_call, grant_call, register_call
+from .lease import Lease
+from .reading import not_arrived, open_tensors
 
 if TYPE_CHECKING:
     from .delta import Delta

@@ -15,17 +15,13 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from ..errors import BadInputError
+from ..ipc.errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
+from ..ipc.job import job_header
+from ..ipc.schemas import ANY_FORM, DESCRIPTOR, Problem
+from ..ipc.text import check_text
 from ..runtime import home_holder
 from . import daemon_address
-from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
-from .job import job_header
-from .schemas import Problem
-from .text import check_text
 
-DESCRIPTOR: Final = "Patchswarm-Descriptor"
-"""In a request, this header asks for a file's descriptor instead of its bytes. In a response, it announces one."""
-ANY_FORM: Final = "2"
-"""The value with which a request also accepts a `mapped_delta`."""
 _CONNECT_S: Final = 5.0
 
 T = TypeVar("T")

@@ -19,10 +19,8 @@ from ...protocol.dtypes import BITS, SAFETENSORS_DTYPES, WIDTHS, Kind
 from ...protocol.safetensors import LENGTH_BYTES, HeaderError, Place, decode_header, header_length
 from ...storage.limits import usable_threads
 from ...storage.parallel import for_each
-from .errors import ConnectionLostError, LocalError
-
-FORMAT: Final = "patchswarm delta 1"
-RELATIVE_FORMAT: Final = "patchswarm relative delta 1"
+from ..ipc.errors import ConnectionLostError, LocalError
+from ..ipc.schemas import FORMAT, RELATIVE_FORMAT
 
 MAX_READER_THREADS: Final = 8
 """The most threads that one reader uses. A host has about this many cores per rank."""

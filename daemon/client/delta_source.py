@@ -9,10 +9,11 @@ from functools import partial
 
 import numpy as np
 
+from ..ipc.errors import LoadInFullError
+from ..ipc.schemas import DESCRIPTOR
 from .calls import ApiCall
-from .connection import DESCRIPTOR, DaemonAddress
+from .connection import DaemonAddress
 from .delta import Delta, buffer_for, whole
-from .errors import LoadInFullError
 
 
 class TooDenseError(LoadInFullError):

@@ -11,11 +11,11 @@ from types import TracebackType
 from typing import Final, Self, TypeVar
 
 from ..errors import BadInputError
+from ..ipc.errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownRouteError
+from ..ipc.schemas import LeaseInfo
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress
-from .errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownRouteError
-from .schemas import LeaseInfo
 
 RENEWALS_PER_TTL: Final = 3
 """How many times a lease is renewed per TTL, so that a failed renewal can be retried before it expires."""

@@ -20,9 +20,9 @@ from ...protocol.wire.file_digest import FileHasher
 from ...protocol.wire.layout import check_path
 from ...storage.limits import usable_threads
 from ..errors import BadInputError, reason
+from ..ipc.errors import ConnectionLostError, LocalError, StorageFailedError
+from ..ipc.schemas import FileInfo, FileList, LeaseInfo, VersionInfo
 from .connection import DaemonAddress, read_json, stream_path
-from .errors import ConnectionLostError, LocalError, StorageFailedError
-from .schemas import FileInfo, FileList, LeaseInfo, VersionInfo
 
 Progress = Callable[[int, int], None]
 """Called with the bytes done and the bytes in total."""

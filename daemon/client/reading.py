@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from .errors import LocalError, UnknownVersionError, VersionNotReadyError
+from ..ipc.errors import LocalError, VersionNotReadyError
+from ..ipc.schemas import StreamStatus, TensorList
 from .lease import Hold
-from .schemas import StreamStatus, TensorList
 
 if TYPE_CHECKING:
     from .tensors import Tensors
@@ -28,17 +28,6 @@ def open_tensors(lease: Hold, listing: TensorList) -> Iterator[Tensors]:
         yield tensors
     finally:
         tensors.release()
-
-
-def require_published(stream: str, version: int | None, published: Iterable[int]) -> None:
-    """Raise UnknownVersionError if `version` is above all `published` numbers. Use it to explain a failed look-up."""
-    highest = max(published, default=None)
-    if version is not None and (highest is None or version > highest):
-        known = "nor is any other" if highest is None else f"and the highest is {highest}"
-        raise UnknownVersionError(
-            f"stream {stream} has no version {version}: it is not published as far as this node knows, {known}",
-            remedy="check the number, or wait for it",
-        )
 
 
 def not_arrived(stream: str, version: int | None, wait_s: float, streams: Iterable[StreamStatus]) -> LocalError:

@@ -10,7 +10,7 @@ import numpy as np
 
 from ...storage.limits import usable_threads
 from ..errors import BadInputError
-from .schemas import TensorSums
+from ..ipc.schemas import TensorSums
 
 _PIECE_BYTES: Final = 64 << 20
 """How many bytes of a tensor are downloaded from its device at a time."""

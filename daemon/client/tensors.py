@@ -12,8 +12,8 @@ import numpy as np
 
 from ...protocol.dtypes import NUMPY, TORCH
 from ..errors import Exit
-from .errors import AmbiguousTensorError, StorageFailedError, UnknownTensorError
-from .schemas import TensorInfo, VersionInfo
+from ..ipc.errors import AmbiguousTensorError, StorageFailedError, UnknownTensorError
+from ..ipc.schemas import TensorInfo, VersionInfo
 
 if TYPE_CHECKING:
     import torch

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from ..errors import BadInputError
-from .job import job_name
+from ..ipc.job import job_name
 
 _PLACES: Final = ("/tmp", "/dev/shm")  # noqa: S108 -- see `_is_private`. A container may have a read-only /tmp.
 

@@ -1,7 +1,8 @@
 """Make moved modules and renamed classes importable under their other names.
 
 An alias is a module that forwards attribute reads and writes to the modules that hold the code. If a real module or
-package has the alias's path, it loads as usual and forwards only the names that it lacks.
+package has the alias's path, it loads as usual and forwards only the names that it lacks. `ALIASES` lists single
+modules, and `MOVED` has one rule for all modules that left a package together.
 
 Using an alias gives a DeprecationWarning, unless its path is in `DOCUMENTED`. The mechanism comes first in this file,
 and the tables last.
@@ -11,6 +12,7 @@ Every `import patchswarm.*` runs this file, health probes included, so it import
 
 from __future__ import annotations
 
+import os
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -20,6 +22,7 @@ from types import CodeType, ModuleType
 from typing import Any, Final, NamedTuple
 
 _PREFIX: Final = "patchswarm."
+_ROOT: Final = __file__.rsplit(os.sep, 3)[0]
 _IMPORT_SYSTEM: Final = (__name__, "importlib", "importlib._bootstrap", "importlib._bootstrap_external")
 
 
@@ -28,24 +31,49 @@ class Alias(NamedTuple):
 
     modules: tuple[str, ...]
     renamed: dict[str, str]
+    is_package: bool
 
 
 def _to(*modules: str, **renamed: str) -> Alias:
-    return Alias(modules, renamed)
+    return Alias(modules, renamed, is_package=not modules)
 
 
-def _targets(path: str) -> Iterator[ModuleType]:
-    return (import_module(_PREFIX + each) for each in ALIASES[path.removeprefix(_PREFIX)].modules)
+def _source_of(path: str) -> str | None:
+    """Return the file of the real module or package at `path`, without importing anything."""
+    stem = os.sep.join((_ROOT, *path.split(".")))  # noqa: PTH118 -- pathlib takes milliseconds to import
+    return next(filter(os.path.isfile, (f"{stem}/__init__.py", f"{stem}.py")), None)
+
+
+def alias_of(name: str) -> Alias | None:
+    """Return the alias with this full name, or None if it is not one."""
+    path = prefix = name.removeprefix(_PREFIX)
+    if path in ALIASES:
+        return ALIASES[path]
+    while prefix and prefix not in MOVED:
+        prefix = prefix.rpartition(".")[0]
+    if prefix and not _source_of(path) and (source := _source_of(new := MOVED[prefix] + path.removeprefix(prefix))):
+        return Alias((new,), {}, is_package=source.endswith("/__init__.py"))
+    return None
+
+
+def _definition(name: str) -> Alias:
+    alias = alias_of(name)
+    assert alias is not None
+    return alias
+
+
+def _targets(name: str) -> Iterator[ModuleType]:
+    return (import_module(_PREFIX + each) for each in _definition(name).modules)
 
 
 def _locate(alias: ModuleType, name: str) -> tuple[ModuleType, str] | None:
     """Return the module that holds `name` and the name it has there. Submodules of the alias are not forwarded."""
     path = alias.__name__.removeprefix(_PREFIX)
-    if name.startswith("__") or f"{path}.{name}" in ALIASES:
+    if name.startswith("__") or alias_of(f"{path}.{name}"):
         return None
     if PathFinder.find_spec(f"{alias.__name__}.{name}", vars(alias).get("__path__", [])):
         return None
-    current = ALIASES[path].renamed.get(name, name)
+    current = _definition(path).renamed.get(name, name)
     for module in _targets(path):
         if current in vars(module):
             return module, current
@@ -80,8 +108,8 @@ class _AliasModule(ModuleType):
             return [each for each in dir(self) if not each.startswith("_")]
         if found := _locate(self, name):
             module, current = found
-            # An old path has warned when it was imported. A path that still exists has not.
-            if (current != name or "__file__" in vars(self)) and _is_deprecated(self.__name__):
+            # An old module has warned when it was imported. A package, or a module that still exists, has not.
+            if (current != name or vars(self).keys() & {"__file__", "__path__"}) and _is_deprecated(self.__name__):
                 _warn(f"{self.__name__}.{name}", f"{module.__name__}.{current}")
             return getattr(module, current)
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
@@ -108,7 +136,7 @@ class _AliasModule(ModuleType):
         return vars(self).get("__deleted__", {}).get(name) or _locate(self, name) or (self, name)
 
     def __dir__(self) -> list[str]:
-        renamed = ALIASES[self.__name__.removeprefix(_PREFIX)].renamed
+        renamed = _definition(self.__name__).renamed
         others = (module for module in _targets(self.__name__) if module is not self)
         return sorted({*vars(self), *renamed, *(name for module in others for name in dir(module))})
 
@@ -123,7 +151,7 @@ class _AliasLoader(SourceFileLoader):
         if self.path:
             return super().get_code(fullname)
         # `python -m OLD.PATH` asks for the code, and runs it as `__main__`.
-        target = _PREFIX + ALIASES[fullname.removeprefix(_PREFIX)].modules[0]
+        target = _PREFIX + _definition(fullname).modules[0]
         return compile(f"import runpy; runpy.run_module({target!r}, run_name='__main__')", fullname, "exec")
 
     def exec_module(self, module: ModuleType) -> None:
@@ -131,7 +159,7 @@ class _AliasLoader(SourceFileLoader):
             super().exec_module(module)
             return
         targets = [each.__name__ for each in _targets(self.name)]  # some hooks register themselves on import
-        if targets and _is_deprecated(self.name):
+        if "__path__" not in vars(module) and _is_deprecated(self.name):
             _warn(self.name, " and ".join(targets))
 
 
@@ -141,12 +169,12 @@ class AliasFinder:
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None, _target: ModuleType | None = None, /) -> ModuleSpec | None:
         """Return the spec of an alias, or None for any other module."""
-        alias = ALIASES.get(name.removeprefix(_PREFIX)) if name.startswith(_PREFIX) else None
+        alias = alias_of(name) if name.startswith(_PREFIX) else None
         if alias is None:
             return None
         real = PathFinder.find_spec(name, path)
         if real is None or real.origin is None:
-            return ModuleSpec(name, _AliasLoader(name, ""), is_package=not alias.modules)
+            return ModuleSpec(name, _AliasLoader(name, ""), is_package=alias.is_package)
         real.loader = _AliasLoader(name, real.origin)
         return real
 
@@ -183,6 +211,27 @@ DOCUMENTED: Final = frozenset(
 )
 """The aliases that a release's docs, deployment files or entry points have named. They never warn."""
 
+MOVED: Final = {
+    "daemon.admin": "daemon.node.admin",
+    "daemon.api": "daemon.node.api",
+    "daemon.client": "daemon.ipc",
+    "daemon.fence": "daemon.node.fence",
+    "daemon.gateway.proxy": "daemon.gateway.control",
+    "daemon.history": "daemon.node.history",
+    "daemon.kubernetes": "daemon.node.kubernetes",
+    "daemon.mirror": "daemon.node.mirror",
+    "daemon.net": "daemon.node.net",
+    "daemon.pki": "daemon.node.pki",
+    "daemon.publish": "daemon.node.publish",
+    "daemon.replica": "daemon.node.replica",
+    "daemon.service": "daemon.node.service",
+    "daemon.service.tensors": "daemon.node.tensor_socket",
+    "daemon.sharded": "daemon.node.sharded",
+    "daemon.telemetry": "daemon.node.telemetry",
+    "daemon.tunnel": "daemon.node.tunnel",
+}
+"""Where to find the modules that are no longer below a prefix. The longest prefix applies."""
+
 _PLANS: Final = _to(
     "protocol.scheduler.plans",
     "protocol.scheduler.plan_parts",
@@ -203,91 +252,93 @@ ALIASES: Final = {
     "integrations.trl": _to("daemon.integrations.trl"),
     "integrations.verl": _to("daemon.integrations.verl"),
     # Paths and names of commit b788435.
-    "daemon.ahead": _to("daemon.replica.building.builder", Ahead="EarlyBuild"),
-    "daemon.anchors": _to("daemon.publish.snapshots", Anchors="Snapshots"),
+    "daemon.ahead": _to("daemon.node.replica.building.builder", Ahead="EarlyBuild"),
+    "daemon.anchors": _to("daemon.node.publish.snapshots", Anchors="Snapshots"),
     "daemon.attending": _to("daemon.node.systemd"),
     "daemon.background": _to("daemon.runtime.threads"),
-    "daemon.beacons": _to("daemon.publish.heartbeat", Beacons="Heartbeat"),
-    "daemon.blocks": _to("daemon.replica.block_reader"),
-    "daemon.chores": _to("daemon.replica.upkeep.maintenance", Chores="Maintenance"),
+    "daemon.beacons": _to("daemon.node.publish.heartbeat", Beacons="Heartbeat"),
+    "daemon.blocks": _to("daemon.node.replica.block_reader"),
+    "daemon.chores": _to("daemon.node.replica.upkeep.maintenance", Chores="Maintenance"),
     "daemon.completing": _to("daemon.cli.completers"),
     "daemon.completion": _to("daemon.cli.completion"),
     "daemon.config": _to("daemon.config.schema"),
     "daemon.console": _to("daemon.cli.console"),
-    "daemon.deltas": _to("daemon.service.delta_cache", Deltas="DeltaCache"),
-    "daemon.describing": _to("daemon.service.views"),
-    "daemon.desk": _to("daemon.publish.context", Desk="PublishContext"),
+    "daemon.deltas": _to("daemon.node.deltas.delta_cache", Deltas="DeltaCache"),
+    "daemon.describing": _to("daemon.node.service.views"),
+    "daemon.desk": _to("daemon.node.publish.context", Desk="PublishContext"),
     "daemon.errors": _to("daemon.errors"),
     "daemon.exits": _to("daemon.errors"),
     "daemon.fleet": _to(),
-    "daemon.fleet.authority": _to("daemon.pki.ca"),
-    "daemon.fleet.blocks": _to("daemon.net.block_transfer", BlockDesk="BlockTransferDriver"),
+    "daemon.fleet.authority": _to("daemon.node.pki.ca"),
+    "daemon.fleet.blocks": _to("daemon.node.net.block_transfer", BlockDesk="BlockTransferDriver"),
     "daemon.fleet.congestion": _to(
-        "daemon.net.data.congestion",
+        "daemon.node.net.data.congestion",
         "daemon.compat.tcp_tuning",
         CAREFUL="CUBIC",
         STUBBORN="BBR",
         hold_little="limit_unsent",
     ),
-    "daemon.fleet.contacts": _to("daemon.net.peers", Contacts="Peers"),
-    "daemon.fleet.crowd": _to("daemon.net.listener", Crowd="PendingHandshakes"),
+    "daemon.fleet.contacts": _to("daemon.node.net.peers", Contacts="Peers"),
+    "daemon.fleet.crowd": _to("daemon.node.net.listener", Crowd="PendingHandshakes"),
     "daemon.fleet.doors": _to(
-        "daemon.net.control_connection", Doors="Handshaker", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"
+        "daemon.node.net.control_connection", Doors="Handshaker", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"
     ),
-    "daemon.fleet.enrol": _to("daemon.pki.enrollment"),
-    "daemon.fleet.fleet": _to("daemon.net.driver", Fleet="SwarmDriver"),
-    "daemon.fleet.governing": _to("daemon.pki.revocation", "daemon.pki.rotation"),
-    "daemon.fleet.identity": _to("daemon.pki.identity"),
-    "daemon.fleet.intake": _to("daemon.net.data.receiver", Intake="Receiver"),
-    "daemon.fleet.invites": _to("daemon.pki.invites"),
-    "daemon.fleet.keyfiles": _to("daemon.pki.keyfiles"),
-    "daemon.fleet.lane": _to("daemon.net.data.data_connection", Lane="DataConnection"),
-    "daemon.fleet.lanes": _to("daemon.net.connection_pool", LaneDesk="ConnectionPool", LaneWatch="ConnectionMonitor"),
-    "daemon.fleet.leaving": _to("daemon.net.peers"),
-    "daemon.fleet.ledger": _to("daemon.net.gossip_store", Ledger="GossipStore"),
-    "daemon.fleet.listener": _to("daemon.net.listener"),
-    "daemon.fleet.meter": _to("daemon.net.data.stats"),
+    "daemon.fleet.enrol": _to("daemon.node.pki.enrollment"),
+    "daemon.fleet.fleet": _to("daemon.node.net.driver", Fleet="SwarmDriver"),
+    "daemon.fleet.governing": _to("daemon.node.pki.revocation", "daemon.node.pki.rotation"),
+    "daemon.fleet.identity": _to("daemon.node.pki.identity"),
+    "daemon.fleet.intake": _to("daemon.node.net.data.receiver", Intake="Receiver"),
+    "daemon.fleet.invites": _to("daemon.node.pki.invites"),
+    "daemon.fleet.keyfiles": _to("daemon.node.pki.keyfiles"),
+    "daemon.fleet.lane": _to("daemon.node.net.data.data_connection", Lane="DataConnection"),
+    "daemon.fleet.lanes": _to(
+        "daemon.node.net.connection_pool", LaneDesk="ConnectionPool", LaneWatch="ConnectionMonitor"
+    ),
+    "daemon.fleet.leaving": _to("daemon.node.net.peers"),
+    "daemon.fleet.ledger": _to("daemon.node.net.gossip_store", Ledger="GossipStore"),
+    "daemon.fleet.listener": _to("daemon.node.net.listener"),
+    "daemon.fleet.meter": _to("daemon.node.net.data.stats"),
     "daemon.fleet.nudging": _to("daemon.compat.tcp_tuning"),
-    "daemon.fleet.offline": _to("daemon.pki.offline_ca"),
-    "daemon.fleet.pacing": _to("daemon.net.data.rate_limit", Pacer="RateLimiter"),
-    "daemon.fleet.peer": _to("daemon.net.peer"),
-    "daemon.fleet.precedence": _to("daemon.net.data.priority", Precedence="TrafficPriority"),
-    "daemon.fleet.reach": _to("daemon.net.dial_policy", Reach="DialPolicy"),
-    "daemon.fleet.record": _to("daemon.net.node_record"),
+    "daemon.fleet.offline": _to("daemon.node.pki.offline_ca"),
+    "daemon.fleet.pacing": _to("daemon.node.net.data.rate_limit", Pacer="RateLimiter"),
+    "daemon.fleet.peer": _to("daemon.node.net.peer"),
+    "daemon.fleet.precedence": _to("daemon.node.net.data.priority", Precedence="TrafficPriority"),
+    "daemon.fleet.reach": _to("daemon.node.net.dial_policy", Reach="DialPolicy"),
+    "daemon.fleet.record": _to("daemon.node.net.node_record"),
     "daemon.fleet.restraint": _to("daemon.compat.tcp_tuning"),
     "daemon.fleet.scouting": _to("daemon.compat.tcp_tuning"),
-    "daemon.fleet.secured": _to("daemon.pki.tls"),
+    "daemon.fleet.secured": _to("daemon.node.pki.tls"),
     "daemon.fleet.sending": _to(
-        "daemon.net.data.uploader",
+        "daemon.node.net.data.uploader",
         Sending="PeerUploader",
         LANE_WAIT_S="TLS_FALLBACK_S",
         UNSURE_BYTES="UNCONFIRMED_BYTES",
     ),
-    "daemon.fleet.shun": _to("daemon.net.bans", Shunned="BanList"),
-    "daemon.fleet.standing": _to("daemon.pki.renewal", Standing="CertificateRenewal"),
-    "daemon.fleet.tally": _to("daemon.net.data.stats", Tally="TransferStats"),
-    "daemon.fleet.tls": _to("daemon.pki.tls"),
-    "daemon.fleet.traffic": _to("daemon.net.data.chunk_io", Traffic="ChunkIo"),
-    "daemon.fleet.view": _to("daemon.net.view"),
+    "daemon.fleet.shun": _to("daemon.node.net.bans", Shunned="BanList"),
+    "daemon.fleet.standing": _to("daemon.node.pki.renewal", Standing="CertificateRenewal"),
+    "daemon.fleet.tally": _to("daemon.node.net.data.stats", Tally="TransferStats"),
+    "daemon.fleet.tls": _to("daemon.node.pki.tls"),
+    "daemon.fleet.traffic": _to("daemon.node.net.data.chunk_io", Traffic="ChunkIo"),
+    "daemon.fleet.view": _to("daemon.node.net.view"),
     "daemon.fleet.warming": _to("daemon.compat.tcp_tuning"),
-    "daemon.fleet.widening": _to("daemon.net.data.pool_size", Widening="PoolSizer"),
+    "daemon.fleet.widening": _to("daemon.node.net.data.pool_size", Widening="PoolSizer"),
     "daemon.governing": _to("daemon.cli.cluster.keys"),
     "daemon.inspecting": _to("daemon.cli.weights.inspect"),
-    "daemon.joining": _to("daemon.replica.bootstrap", Joining="Bootstrap"),
-    "daemon.judging": _to("daemon.replica.building.fault_check", Judging="FaultCheck"),
-    "daemon.lists": _to("daemon.replica.building.patch_reader", Lists="MetadataReader"),
-    "daemon.lives": _to("daemon.telemetry.timeline", Lives="Timelines", Moment="TimelineEvent"),
+    "daemon.joining": _to("daemon.node.replica.bootstrap", Joining="Bootstrap"),
+    "daemon.judging": _to("daemon.node.replica.building.fault_check", Judging="FaultCheck"),
+    "daemon.lists": _to("daemon.node.replica.building.patch_reader", Lists="MetadataReader"),
+    "daemon.lives": _to("daemon.node.telemetry.timeline", Lives="Timelines", Moment="TimelineEvent"),
     "daemon.local.aio_client": _to("daemon.client.aio_client"),
     "daemon.local.aio_connection": _to("daemon.client.aio_client"),
     "daemon.local.aio_lease": _to("daemon.client.aio_client"),
-    "daemon.local.api": _to("daemon.api.server"),
+    "daemon.local.api": _to("daemon.node.api.server"),
     "daemon.local.applying": _to("daemon.client.applying"),
     "daemon.local.asks": _to("daemon.client.calls", Ask="ApiCall", Waiting="WaitCall", Publishing="PublishCall"),
-    "daemon.local.conditions": _to("daemon.api.ranges"),
-    "daemon.local.contents": _to("daemon.api.routes.files", ContentEndpoints="FileEndpoints"),
+    "daemon.local.conditions": _to("daemon.node.api.ranges"),
+    "daemon.local.contents": _to("daemon.node.api.routes.files", ContentEndpoints="FileEndpoints"),
     "daemon.local.delta_file": _to("daemon.client.delta"),
-    "daemon.local.deltas": _to("daemon.api.routes.deltas"),
-    "daemon.local.endpoint": _to("daemon.api.router"),
+    "daemon.local.deltas": _to("daemon.node.api.routes.deltas"),
+    "daemon.local.endpoint": _to("daemon.node.api.router"),
     "daemon.local.gateway": _to(),
     "daemon.local.gateway.choice": _to("daemon.gateway.version_policy"),
     "daemon.local.gateway.command": _to("daemon.cli.serving.gateway"),
@@ -314,28 +365,28 @@ ALIASES: Final = {
     "daemon.local.gateway.states": _to("daemon.gateway.core.transitions", "daemon.compat.gateway"),
     "daemon.local.gateway.status": _to("daemon.gateway.status"),
     "daemon.local.governing": _to(
-        "daemon.api.routes.admin", Governing="AdminBackend", GoverningEndpoints="AdminEndpoints"
+        "daemon.node.api.routes.admin", Governing="AdminBackend", GoverningEndpoints="AdminEndpoints"
     ),
-    "daemon.local.health": _to("daemon.api.routes.health"),
-    "daemon.local.listening": _to("daemon.api.server"),
-    "daemon.local.model": _to("daemon.client.schemas", "daemon.errors.problem"),
+    "daemon.local.health": _to("daemon.node.api.routes.health"),
+    "daemon.local.listening": _to("daemon.node.api.server"),
+    "daemon.local.model": _to("daemon.ipc.schemas", "daemon.errors.problem"),
     "daemon.local.observing": _to(
-        "daemon.api.routes.events", ObservingEndpoints="EventEndpoints", Observed="EventBackend"
+        "daemon.node.api.routes.events", ObservingEndpoints="EventEndpoints", Observed="EventBackend"
     ),
-    "daemon.local.openapi": _to("daemon.api.openapi"),
-    "daemon.local.page": _to("daemon.api.status_page"),
-    "daemon.local.problems": _to("daemon.api.problems"),
-    "daemon.local.publishing": _to("daemon.api.routes.publish"),
-    "daemon.local.ranged": _to("daemon.api.ranges"),
-    "daemon.local.rights": _to("daemon.api.auth"),
-    "daemon.local.sendfile": _to("daemon.api.sendfile"),
-    "daemon.local.service": _to("daemon.api.backend"),
+    "daemon.local.openapi": _to("daemon.node.api.openapi"),
+    "daemon.local.page": _to("daemon.node.api.status_page"),
+    "daemon.local.problems": _to("daemon.node.api.problems"),
+    "daemon.local.publishing": _to("daemon.node.api.routes.publish"),
+    "daemon.local.ranged": _to("daemon.node.api.ranges"),
+    "daemon.local.rights": _to("daemon.node.api.auth"),
+    "daemon.local.sendfile": _to("daemon.node.api.sendfile"),
+    "daemon.local.service": _to("daemon.node.api.backend"),
     "daemon.local.shards": _to("daemon.client.applying"),
     "daemon.local.slime.command": _to("daemon.cli.weights.write_deltas"),
     "daemon.local.slime.following": _to("daemon.trainer.slime.exporter", Follower="Exporter"),
     "daemon.local.slime.source": _to("daemon.trainer.slime.reader"),
     "daemon.local.slime.target": _to("daemon.trainer.slime.writer"),
-    "daemon.local.streams": _to("daemon.api.routes.streams"),
+    "daemon.local.streams": _to("daemon.node.api.routes.streams"),
     "daemon.local.trainer.command": _to("daemon.cli.weights.watch"),
     "daemon.local.trainer.finding": _to(
         "daemon.trainer.watch.checkpoint_folders", Sight="FolderState", Patience="SettleTimer"
@@ -346,42 +397,47 @@ ALIASES: Final = {
     "daemon.local.trainer.selecting": _to("daemon.trainer.file_filter", "daemon.compat.trainer"),
     "daemon.local.trainer.watching": _to("daemon.trainer.watch.watcher"),
     "daemon.local.trainer.writing": _to("daemon.trainer.tensors.shard_writer"),
-    "daemon.local_base": _to("daemon.replica.building.local_base"),
+    "daemon.local_base": _to("daemon.node.replica.building.local_base"),
     "daemon.locking": _to("daemon.runtime.file_lock"),
     "daemon.logs": _to("daemon.telemetry.logs"),
-    "daemon.making": _to("daemon.publish.version_encoder", "daemon.publish.chunk_sizing", Making="VersionEncoder"),
+    "daemon.making": _to(
+        "daemon.node.publish.version_encoder", "daemon.node.publish.chunk_sizing", Making="VersionEncoder"
+    ),
     "daemon.manager": _to("daemon.node.systemd"),
     "daemon.membership": _to("daemon.cli.cluster.setup"),
     "daemon.memory": _to("daemon.runtime.allocator"),
-    "daemon.metrics": _to("daemon.telemetry.metrics"),
-    "daemon.mirroring": _to("daemon.mirror.service", Mirroring="MirrorService"),
+    "daemon.metrics": _to("daemon.node.telemetry.metrics"),
+    "daemon.mirroring": _to("daemon.node.mirror.service", Mirroring="MirrorService"),
     "daemon.options": _to("daemon.cli.options"),
-    "daemon.pages": _to("daemon.publish.index_pages", Pages="IndexPages"),
-    "daemon.patches": _to("daemon.service.patch_info", Patches="PatchInspector"),
+    "daemon.pages": _to("daemon.node.publish.index_pages", Pages="IndexPages"),
+    "daemon.patches": _to("daemon.node.service.patch_info", Patches="PatchInspector"),
     "daemon.plotting": _to("daemon.cli.weights.plots"),
-    "daemon.publisher": _to("daemon.publish.publisher"),
-    "daemon.readers": _to("daemon.replica.readers"),
+    "daemon.publisher": _to("daemon.node.publish.publisher"),
+    "daemon.readers": _to("daemon.node.replica.readers"),
     "daemon.rebuilding": _to(
-        "daemon.replica.building.builder",
+        "daemon.node.replica.building.builder",
         "daemon.compat.slots",
         Rebuilder="VersionBuilder",
         APPLIED_LEGS="MAX_STANDBY_PATCHES",
     ),
     "daemon.reloading": _to("daemon.config.reload"),
-    "daemon.replica": _to("daemon.replica.replica"),
-    "daemon.retention": _to("daemon.replica.upkeep.retention"),
-    "daemon.room": _to("daemon.replica.upkeep.reservations", Room="Reservations"),
+    "daemon.node.replica": _to("daemon.node.replica.replica"),
+    "daemon.retention": _to("daemon.node.replica.upkeep.retention"),
+    "daemon.room": _to("daemon.node.replica.upkeep.reservations", Room="Reservations"),
     "daemon.run": _to("daemon.node.main"),
     "daemon.screen": _to("daemon.cli.monitoring.status_screen"),
-    "daemon.service": _to("daemon.service.node_service"),
+    "daemon.node.service": _to("daemon.node.service.node_service"),
     "daemon.tables": _to("daemon.config.toml"),
     "daemon.threads": _to("daemon.runtime.threads"),
-    "daemon.transition": _to("daemon.replica.building.patch_reader"),
+    "daemon.transition": _to("daemon.node.replica.building.patch_reader"),
     "daemon.units": _to("daemon.config.units"),
     "daemon.upkeep": _to(
-        "daemon.replica.upkeep.scrubber", Upkeep="Scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
+        "daemon.node.replica.upkeep.scrubber",
+        Upkeep="Scrubber",
+        LISTS_WAIT_S="DIGESTS_WAIT_S",
+        MEND_BLOCKS="REPAIR_BLOCKS",
     ),
-    "daemon.watch": _to("daemon.telemetry.alerts", Watch="Alerts"),
+    "daemon.watch": _to("daemon.node.telemetry.alerts", Watch="Alerts"),
     "daemon.weights": _to(
         "daemon.cli.weights.publish",
         "daemon.cli.weights.pull",
@@ -389,7 +445,7 @@ ALIASES: Final = {
         "daemon.cli.weights.verify",
         "daemon.cli.connect",
     ),
-    "daemon.witness": _to("daemon.telemetry.recorder", Witness="TimelineRecorder"),
+    "daemon.witness": _to("daemon.node.telemetry.recorder", Witness="TimelineRecorder"),
     "protocol.advance": _to("protocol.scheduler.prefetch", Advance="Prefetcher"),
     "protocol.alarms": _to("protocol.gossip.equivocation"),
     "protocol.allowance": _to("protocol.swarm.message_limit", Allowance="MessageLimit"),
@@ -482,7 +538,7 @@ ALIASES: Final = {
     # Paths of commit 907d539.
     "daemon.local": _to(),
     "daemon.local.calls": _to("daemon.client.calls"),
-    "daemon.local.client": _to("daemon.client.client", "daemon.client.errors"),
+    "daemon.local.client": _to("daemon.client.client", "daemon.ipc.errors"),
     "daemon.local.connection": _to("daemon.client.connection", "daemon.client.daemon_address", "daemon.compat.client"),
     "daemon.local.delta": _to("daemon.client.delta"),
     "daemon.local.engines": _to(),
@@ -506,7 +562,7 @@ ALIASES: Final = {
     "daemon.local.engines.vllm_worker": _to("daemon.engines.vllm.worker"),
     "daemon.local.engines.weight_map": _to("daemon.engines.placement.parameter_patcher"),
     "daemon.local.engines.worker": _to("daemon.engines.worker"),
-    "daemon.local.errors": _to("daemon.client.errors"),
+    "daemon.local.errors": _to("daemon.ipc.errors"),
     "daemon.local.fleet": _to("daemon.client.fleet"),
     "daemon.local.hooks": _to(),
     "daemon.local.hooks.miles": _to("daemon.integrations.miles"),
@@ -519,7 +575,7 @@ ALIASES: Final = {
     "daemon.local.lease": _to("daemon.client.lease"),
     "daemon.local.probe": _to("daemon.client.probe"),
     "daemon.local.pull": _to("daemon.client.pull"),
-    "daemon.local.schemas": _to("daemon.client.schemas", "daemon.errors.problem"),
+    "daemon.local.schemas": _to("daemon.ipc.schemas", "daemon.errors.problem"),
     "daemon.local.sharded": _to(),
     "daemon.local.sharded.assignment": _to("daemon.trainer.sharded.assignment", "daemon.compat.sharded"),
     "daemon.local.sharded.errors": _to("daemon.trainer.errors"),
@@ -563,15 +619,15 @@ ALIASES: Final = {
     "daemon.local.transport.channel": _to("daemon.trainer.transport.channel"),
     "daemon.local.transport.checkpoint": _to("daemon.trainer.transport.checkpoint"),
     "daemon.local.transport.direct": _to("daemon.trainer.transport.direct"),
-    "daemon.local.transport.messages": _to("daemon.trainer.transport.messages"),
+    "daemon.local.transport.messages": _to("daemon.ipc.messages"),
     "daemon.local.transport.ranges": _to("daemon.trainer.transport.ranges"),
-    "daemon.mirror.parts": _to("daemon.compat.mirror"),
+    "daemon.node.mirror.parts": _to("daemon.compat.mirror"),
     "daemon.mirror.url": _to("daemon.config.mirror_url"),
-    "daemon.net.known_peers": _to("daemon.pki.known_peers"),
-    "daemon.net.tls": _to("daemon.pki.tls"),
-    "daemon.pki.offline_record": _to("daemon.net.offline_record"),
+    "daemon.net.known_peers": _to("daemon.node.pki.known_peers"),
+    "daemon.net.tls": _to("daemon.node.pki.tls"),
+    "daemon.pki.offline_record": _to("daemon.node.net.offline_record"),
     "storage.catalog.recovery": _to("storage.recovery"),
-    "daemon.backup": _to("daemon.admin.backup"),
+    "daemon.backup": _to("daemon.node.admin.backup"),
     "daemon.cli.backup": _to("daemon.cli.cluster.backup"),
     "daemon.cli.fleet": _to("daemon.cli.monitoring.fleet"),
     "daemon.cli.gateway": _to("daemon.cli.serving.gateway"),
@@ -590,7 +646,7 @@ ALIASES: Final = {
     "daemon.cli.verify": _to("daemon.cli.weights.verify"),
     "daemon.cli.watch": _to("daemon.cli.weights.watch"),
     "daemon.cli.write_deltas": _to("daemon.cli.weights.write_deltas"),
-    "daemon.decommission": _to("daemon.admin.decommission"),
+    "daemon.decommission": _to("daemon.node.admin.decommission"),
     "daemon.gateway.follower": _to("daemon.gateway.update.follower"),
     "daemon.gateway.group_lease": _to("daemon.gateway.update.group_lease"),
     "daemon.gateway.loader": _to("daemon.gateway.update.loader", Plan="LoadPlan"),
@@ -600,7 +656,7 @@ ALIASES: Final = {
     "daemon.gateway.response_stamp": _to("daemon.compat.gateway"),
     "daemon.gateway.server": _to("daemon.gateway.proxy.request_body"),
     "daemon.gateway.state_machine": _to("daemon.gateway.core.transitions", "daemon.compat.gateway"),
-    "daemon.gateway.update_calls": _to("daemon.gateway.proxy.update_calls"),
+    "daemon.gateway.update_calls": _to("daemon.gateway.control.update_calls"),
     "daemon.gateway.updater": _to(
         "daemon.gateway.update.updater",
         "daemon.gateway.core.state",
@@ -611,17 +667,17 @@ ALIASES: Final = {
     "daemon.group_access": _to("daemon.node.group_access"),
     "daemon.home": _to("daemon.config.home"),
     "daemon.main": _to("daemon.node.main"),
-    "daemon.maintenance": _to("daemon.replica.upkeep.maintenance"),
-    "daemon.net.chunk_io": _to("daemon.net.data.chunk_io"),
-    "daemon.net.data_connection": _to("daemon.net.data.data_connection"),
-    "daemon.net.pool_size": _to("daemon.net.data.pool_size"),
-    "daemon.net.priority": _to("daemon.net.data.priority"),
-    "daemon.net.rate_limit": _to("daemon.net.data.rate_limit"),
-    "daemon.net.receiver": _to("daemon.net.data.receiver"),
+    "daemon.maintenance": _to("daemon.node.replica.upkeep.maintenance"),
+    "daemon.net.chunk_io": _to("daemon.node.net.data.chunk_io"),
+    "daemon.net.data_connection": _to("daemon.node.net.data.data_connection"),
+    "daemon.net.pool_size": _to("daemon.node.net.data.pool_size"),
+    "daemon.net.priority": _to("daemon.node.net.data.priority"),
+    "daemon.net.rate_limit": _to("daemon.node.net.data.rate_limit"),
+    "daemon.net.receiver": _to("daemon.node.net.data.receiver"),
     "daemon.net.retired": _to(
         "daemon.compat.tcp_tuning", RetiredUplinkMembers="UplinkMembers", RetiredConnectionMembers="ConnectionMembers"
     ),
-    "daemon.net.stats": _to("daemon.net.data.stats"),
+    "daemon.net.stats": _to("daemon.node.net.data.stats"),
     "daemon.node": _to("daemon.node.node"),
     "daemon.systemd": _to("daemon.node.systemd"),
     "protocol.codec.bands": _to("protocol.codec.encode.bands", "daemon.compat.codec_kernels"),
@@ -660,11 +716,11 @@ ALIASES: Final = {
     "protocol.codec.targets": _to("protocol.codec.kernels.targets"),
     "protocol.codec.tiles": _to("protocol.codec.format.tiles", "daemon.compat.codec_kernels"),
     "protocol.codec.ulp": _to("protocol.codec.format.ulp"),
-    "daemon.replica.fault_check": _to("daemon.replica.building.fault_check"),
-    "daemon.replica.local_base": _to("daemon.replica.building.local_base"),
-    "daemon.replica.patch_reader": _to("daemon.replica.building.patch_reader"),
-    "daemon.replica.reservations": _to("daemon.replica.upkeep.reservations"),
-    "daemon.replica.retention": _to("daemon.replica.upkeep.retention"),
+    "daemon.replica.fault_check": _to("daemon.node.replica.building.fault_check"),
+    "daemon.replica.local_base": _to("daemon.node.replica.building.local_base"),
+    "daemon.replica.patch_reader": _to("daemon.node.replica.building.patch_reader"),
+    "daemon.replica.reservations": _to("daemon.node.replica.upkeep.reservations"),
+    "daemon.replica.retention": _to("daemon.node.replica.upkeep.retention"),
     "storage.slots.directories": _to("storage.slots.disk.directories"),
     "storage.slots.integrity": _to("storage.slots.disk.integrity"),
     "storage.slots.relayout": _to("storage.slots.disk.relayout", Plan="RelayoutPlan"),
@@ -672,41 +728,41 @@ ALIASES: Final = {
     "storage.slots.state": _to("storage.slots.disk.state"),
     "storage.slots.undo": _to("storage.slots.disk.undo"),
     # Modules with names that changed or moved after commit 907d539.
-    "daemon.net.congestion": _to("daemon.net.data.congestion", hold_little="limit_unsent"),
+    "daemon.net.congestion": _to("daemon.node.net.data.congestion", hold_little="limit_unsent"),
     "daemon.net.handshake": _to(
-        "daemon.net.control_connection", "daemon.net.dial_policy", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"
+        "daemon.node.net.control_connection", "daemon.node.net.dial_policy", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"
     ),
-    "daemon.net.node_record": _to("daemon.net.node_record", OUTDO_S="SUPERSEDE_S"),
-    "daemon.net.peer": _to("daemon.net.peer", LANE_RETRY_S="REOFFER_S", SECOND_LANE_S="SECOND_CONNECTION_S"),
+    "daemon.node.net.node_record": _to("daemon.node.net.node_record", OUTDO_S="SUPERSEDE_S"),
+    "daemon.node.net.peer": _to("daemon.node.net.peer", LANE_RETRY_S="REOFFER_S", SECOND_LANE_S="SECOND_CONNECTION_S"),
     "daemon.net.uploader": _to(
-        "daemon.net.data.uploader", LANE_WAIT_S="TLS_FALLBACK_S", UNSURE_BYTES="UNCONFIRMED_BYTES"
+        "daemon.node.net.data.uploader", LANE_WAIT_S="TLS_FALLBACK_S", UNSURE_BYTES="UNCONFIRMED_BYTES"
     ),
-    "daemon.publish.snapshots": _to("daemon.publish.snapshots", "daemon.publish.bases"),
-    "daemon.replica.bootstrap": _to(
-        "daemon.replica.bootstrap",
-        "daemon.replica.block_copier",
+    "daemon.node.publish.snapshots": _to("daemon.node.publish.snapshots", "daemon.node.publish.bases"),
+    "daemon.node.replica.bootstrap": _to(
+        "daemon.node.replica.bootstrap",
+        "daemon.node.replica.block_copier",
         "daemon.compat.joins",
         PATIENCE_LOOKS="PATIENCE_POLLS",
         STRANDED_LOOKS="STRANDED_POLLS",
     ),
     "daemon.replica.builder": _to(
-        "daemon.replica.building.builder", "daemon.compat.slots", APPLIED_LEGS="MAX_STANDBY_PATCHES"
+        "daemon.node.replica.building.builder", "daemon.compat.slots", APPLIED_LEGS="MAX_STANDBY_PATCHES"
     ),
-    "daemon.replica.replica": _to(
-        "daemon.replica.replica",
-        "daemon.replica.failures",
-        "daemon.replica.schedule",
-        "daemon.replica.monitor",
-        "daemon.replica.read_gate",
+    "daemon.node.replica.replica": _to(
+        "daemon.node.replica.replica",
+        "daemon.node.replica.failures",
+        "daemon.node.replica.schedule",
+        "daemon.node.replica.monitor",
+        "daemon.node.replica.read_gate",
         "daemon.compat.slots",
     ),
     "daemon.route.main": _to("daemon.route.main", "daemon.compat.route"),
-    "daemon.service.delta_cache": _to("daemon.service.delta_cache", "daemon.compat.slots"),
+    "daemon.node.deltas.delta_cache": _to("daemon.node.deltas.delta_cache", "daemon.compat.slots"),
     "storage.slots.journal": _to("storage.slots.disk.journal", "daemon.compat.slots"),
     "storage.slots.repair": _to("storage.slots.repair", "storage.slots.table", RepairableSlots="SlotTable"),
     "storage.slots.table": _to("storage.slots.table", "storage.slots.leasing"),
     "daemon.replica.scrubber": _to(
-        "daemon.replica.upkeep.scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
+        "daemon.node.replica.upkeep.scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
     ),
     "protocol.codec.chunk": _to("protocol.codec.chunk", "daemon.compat.codec_decoding"),
     "storage.patch.logged_delta": _to("storage.patch.logged_delta", "daemon.compat.patches"),
@@ -744,5 +800,17 @@ ALIASES: Final = {
     ),
     "storage.scrub": _to("storage.scrub", "daemon.compat.storage_upkeep"),
     "storage.verify": _to("storage.verify", "daemon.compat.storage_upkeep"),
+    # Modules of 0.5.0 that moved alone, or gave some of their names to another.
+    "daemon.client.fleet": _to("daemon.client.fleet", "daemon.ipc.fleet"),
+    "daemon.client.keepalive": _to("daemon.runtime.keepalive"),
+    "daemon.gateway.hold_call": _to("daemon.gateway.control.hold_call"),
+    "daemon.gateway.proxy.guard": _to("daemon.gateway.guard"),
+    "daemon.node.api.routes.admin": _to("daemon.node.api.routes.admin", "daemon.client.admin"),
+    "daemon.node.service.views": _to("daemon.node.service.views", "daemon.node.publish.result"),
+    "daemon.service.delta_cache": _to("daemon.node.deltas.delta_cache"),
+    "daemon.service.delta_sources": _to("daemon.node.deltas.delta_sources"),
+    "daemon.service.excerpts": _to("daemon.node.deltas.excerpts"),
+    "daemon.trainer.transport.messages": _to("daemon.ipc.messages"),
+    "daemon.tunnel.answers": _to("daemon.ipc.router_answers"),
 }
 """Aliases by their path below `patchswarm`."""

@@ -7,7 +7,7 @@ from http import HTTPStatus
 from types import FunctionType, MethodType
 from typing import Any, NoReturn
 
-from ..client.errors import UnknownRouteError
+from ..ipc.errors import UnknownRouteError
 
 
 class _Completed:

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-from ..client.schemas import VersionInfo
 from ..gateway.admission import AdmissionGate
 from ..gateway.core import events
 from ..gateway.core.state import Fault
@@ -18,6 +17,7 @@ from ..gateway.response_stamp import _split
 from ..gateway.update.follower import Follower
 from ..gateway.update.updater import Updater
 from ..gateway.version_policy import Applied
+from ..ipc.schemas import VersionInfo
 
 VERSIONED_ROUTES: Final = frozenset(GENERATION.split())
 """The generation routes that all engines share."""

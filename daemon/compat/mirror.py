@@ -8,9 +8,9 @@ from typing import Final
 from ...protocol.ids import short
 from ...protocol.wire.manifest import MirrorRecord, Transition
 from ...protocol.wire.mirror_index import chunk_path
-from ..mirror.bucket import Bucket
-from ..mirror.parts import part_chunks, sharded_patches
-from ..net.driver import SwarmDriver
+from ..node.mirror.bucket import Bucket
+from ..node.mirror.parts import part_chunks, sharded_patches
+from ..node.net.driver import SwarmDriver
 
 STALLED_S: Final = 30.0
 

@@ -329,10 +329,10 @@ def install() -> None:
 
 
 RENAMED: Final[dict[str, dict[str, _Old]]] = {
-    "daemon.api.routes.streams": {
+    "daemon.node.api.routes.streams": {
         "StreamEndpoints": _Old(adapters="service=service"),
     },
-    "daemon.replica.upkeep.maintenance": {
+    "daemon.node.replica.upkeep.maintenance": {
         "Maintenance": _Old(arguments="fleet=driver"),
     },
     "daemon.engines.placement.parameter_patcher": {
@@ -353,7 +353,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.gateway.proxy.proxy": {
         "Proxy": _Old(adapters="engine=driver"),
     },
-    "daemon.gateway.proxy.update_calls": {
+    "daemon.gateway.control.update_calls": {
         "UpdateCalls": _Old(arguments="timeout_s=limits", adapters="limits=limits"),
     },
     "daemon.gateway.update.follower": {
@@ -374,34 +374,34 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             adapters="engine=driver loader=loader",
         ),
     },
-    "daemon.mirror.parts": {
+    "daemon.node.mirror.parts": {
         "PartUploader": _Old(arguments="fleet=driver"),
     },
-    "daemon.mirror.reader": {
+    "daemon.node.mirror.reader": {
         "Reader": _Old(arguments="fleet=driver"),
     },
-    "daemon.mirror.service": {
+    "daemon.node.mirror.service": {
         "MirrorService": _Old(arguments="desk=context"),
     },
-    "daemon.mirror.writer": {
+    "daemon.node.mirror.writer": {
         "Writer": _Old(arguments="desk=context"),
     },
-    "daemon.net.bans": {
+    "daemon.node.net.bans": {
         "BanList": _Old(members="offended=add_violation is_shunned=is_banned"),
     },
-    "daemon.net.block_transfer": {
+    "daemon.node.net.block_transfer": {
         "BlockTransferDriver": _Old(
             members="gone=peer_lost",
             arguments="traffic=chunk_io precedence=priority carry_out=run_effects",
         ),
     },
-    "daemon.net.data.chunk_io": {
+    "daemon.node.net.data.chunk_io": {
         "ChunkIo": _Old(
             members="is_holding_back=is_paused may_leave=throttle_upload came=count_received",
             arguments="lanes=connections",
         ),
     },
-    "daemon.net.data.congestion": {
+    "daemon.node.net.data.congestion": {
         "Uplink": _Old(
             members="bear_loss=mark_lossy recant=retract_witness",
             extras="daemon.compat.tcp_tuning.UplinkMembers is_crowded is_quiet met_queue",
@@ -413,41 +413,41 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "storage.slots.change_log": {
         "ChangeLog": _Old(extras="daemon.compat.codec_decoding.ChangeLogMembers record"),
     },
-    "daemon.net.connection_pool": {
+    "daemon.node.net.connection_pool": {
         "ConnectionMonitor": _Old(arguments="lanes=connections precedence=priority"),
     },
-    "daemon.net.data.data_connection": {
+    "daemon.node.net.data.data_connection": {
         "DataConnection": _Old(
             members="came_bytes=received_bytes greet=send_preamble",
             extras="daemon.compat.tcp_tuning.ConnectionMembers lossy_reading pad",
         ),
     },
-    "daemon.net.driver": {
+    "daemon.node.net.driver": {
         "SwarmDriver": _Old(
             members="contacts=peers standing=renewal doors=handshaker want_lists=want_metadata",
             arguments="lists_first=metadata_first",
         ),
     },
-    "daemon.net.control_connection": {
+    "daemon.node.net.control_connection": {
         "Handshaker": _Old(
             members="reach=dial_policy shunned=bans",
             arguments="reach=dial_policy meet=run_peer",
         ),
     },
-    "daemon.net.listener": {
+    "daemon.node.net.listener": {
         "Listener": _Old(arguments="lane=data"),
     },
-    "daemon.net.node_record": {
+    "daemon.node.net.node_record": {
         "OwnRecord": _Old(members="outdo=supersede"),
     },
-    "daemon.net.peer": {
+    "daemon.node.net.peer": {
         "Peer": _Old(
             members="came_bytes=received_bytes sending=uploader broke_rule=violated_protocol lane_up=add_connection "
             "lane_down=remove_connection add_second_lane=add_second_connection",
             arguments="lane=connection",
         ),
     },
-    "daemon.net.peers": {
+    "daemon.node.net.peers": {
         "Peers": _Old(
             members="peers=by_number tally=stats traffic=chunk_io intake=receiver lane_watch=monitor lane_desk=pool "
             "meet=run_peer lanes=data_connections carry_out=run_effect",
@@ -455,26 +455,26 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             extras="daemon.compat.tcp_tuning.PeersMembers warming",
         ),
     },
-    "daemon.net.data.pool_size": {
+    "daemon.node.net.data.pool_size": {
         "PoolSizer": _Old(members="more=connections_to_add", arguments="lanes=connections"),
     },
-    "daemon.net.data.priority": {
+    "daemon.node.net.data.priority": {
         "TrafficPriority": _Old(members="look=update", arguments="lanes=connections"),
     },
-    "daemon.net.data.receiver": {
+    "daemon.node.net.data.receiver": {
         "Receiver": _Old(
             members="came=receive",
             arguments="traffic=chunk_io tally=stats carry_out=run_effects link=number lane=connection",
         ),
     },
-    "daemon.net.data.uploader": {
+    "daemon.node.net.data.uploader": {
         "PeerUploader": _Old(
             members="turn_away=reject_all lane_down=connection_closed run_lane=run_connection "
             "run_without_lanes=run_tls_fallback something_to_do=wait_for_work",
             arguments="lane=connection",
         ),
     },
-    "daemon.net.view": {
+    "daemon.node.net.view": {
         "View": _Old(
             members="listed=with_metadata lists_pending=metadata_pending way_in_bytes=chain_bytes_left",
         ),
@@ -482,35 +482,35 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.node.node": {
         "Node": _Old(members="fleet=driver"),
     },
-    "daemon.publish.context": {
+    "daemon.node.publish.context": {
         "PublishContext": _Old(members="fleet=driver", arguments="fleet=driver"),
     },
-    "daemon.publish.heartbeat": {
+    "daemon.node.publish.heartbeat": {
         "Heartbeat": _Old(arguments="fleet=driver"),
     },
-    "daemon.publish.index_pages": {
+    "daemon.node.publish.index_pages": {
         "IndexPages": _Old(arguments="fleet=driver"),
     },
-    "daemon.publish.publisher": {
+    "daemon.node.publish.publisher": {
         "Publisher": _Old(arguments="desk=context"),
     },
-    "daemon.publish.snapshots": {
+    "daemon.node.publish.snapshots": {
         "Snapshots": _Old(arguments="desk=context"),
     },
-    "daemon.publish.version_encoder": {
+    "daemon.node.publish.version_encoder": {
         "VersionEncoder": _Old(arguments="desk=context"),
     },
-    "daemon.replica.bootstrap": {
+    "daemon.node.replica.bootstrap": {
         "Bootstrap": _Old(arguments="fleet=driver"),
     },
-    "daemon.replica.building.builder": {
+    "daemon.node.replica.building.builder": {
         "EarlyBuild": _Old(members="go_on=apply give_up=roll_back", arguments="leg=patch"),
         "VersionBuilder": _Old(members="ahead=early twin=update_standby"),
     },
-    "daemon.replica.building.fault_check": {
+    "daemon.node.replica.building.fault_check": {
         "FaultCheck": _Old(arguments="lists=metadata leg=patch"),
     },
-    "daemon.replica.replica": {
+    "daemon.node.replica.replica": {
         "Replica": _Old(
             members="lists=metadata lists_here=metadata_arrived chunk_came=chunk_stored quietly=exclusive "
             "failure=failures.last report=failures.report rebuilding=schedule.rebuilding in_use=schedule.in_use "
@@ -522,32 +522,32 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             arguments="fleet=driver",
         ),
     },
-    "daemon.replica.upkeep.retention": {
+    "daemon.node.replica.upkeep.retention": {
         "Retention": _Old(arguments="fleet=driver", extras="daemon.compat.storage_upkeep.RetentionMembers protecting"),
     },
-    "daemon.replica.upkeep.scrubber": {
+    "daemon.node.replica.upkeep.scrubber": {
         "Scrubber": _Old(arguments="mend=repair"),
     },
-    "daemon.service.delta_cache": {
+    "daemon.node.deltas.delta_cache": {
         "DeltaCache": _Old(arguments="fleet=driver"),
     },
-    "daemon.service.node_service": {
+    "daemon.node.service.node_service": {
         "NodeService": _Old(arguments="fleet=driver"),
     },
-    "daemon.service.patch_info": {
+    "daemon.node.service.patch_info": {
         "PatchInspector": _Old(arguments="fleet=driver"),
     },
-    "daemon.service.views": {
+    "daemon.node.service.views": {
         "peer_statuses": _Old(arguments="fleet=driver"),
     },
-    "daemon.sharded.part": {"Part": _Old(members="slot=recovery.slot")},
-    "daemon.telemetry.alerts": {
+    "daemon.node.sharded.part": {"Part": _Old(members="slot=recovery.slot")},
+    "daemon.node.telemetry.alerts": {
         "Alerts": _Old(arguments="fleet=driver"),
     },
-    "daemon.telemetry.metrics": {
+    "daemon.node.telemetry.metrics": {
         "Metrics": _Old(arguments="fleet=driver"),
     },
-    "daemon.telemetry.recorder": {
+    "daemon.node.telemetry.recorder": {
         "TimelineRecorder": _Old(arguments="fleet=driver"),
     },
     "daemon.trainer.sharded.publisher": {

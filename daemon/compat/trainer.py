@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ..client.client import Client
-from ..client.schemas import PublishResult
+from ..ipc.schemas import PublishResult
 from ..trainer import ranks
 from ..trainer.saved import SavedCheckpoint
 from ..trainer.tensors.arrays import spec_of

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from ...storage.parallel import for_each, in_threads
 from ..client.delta import Delta, reader_threads
-from ..client.schemas import TensorSums
+from ..ipc.schemas import TensorSums
 from .checkpoint import MappedCheckpoint
 from .checks import comparison
 from .checks.ledger import Ledger

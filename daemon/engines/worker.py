@@ -15,13 +15,13 @@ import msgspec
 import torch
 
 from ..client import calls
-from ..client.connection import DESCRIPTOR, DaemonAddress, read_json
+from ..client.connection import DaemonAddress, read_json
 from ..client.daemon_address import find_daemon
 from ..client.delta import Delta
 from ..client.delta_source import fetch_delta
-from ..client.errors import ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
-from ..client.schemas import TensorSums
 from ..errors import DaemonError
+from ..ipc.errors import ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
+from ..ipc.schemas import DESCRIPTOR, TensorSums
 from .checkpoint import MappedCheckpoint
 from .checks import comparison as checking
 from .checks import holdings

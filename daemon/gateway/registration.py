@@ -12,8 +12,8 @@ import structlog
 
 from ...protocol.wire.reports import UpdateCall, gateway_id
 from ..client.aio_client import AsyncClient
-from ..client.errors import InvalidRequestError, LocalError, NotRunningError
-from ..client.fleet import Registration, ServedVersion
+from ..ipc.errors import InvalidRequestError, LocalError, NotRunningError
+from ..ipc.fleet import Registration, ServedVersion
 from ..runtime.threads import within
 from .admission import AdmissionGate
 from .status import Status

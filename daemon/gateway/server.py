@@ -18,13 +18,18 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
 from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
+from ..ipc.errors import LocalError
 from ..runtime.delivery import serve_http
 from ..runtime.threads import within
 from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access, has_token
 from .admission import PARTIAL_S, AdmissionGate
+from .control.control_right import ControlRight
+from .control.generation_control import GenerationControl
+from .control.hold_control import HoldControl
+from .control.pause_state import PauseFile
+from .control.update_calls import UpdateCalls
 from .core.profile import UpdateMode
 from .core.state import RUNNING
 from .drivers.base import Engine, EngineError
@@ -41,19 +46,14 @@ from .errors import (
     UnauthorizedError,
     WeightVersionNotReadyError,
 )
+from .guard import EngineKey, addressed_to, guard
 from .load import delay_failure, report_load
 from .metrics import render_metrics
-from .proxy.control_right import ControlRight
-from .proxy.generation_control import GenerationControl
-from .proxy.guard import EngineKey, addressed_to, guard
-from .proxy.hold_control import HoldControl
 from .proxy.partial_results import PartialResults
-from .proxy.pause_state import PauseFile
 from .proxy.proxy import Proxy
 from .proxy.request_body import read_call
 from .proxy.router_stop import router_stop
 from .proxy.trainer_numbers import TrainerNumbers
-from .proxy.update_calls import UpdateCalls
 from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status, is_unpublished

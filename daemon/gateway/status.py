@@ -12,9 +12,9 @@ import msgspec
 from ...protocol.wire.manifest import CheckResult, Reload
 from ...protocol.wire.reports import SettingsReport
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
-from ..client.fleet import Turn
 from ..engines.plugin_protocol import LayoutInfo
+from ..ipc.errors import LocalError
+from ..ipc.fleet import Turn
 from .admission import AdmissionGate, Drain
 from .update.checks.verification import VerificationInfo
 from .update.follower import Follower

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ...storage.checkpoint.file_kinds import matches
-from ..client.schemas import VersionInfo
+from ..ipc.schemas import VersionInfo
 from .constraint import Constraint
 
 ANNOUNCE_S: Final = 2.0

@@ -18,8 +18,8 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 
-from ..client.keepalive import CONNECT_S, keep_alive
 from ..errors import Exit, InProcessError
+from ..runtime.keepalive import CONNECT_S, keep_alive
 from ..trainer.outage import Outage, outage_limit_s
 from .settings import global_rank, is_set
 

@@ -16,8 +16,8 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from ..client.keepalive import CONNECT_S, SOCKET_OPTIONS
 from ..errors import BadInputError
+from ..runtime.keepalive import CONNECT_S, SOCKET_OPTIONS
 from ..trainer.outage import PAUSE_S
 from .endpoint import Endpoint
 from .settings import global_rank

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from ..client.holds import ROUTER_HOLD_PATH, HoldRequest, HostHold
+from ..ipc.holds import ROUTER_HOLD_PATH, HoldRequest, HostHold
 from .endpoint import _RETRIED, Endpoint, RolloutError, _TryAgainError, run_blocking
 
 _POLL_S: Final = 20.0

@@ -8,7 +8,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from ..client.engine_settings import (
+from ..errors import BadInputError
+from ..ipc.engine_settings import (
     SETTINGS,
     Declaration,
     EngineSettings,
@@ -19,8 +20,7 @@ from ..client.engine_settings import (
     problem_with,
     read_options,
 )
-from ..client.errors import UnknownStreamError
-from ..errors import BadInputError
+from ..ipc.errors import UnknownStreamError
 from ..trainer.publisher import Publisher, declarer_of, patience_of
 from .settings import global_rank
 

@@ -16,8 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ..client.errors import VersionNotReadyError
 from ..errors import BadInputError
+from ..ipc.errors import VersionNotReadyError
 from ..trainer import collective
 from ..trainer.metrics import TrainerMetrics
 from ..trainer.publisher import Publisher, metrics_of, patience_of

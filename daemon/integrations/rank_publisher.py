@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ...protocol.dtypes import TORCH
-from ..client.engine_settings import Declaration
-from ..client.schemas import PublishResult
+from ..ipc.engine_settings import Declaration
+from ..ipc.schemas import PublishResult
 from ..trainer.collective import from_all_ranks
 from ..trainer.export.precision import HALVES, is_auto, main_dtype, tensors_in
 from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of

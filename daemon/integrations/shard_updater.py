@@ -19,8 +19,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
-from ..client.schemas import PublishResult
 from ..errors import BadInputError
+from ..ipc.schemas import PublishResult
 from .framework_http import protect_engines
 from .patching import replaced
 

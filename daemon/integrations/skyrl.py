@@ -20,8 +20,8 @@ from functools import partial, wraps
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
-from ..client.engine_settings import Declaration
 from ..errors import BadInputError
+from ..ipc.engine_settings import Declaration
 from ..trainer.collective import distributed
 from ..trainer.export.megatron import MegatronModel
 from ..trainer.export.side_files import local_copy

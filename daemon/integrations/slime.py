@@ -15,9 +15,9 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
-from ..client.engine_settings import SETTINGS
-from ..client.errors import LocalError, UnavailableError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
-from ..client.schemas import PublishResult, StreamState
+from ..ipc.engine_settings import SETTINGS
+from ..ipc.errors import LocalError, UnavailableError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
+from ..ipc.schemas import PublishResult, StreamState
 from ..trainer.file_filter import files_below, is_delta
 from ..trainer.publisher import Publisher, declarer_of, patience_of
 from ..trainer.retry import Attempts

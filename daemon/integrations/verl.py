@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from ..client.client import Client
-from ..client.errors import LocalError, UnknownStreamError, VersionNotReadyError
-from ..client.schemas import VersionInfo
+from ..ipc.errors import LocalError, UnknownStreamError, VersionNotReadyError
+from ..ipc.schemas import VersionInfo
 from ..trainer.export.precision import is_auto, tensors_in
 from ..trainer.export.side_files import CONFIG, local_copy
 from ..trainer.metrics import PREFIX

@@ -1,1 +1,1 @@
-"""The daemon process: its assembly, its event loop and its service manager."""
+"""The daemon process. `node.py` assembles it from the packages in this folder."""

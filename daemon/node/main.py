@@ -19,19 +19,19 @@ from ..config.home import Home
 from ..config.schema import Config, Stream
 from ..config.toml import suspicious_values
 from ..errors import InUseError
-from ..pki.identity import load_for_start
 from ..runtime.descriptors import raise_open_file_limit
 from ..runtime.signals import on_stop
 from ..telemetry import logs
 from ..telemetry.logs import LogFormat
 from .group_access import grant_group_access
+from .pki.identity import load_for_start
 from .systemd import ServiceManager
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
     from pathlib import Path
 
-    from ..kubernetes.state import Settings
+    from .kubernetes.state import Settings
 
 SWITCH_S: Final = 0.0005
 """The GIL switch interval. At Python's default of 5 ms, a lease request during encoding waits several intervals."""

@@ -38,68 +38,68 @@ from ...storage.slots.disk.root import Found, SlotDirectory, open_slot_dir, slot
 from ...storage.slots.manager import StreamSlots
 from ...storage.slots.write_buffer import BufferBudget
 from ...storage.space import Space
-from ..api.auth import Right
-from ..api.server import LocalConfig, serve_local
 from ..config.home import RESTORED, Home, read_token
 from ..config.schema import NOT_SERVED, Config, Local, Storage, Stream
 from ..config.units import parse_address
 from ..errors import ConflictError, HomeError
 from ..gateway.admission import PARTIAL_S
 from ..gateway.main import configured, keep_gateway
-from ..history.checkout import CheckoutBuilder
-from ..history.held_copies import HeldStore
-from ..history.service import History
-from ..kubernetes.keeper import Keeper
-from ..kubernetes.state import Settings
-from ..mirror.head_address import AddressReader
-from ..mirror.service import MirrorService
-from ..mirror.state.pins import PinMirror
-from ..mirror.state.writer import read_before_start
-from ..net.data.receiver import ChunkStored
-from ..net.driver import LocalEffect, SwarmDriver
-from ..net.head_search import HeadSearch
-from ..net.listener import bind
-from ..pki.enrollment import Issuer
-from ..pki.identity import Identity
-from ..pki.publish_right import PublishRight
-from ..pki.term import ReplacedError
-from ..publish.bases import Bases
-from ..publish.context import PublishContext
-from ..publish.heartbeat import Heartbeat
-from ..publish.publisher import Publisher
-from ..publish.restore_evidence import RestoreEvidence
-from ..publish.restore_guard import Backup, wait_for_parent, wait_for_peers
-from ..publish.snapshots import Snapshots
-from ..replica.block_reader import BlockReader
-from ..replica.block_relay import BlockRelay
-from ..replica.bootstrap import Bootstrap
-from ..replica.building.patch_reader import read_blob
-from ..replica.building.relative_steps import DeltaBudget
-from ..replica.replica import Replica
-from ..replica.upkeep.maintenance import Maintenance, going_on
-from ..replica.upkeep.reservations import Reservations
-from ..replica.upkeep.retention import Retention
-from ..replica.upkeep.scrubber import Scrubber
 from ..runtime import allocator
 from ..runtime.compiler import Budget, all_variants
-from ..service import served_streams
-from ..service.durability import DurabilityCollector
-from ..service.fleet_service import FleetService
-from ..service.holds import StreamHolds, is_held
-from ..service.node_service import NodeService
-from ..service.patch_info import PatchInspector
-from ..service.stream_lifecycle import StreamLifecycle
-from ..service.tensors.remote_head import RemoteHead
-from ..service.tensors.remote_trainers import RemoteTrainers
-from ..service.tensors.server import TensorServer
-from ..service.tensors.sharded_session import ShardedSessions
-from ..sharded.trainer_node import TrainerNode
-from ..telemetry.fleet_metrics import FleetCollector
-from ..telemetry.metrics import Metrics
-from ..telemetry.recorder import TimelineRecorder
-from ..telemetry.timeline import TimelineEvent, Timelines
+from .api.auth import Right
+from .api.server import LocalConfig, serve_local
+from .history.checkout import CheckoutBuilder
+from .history.held_copies import HeldStore
+from .history.service import History
 from .kernel_loader import KernelLoader
+from .kubernetes.keeper import Keeper
+from .kubernetes.state import Settings
+from .mirror.head_address import AddressReader
+from .mirror.service import MirrorService
+from .mirror.state.pins import PinMirror
+from .mirror.state.writer import read_before_start
+from .net.data.receiver import ChunkStored
+from .net.driver import LocalEffect, SwarmDriver
+from .net.head_search import HeadSearch
+from .net.listener import bind
+from .pki.enrollment import Issuer
+from .pki.identity import Identity
+from .pki.publish_right import PublishRight
+from .pki.term import ReplacedError
+from .publish.bases import Bases
+from .publish.context import PublishContext
+from .publish.heartbeat import Heartbeat
+from .publish.publisher import Publisher
+from .publish.restore_evidence import RestoreEvidence
+from .publish.restore_guard import Backup, wait_for_parent, wait_for_peers
+from .publish.snapshots import Snapshots
+from .replica.block_reader import BlockReader
+from .replica.block_relay import BlockRelay
+from .replica.bootstrap import Bootstrap
+from .replica.building.patch_reader import read_blob
+from .replica.building.relative_steps import DeltaBudget
+from .replica.replica import Replica
+from .replica.upkeep.maintenance import Maintenance, going_on
+from .replica.upkeep.reservations import Reservations
+from .replica.upkeep.retention import Retention
+from .replica.upkeep.scrubber import Scrubber
+from .service import served_streams
+from .service.durability import DurabilityCollector
+from .service.fleet_service import FleetService
+from .service.holds import StreamHolds, is_held
+from .service.node_service import NodeService
+from .service.patch_info import PatchInspector
+from .service.stream_lifecycle import StreamLifecycle
+from .sharded.trainer_node import TrainerNode
 from .systemd import ServiceManager, attend
+from .telemetry.fleet_metrics import FleetCollector
+from .telemetry.metrics import Metrics
+from .telemetry.recorder import TimelineRecorder
+from .telemetry.timeline import TimelineEvent, Timelines
+from .tensor_socket.remote_head import RemoteHead
+from .tensor_socket.remote_trainers import RemoteTrainers
+from .tensor_socket.server import TensorServer
+from .tensor_socket.sharded_session import ShardedSessions
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -19,12 +19,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ...protocol.ids import Counter
+from ..gateway.control.control_right import refuse_routers_guest
+from ..gateway.control.update_calls import PREVIOUS_HEADER
+from ..gateway.control.weights_checker import WeightsCheckFailedError
 from ..gateway.drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES
 from ..gateway.errors import GatewayError, InvalidRequestError
-from ..gateway.proxy.control_right import refuse_routers_guest
 from ..gateway.proxy.router_stop import SECRET_HEADER
-from ..gateway.proxy.update_calls import PREVIOUS_HEADER
-from ..gateway.proxy.weights_checker import WeightsCheckFailedError
 from ..gateway.version_policy import Order
 from .caller import Caller
 from .engine_metrics import merge_metrics

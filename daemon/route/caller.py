@@ -11,10 +11,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ...protocol.errors import SignatureError
 from ...protocol.wire.control import ControlCall, PauseState, encode_call, encode_pause, verify_pause
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
 from ..gateway.access import CALL_HEADER, CLUSTER_HEADER, NODE_HEADER, STREAM_HEADER
-from ..gateway.proxy.control_right import keys_of
-from ..gateway.proxy.pause_state import PAUSE_HEADER
+from ..gateway.control.control_right import keys_of
+from ..gateway.control.pause_state import PAUSE_HEADER
+from ..ipc.errors import LocalError
 
 _ASK_S: Final = 2.0
 

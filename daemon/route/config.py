@@ -36,7 +36,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ..client.holds import HELD_HEADER, ROUTER_HOLD_PATH
 from ..errors import BadInputError
 from ..gateway.access import (
     ATTEMPTS_HEADER,
@@ -50,11 +49,12 @@ from ..gateway.access import (
     STREAM_HEADER,
     UNREADY_HEADER,
 )
+from ..gateway.control.pause_state import PAUSE_HEADER
 from ..gateway.errors import RAN_HEADER
 from ..gateway.load import LOAD_HEADER, SLOW_FAILURE_HEADER
-from ..gateway.proxy.pause_state import PAUSE_HEADER
 from ..gateway.proxy.router_stop import TAG_HEADER
 from ..gateway.sessions import ROUTED_SESSION_HEADER
+from ..ipc.holds import HELD_HEADER, ROUTER_HOLD_PATH
 from .api import PATHS
 from .workers import is_host
 

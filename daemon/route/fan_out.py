@@ -23,11 +23,11 @@ from multidict import CIMultiDict
 from ...protocol.wire.control import request_digest
 from ..config.units import format_address
 from ..gateway.access import CREDENTIALS
+from ..gateway.control.pause_state import PAUSE_HEADER
 from ..gateway.errors import GatewayError
-from ..gateway.proxy.pause_state import PAUSE_HEADER
 from ..gateway.version_policy import Order
+from ..ipc.router_answers import is_no_gateway
 from ..runtime.threads import within
-from ..tunnel.answers import is_no_gateway
 from .caller import Caller
 from .workers import Worker
 

@@ -26,9 +26,9 @@ from ...protocol.errors import ProtocolError
 from ...protocol.ids import digest
 from ...protocol.wire.control import PauseMode, PauseState, peek_pause
 from ..gateway.access import CREDENTIALS
+from ..gateway.control.generation_control import pause_mode
+from ..gateway.control.pause_state import PAUSE_CALL_HEADER, PauseFile, left_s, now_ms
 from ..gateway.errors import InvalidRequestError
-from ..gateway.proxy.generation_control import pause_mode
-from ..gateway.proxy.pause_state import PAUSE_CALL_HEADER, PauseFile, left_s, now_ms
 from ..gateway.version_policy import Order
 from ..runtime.threads import within
 from .caller import Caller

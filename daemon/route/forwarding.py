@@ -24,7 +24,7 @@ from ..gateway.errors import GatewayError
 from ..gateway.proxy.request import HOP_HEADERS, ProxiedRequest
 from ..gateway.proxy.request_body import parse_body
 from ..gateway.response_stamp import Members
-from ..tunnel.answers import FROZEN_S
+from ..ipc.router_answers import FROZEN_S
 from .config import ATTEMPT_HEADER, PLACE_HEADER, REQUEST_HEADER, SMALL_BUFFER_BYTES
 from .fan_out import FanOut, NoGatewayError, Target, client_session
 from .haproxy import server_name

@@ -20,14 +20,14 @@ import msgspec
 from aiohttp import web
 
 from ...protocol.ids import digest
-from ..client.fleet import FleetHost, FleetStatus
-from ..client.holds import HoldRequest, HostHold
 from ..config.units import format_names
 from ..gateway.constraint import Constraint
+from ..gateway.control.control_right import refuse_routers_guest
+from ..gateway.control.hold_call import HOLD_PATH, HoldCall, HoldState
 from ..gateway.errors import GatewayError, HoldRefusedError, InvalidRequestError
-from ..gateway.hold_call import HOLD_PATH, HoldCall, HoldState
-from ..gateway.proxy.control_right import refuse_routers_guest
 from ..gateway.proxy.request_body import read_call
+from ..ipc.fleet import FleetHost, FleetStatus
+from ..ipc.holds import HoldRequest, HostHold
 from ..runtime.threads import within
 from .fan_out import STRAGGLER_S, FanOut, NoGatewayError, Reply, Target
 from .workers import Gateway, WorkerSelector

@@ -16,15 +16,15 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import ForbiddenError, LocalError, UnknownRouteError, UnknownStreamError
-from ..client.fleet import FleetStatus, RouterRegistration, Tunnels
-from ..client.holds import ROUTER_HOLD_PATH
 from ..config.home import Home
 from ..errors import InUseError
+from ..gateway.control.generation_control import pause_mode
 from ..gateway.drivers.routes import PAUSES
 from ..gateway.errors import InvalidRequestError
-from ..gateway.proxy.generation_control import pause_mode
 from ..gateway.proxy.router_stop import tag_of
+from ..ipc.errors import ForbiddenError, LocalError, UnknownRouteError, UnknownStreamError
+from ..ipc.fleet import FleetStatus, RouterRegistration, Tunnels
+from ..ipc.holds import ROUTER_HOLD_PATH
 from ..runtime.delivery import until_acknowledged
 from ..runtime.ports import require_free
 from ..runtime.signals import on_stop

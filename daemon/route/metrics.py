@@ -10,7 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from ..client.fleet import FleetHost, FleetStatus
+from ..ipc.fleet import FleetHost, FleetStatus
 from .haproxy import ServerStats, Stats
 
 

@@ -19,9 +19,9 @@ from typing import Final
 
 import structlog
 
-from ..client.fleet import Tunnels
+from ..ipc.fleet import Tunnels
+from ..ipc.router_answers import is_frozen, no_gateway, unavailable
 from ..runtime.threads import first
-from ..tunnel.answers import is_frozen, no_gateway, unavailable
 from .config import BACKEND, STOPPING
 from .haproxy import _FIRST_ID, Haproxy, RouterError
 from .workers import Gateway

@@ -23,12 +23,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ...protocol.ids import digest
-from ..client.holds import HELD_HEADER
 from ..gateway.access import BOUND_HEADER, CREDENTIALS, UNREADY_HEADER, attempts
 from ..gateway.drivers.base import member
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.proxy.request_body import find_constraint
 from ..gateway.sessions import SessionTable, owner_of, session_of
+from ..ipc.holds import HELD_HEADER
 from .config import ANYWHERE, ATTEMPTS, PASSED, PLACE_HEADER, held_pattern
 from .fan_out import FanOut, NoGatewayError, Target
 from .forwarding import HeldRequest, Spool, has_passed

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from ..client.fleet import FleetHost
+from ..ipc.fleet import FleetHost
 from .workers import Gateway
 
 SETTLE_S: Final = 3.0

@@ -18,7 +18,7 @@ from typing import Final
 import structlog
 
 from ...protocol.wire.reports import MAX_REACHED, Order, gateway_id
-from ..client.fleet import FleetStatus, GatewayName, Tunnels
+from ..ipc.fleet import FleetStatus, GatewayName, Tunnels
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -16,11 +16,11 @@ import structlog
 from ...protocol.backoff import doubled
 from ...storage.slots.disk.state import STATE_NAME
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
-from ..client.fleet import Registration
 from ..config.home import Home
 from ..config.schema import Config
 from ..errors import DaemonError, Exit, HomeError, InUseError, UnreachableError
+from ..ipc.errors import LocalError
+from ..ipc.fleet import Registration
 from ..runtime import home_holder
 from .base import Repository
 from .patience import WaitLimit

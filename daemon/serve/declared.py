@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from ...protocol.backoff import doubled
-from ..client.actual_settings import ActualSettings
-from ..client.engine_settings import SETTINGS, Declaration, Rule, Value
+from ..ipc.actual_settings import ActualSettings
+from ..ipc.engine_settings import SETTINGS, Declaration, Rule, Value
 
 _RETRY_S: Final = 60.0
 _MAX_RETRY_S: Final = 4 * 3600.0

@@ -17,8 +17,6 @@ import structlog
 
 from ...protocol.backoff import doubled
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.engine_settings import declaration_of
-from ..client.errors import LocalError
 from ..config.units import format_duration
 from ..errors import BadInputError, DaemonError, Exit, InUseError
 from ..gateway.drivers.base import EngineGoneError
@@ -27,6 +25,8 @@ from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
 from ..gateway.update.turns import POLL_S as TURN_POLL_S
 from ..gateway.version_policy import Applied
+from ..ipc.engine_settings import declaration_of
+from ..ipc.errors import LocalError
 from ..runtime.threads import finish, first
 from ..telemetry.phases import PhaseLog
 from . import keeper, model_folder

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 import structlog
 
-from ..client.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
 from ..engines.refused_options import REFUSED
 from ..engines.sglang.releases import UPDATABLE, model_options, updatable_options
 from ..engines.vllm.releases import needed_options, needed_variables
 from ..errors import BadInputError, reason
+from ..ipc.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
 from .engine_support import Support, find_support, may_have_hopper
 from .placement import Placement, is_on
 from .processes import child_environment

@@ -14,12 +14,12 @@ from typing import Any, Final
 import structlog
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
 from ..config.home import Home
 from ..config.units import format_address
 from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway
 from ..gateway.update import links
 from ..gateway.update.supervised import SupervisedUpdater
+from ..ipc.errors import LocalError
 from ..node.systemd import ServiceManager
 from ..runtime import allocator
 from ..runtime.signals import serve_until_stopped

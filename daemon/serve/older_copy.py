@@ -16,12 +16,12 @@ from typing import Self, cast
 import msgspec
 
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.errors import LocalError, StorageFailedError, UnknownVersionError
 from ..client.lease import Hold
-from ..client.schemas import LeaseInfo, VersionInfo
 from ..config.units import format_size
 from ..errors import reason
 from ..gateway.version_policy import Applied
+from ..ipc.errors import LocalError, StorageFailedError, UnknownVersionError
+from ..ipc.schemas import LeaseInfo, VersionInfo
 from ..runtime.threads import finish
 from .processes import Processes, child_environment, describe_exit
 

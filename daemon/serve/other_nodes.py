@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.schemas import VersionInfo
 from ..gateway.update.group_lease import Restore
 from ..gateway.version_policy import Applied, Order
+from ..ipc.schemas import VersionInfo
 from .processes import Process
 
 FOLDER: Final = "model"

@@ -11,9 +11,9 @@ import time
 from typing import Final
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
 from ..config.units import format_duration
 from ..errors import DaemonError, Exit, HomeError, RefusedError
+from ..ipc.errors import LocalError
 
 LIMIT_S: Final = 3600.0
 """Enough for a daemon to rebuild its catalog."""

@@ -25,9 +25,9 @@ from ..client.daemon_address import SOCKET_NAME
 from ..client.train_notes import noted
 from ..config.home import Home
 from ..errors import DaemonError, Exit, HomeError, LocalError, UnreachableError, reason
+from ..ipc.messages import NO_JOB, HandOff, Stranded
 from ..trainer.outage import HEAD_S, TRANSIENT, outage_limit_s
 from ..trainer.transport.channel import Channel, NoChannelError
-from ..trainer.transport.messages import NO_JOB, HandOff, Stranded
 from .daemon import DaemonSupervisor
 from .patience import WaitLimit, require_member
 from .processes import Processes

@@ -18,8 +18,6 @@ import msgspec
 import structlog
 
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.errors import LocalError, UnknownVersionError
-from ..client.schemas import Backlog, VersionInfo
 from ..engines import tensor_names
 from ..errors import BadInputError
 from ..gateway.core import events
@@ -27,6 +25,8 @@ from ..gateway.core.planning import old_files_will_do, only_weights_change, take
 from ..gateway.update.startup_files import StartupFiles
 from ..gateway.update.supervised import SupervisedUpdater
 from ..gateway.version_policy import Applied, identity
+from ..ipc.errors import LocalError, UnknownVersionError
+from ..ipc.schemas import Backlog, VersionInfo
 from ..runtime.threads import first
 from .model_folder import Survey, survey
 from .older_copy import OlderCopy

@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager
 from typing import Final
 
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.errors import LocalError, NotRunningError, UnknownStreamError
-from ..client.schemas import Backlog, ClusterStream, StreamState, StreamStatus, VersionInfo
 from ..config.units import format_size
 from ..errors import Exit
+from ..ipc.errors import LocalError, NotRunningError, UnknownStreamError
+from ..ipc.schemas import Backlog, ClusterStream, StreamState, StreamStatus, VersionInfo
 from .other_nodes import OtherNodes
 from .patience import NODE_LIMIT_S, WaitLimit, require_member
 

@@ -1,1 +1,1 @@
-"""Logs, metrics, timelines and alerts."""
+"""Write the logs of every process."""

@@ -9,15 +9,15 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
-from ..client.errors import LocalError
 from ..errors import BadInputError, DaemonError
+from ..ipc.errors import LocalError
+from ..ipc.messages import NO_JOB
 from .calls import calls_of
 from .errors import LeaderLostError, ShardedPublishError
 from .link import Link
 from .outage import Patience, outage_limit_s
 from .pickling import dumps
 from .transport.channel import Channel
-from .transport.messages import NO_JOB
 
 T = TypeVar("T")
 

@@ -8,11 +8,11 @@ import time
 from collections import deque
 from typing import Final
 
-from ..client.engine_settings import Declaration, confirmed
-from ..client.errors import LocalError
-from ..client.fleet import FleetStatus, printable
-from ..client.schemas import PublishResult
 from ..config.units import format_names
+from ..ipc.engine_settings import Declaration, confirmed
+from ..ipc.errors import LocalError
+from ..ipc.fleet import FleetStatus, printable
+from ..ipc.schemas import PublishResult
 from .outage import Patience
 
 _log: Final = logging.getLogger("patchswarm")

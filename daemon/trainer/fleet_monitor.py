@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from ..client.fleet import FleetGateway, FleetHost, FleetStatus
+from ..ipc.fleet import FleetGateway, FleetHost, FleetStatus
 
 _ANSWER_S: Final = 0.25
 """How long `collect` waits for the list. After that, it returns what was seen since its last call."""

@@ -22,9 +22,7 @@ from ...storage.cgroup import free_memory_bytes
 from ...storage.files import AnyPath, Files, write_at
 from ...storage.memory_map import map_array
 from ...storage.ram_folder import SPARE
-
-MAX_FILES: Final = 253
-"""The most descriptors that one message can carry; see SCM_MAX_FD in unix(7)."""
+from ..ipc.messages import MAX_FILES
 
 _SPARE_TO_KEEP: Final = 2.5
 """Free memory needed to keep the copy, in multiples of its size. It must spill before the daemon's baseline, at 2."""

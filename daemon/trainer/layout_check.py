@@ -8,11 +8,11 @@ from typing import Final
 
 from ...storage.checkpoint.lost_tensors import is_quantized
 from ..client.client import Client
-from ..client.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
+from ..ipc.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
+from ..ipc.messages import Describe, Described
 from .errors import LayoutChangedError
 from .tensors.arrays import Spec
 from .transport.channel import Channel, NoChannelError
-from .transport.messages import Describe, Described
 
 Known = Mapping[str, tuple[str, tuple[int, ...]]]
 """dtype and shape by name."""

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
-from ..client.fleet import FleetStatus
-from ..client.schemas import PublishResult
+from ..ipc.fleet import FleetStatus
+from ..ipc.schemas import PublishResult
 from .fleet_monitor import FleetMonitor
 from .retry import first_number
 

@@ -13,7 +13,9 @@ from functools import cache, partial
 from typing import Final, TypeVar
 
 from ..client.client import Client
-from ..client.errors import (
+from ..config.units import parse_duration_s
+from ..errors import BadInputError
+from ..ipc.errors import (
     BarrierTimeoutError,
     ConnectionLostError,
     InvalidRequestError,
@@ -27,10 +29,8 @@ from ..client.errors import (
     UnknownStreamError,
     VersionNotReadyError,
 )
-from ..client.fleet import BarrierResult, Until
-from ..client.schemas import VersionInfo
-from ..config.units import parse_duration_s
-from ..errors import BadInputError
+from ..ipc.fleet import BarrierResult, Until
+from ..ipc.schemas import VersionInfo
 from ..runtime import home_holder
 
 T = TypeVar("T")

@@ -15,16 +15,23 @@ from typing import Any, Final
 
 import numpy as np
 
+from ..ipc.messages import Welcome
 from . import errors
-from .transport.messages import Welcome
 
 _SENT_AS: Final = {
-    f"{__package__}.{current}": f"{__package__}.{released}"
+    f"patchswarm.daemon.{current}": f"patchswarm.daemon.{released}"
     for current, released in {
-        "sharded.assignment": "sharded.holdings",
-        "sharded.schedule": "sharded._schedule",
-        "tensors.arrays": "arrays",
-        "tensors.boxes": "_boxes",
+        "ipc.engine_settings": "client.engine_settings",
+        "ipc.errors": "client.errors",
+        "ipc.fleet": "client.fleet",
+        "ipc.holds": "client.holds",
+        "ipc.messages": "trainer.transport.messages",
+        "ipc.scale_rule": "trainer.scale_rule",
+        "ipc.schemas": "client.schemas",
+        "trainer.sharded.assignment": "trainer.sharded.holdings",
+        "trainer.sharded.schedule": "trainer.sharded._schedule",
+        "trainer.tensors.arrays": "trainer.arrays",
+        "trainer.tensors.boxes": "trainer._boxes",
     }.items()
 }
 _RECEIVED_AS: Final = {released: current for current, released in _SENT_AS.items()}

@@ -27,12 +27,13 @@ from ...storage.checkpoint.lost_tensors import counted, lost_data
 from ...storage.files import Files
 from ...storage.limits import naming_limits
 from ..client.client import Client
-from ..client.engine_settings import Declaration, EngineSettings
-from ..client.fleet import BarrierResult, FleetStatus, Until
-from ..client.job import as_trainer
-from ..client.schemas import PublishProgress, PublishResult
-from ..client.text import check_label
 from ..errors import BadInputError
+from ..ipc.engine_settings import Declaration, EngineSettings
+from ..ipc.fleet import BarrierResult, FleetStatus, Until
+from ..ipc.job import as_trainer
+from ..ipc.scale_rule import Found, Rule
+from ..ipc.schemas import PublishProgress, PublishResult
+from ..ipc.text import check_label
 from . import collective, ranks, staging
 from .calls import calls_of
 from .declarer import Declarer
@@ -49,7 +50,7 @@ from .metrics import TrainerMetrics
 from .outage import TRANSIENT, Patience
 from .retry import Attempts
 from .saved import Prepared, SavedCheckpoint, unquantized_base
-from .scale_rule import Found, Rule, check_power_of_two
+from .scale_rule import check_power_of_two
 from .sharded.publisher import Job, ShardedPublisher
 from .tensors.arrays import PIECE_BYTES, Cast, Reader, Spec
 from .tensors.description import METADATA, SCALE, Export, export_tensors, gathered, untied

@@ -10,7 +10,8 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from ..client.client import Client
-from ..client.errors import (
+from ..ipc import messages
+from ..ipc.errors import (
     BarrierTimeoutError,
     ConnectionLostError,
     PublishBusyError,
@@ -18,10 +19,9 @@ from ..client.errors import (
     UnknownStreamError,
     VersionNotRisingError,
 )
-from ..client.fleet import BarrierResult
-from ..client.schemas import PublishResult, VersionInfo
+from ..ipc.fleet import BarrierResult
+from ..ipc.schemas import PublishResult, VersionInfo
 from .outage import TRANSIENT, Outage, Patience
-from .transport import messages
 from .transport.channel import Channel, NoChannelError
 
 COPY_S: Final = 600.0

@@ -16,9 +16,9 @@ import msgspec
 
 from ...storage.checkpoint.file_kinds import is_weights
 from ..client.client import Client
-from ..client.errors import BadSourceError
-from ..client.schemas import PublishResult
 from ..errors import BadInputError, reason
+from ..ipc.errors import BadSourceError
+from ..ipc.schemas import PublishResult
 from . import staging
 from .export.adapters import initialization_warnings, saved_settings
 from .export.precision import choose_cast, is_auto, main_dtype, master_warnings

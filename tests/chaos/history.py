@@ -11,7 +11,7 @@ from contextlib import suppress
 from support.checkpoints import files_of
 from support.timing import MS
 
-from patchswarm.daemon.client.errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownVersionError
+from patchswarm.daemon.ipc.errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownVersionError
 
 STREAM = "lab"
 PAUSE_S = 100 * MS

@@ -7,7 +7,7 @@ import sys
 import aiohttp
 import numpy as np
 from daemon.conftest import WAIT_S
-from daemon.sharded.conftest import tensors
+from daemon.node.sharded.conftest import tensors
 from local_fleet import Node, clean_environment
 from support.checkpoints import model, stepped, write
 from support.timing import until

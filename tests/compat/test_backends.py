@@ -4,16 +4,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from patchswarm.daemon.api.routes.streams import StreamEndpoints
-from patchswarm.daemon.client.errors import UnknownRouteError
 from patchswarm.daemon.config.schema import Storage
 from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.control.update_calls import UpdateCalls
 from patchswarm.daemon.gateway.drivers.base import Condition, EngineRefusedError
 from patchswarm.daemon.gateway.drivers.limits import LOAD_S, EngineLimits
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
-from patchswarm.daemon.gateway.proxy.update_calls import UpdateCalls
 from patchswarm.daemon.gateway.update.updater import Updater
-from patchswarm.daemon.replica.upkeep.retention import Retention
+from patchswarm.daemon.ipc.errors import UnknownRouteError
+from patchswarm.daemon.node.api.routes.streams import StreamEndpoints
+from patchswarm.daemon.node.replica.upkeep.retention import Retention
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

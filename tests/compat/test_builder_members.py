@@ -3,7 +3,7 @@
 import pytest
 from daemon.single import STREAM, Pair, head_of, member_of
 
-from patchswarm.daemon.replica.building.builder import VersionBuilder
+from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.checkpoint.base import BaseSource

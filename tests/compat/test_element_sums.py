@@ -14,7 +14,7 @@ from support.storage.sums import every_kind, named_sums, sums_of_tree
 from support.streams import write_tree
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.replica.building.patch_reader import read_layout, read_sums
+from patchswarm.daemon.node.replica.building.patch_reader import read_layout, read_sums
 from patchswarm.protocol.wire.encryption import seal_blob
 from patchswarm.protocol.wire.layout import MAX_REGIONS
 from patchswarm.protocol.wire.manifest import Transition

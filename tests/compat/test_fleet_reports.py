@@ -6,8 +6,8 @@ from support.released import FIFTH, FOURTH, RELEASES, SIXTH, THIRD, released_com
 from support.timing import PATIENCE_S, wait_until
 
 from patchswarm import __version__
-from patchswarm.daemon.client.errors import BarrierTimeoutError
-from patchswarm.daemon.client.fleet import Registration, ServedVersion
+from patchswarm.daemon.ipc.errors import BarrierTimeoutError
+from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 from patchswarm.daemon.trainer.outage import Patience
 
 

@@ -7,7 +7,7 @@ import pytest
 from compat.mixed_fleet import CURRENT, add, check, checkpoints, switch, until_status
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
-from daemon.sharded.conftest import tensors
+from daemon.node.sharded.conftest import tensors
 from support.ranks.plain_job import job
 from support.released import FIFTH, THIRD, released_command, released_python
 from support.timing import until

@@ -6,7 +6,7 @@ from support.checkpoints import files_of
 from support.released import released_command
 from support.storage.weight_formats import write_gguf, write_one, write_ranks, write_torch
 
-from patchswarm.daemon.client.errors import LoadInFullError
+from patchswarm.daemon.ipc.errors import LoadInFullError
 
 pytestmark = pytest.mark.timeout(600)
 FORMATS = {"ranks": write_ranks, "gguf": write_gguf, "torch": write_torch}

@@ -14,10 +14,10 @@ import pytest
 from support.protocol.plans import ALL, ORIGIN, RELAYS, ROSTER, peer_of
 
 from patchswarm.daemon.compat import renamed
-from patchswarm.daemon.net.bans import BanList
-from patchswarm.daemon.net.data.congestion import Uplink
-from patchswarm.daemon.publish.context import PublishContext
-from patchswarm.daemon.sharded.part import Part
+from patchswarm.daemon.node.net.bans import BanList
+from patchswarm.daemon.node.net.data.congestion import Uplink
+from patchswarm.daemon.node.publish.context import PublishContext
+from patchswarm.daemon.node.sharded.part import Part
 from patchswarm.protocol.scheduler.plans import DownloadPlan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, relay_count
 from patchswarm.protocol.swarm.core import Settings, Swarm

@@ -13,7 +13,7 @@ from support.storage.mirrors import set_mirror
 from support.timing import until, wait_until
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.replica.building.patch_reader import chunk_readers
+from patchswarm.daemon.node.replica.building.patch_reader import chunk_readers
 from patchswarm.protocol.codec.format.record import Reader
 from patchswarm.protocol.wire.manifest import Transition
 from patchswarm.protocol.wire.messages import ObjectKind

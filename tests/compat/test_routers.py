@@ -12,7 +12,7 @@ from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.fleet import RouterRegistration
+from patchswarm.daemon.ipc.fleet import RouterRegistration
 
 pytestmark = pytest.mark.extended
 

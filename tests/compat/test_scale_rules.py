@@ -16,7 +16,7 @@ from support.released import FIFTH, released_command, released_python
 from workloads.quantized_checkpoints import read_dequantized, write_like, write_quantized
 
 from patchswarm import Publisher
-from patchswarm.daemon.trainer.scale_rule import Rule
+from patchswarm.daemon.ipc.scale_rule import Rule
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from support.streams import Stream, model, write_tree
 
-from patchswarm.daemon.replica import read_gate
+from patchswarm.daemon.node.replica import read_gate
 from patchswarm.storage.errors import SlotsBusyError
 from patchswarm.storage.verify import block_digests
 

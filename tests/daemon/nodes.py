@@ -16,9 +16,9 @@ from local_fleet import free_port
 from patchswarm.daemon.cli.cluster.setup import new_storage
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.pki import ca as authority
-from patchswarm.daemon.pki import enrollment, identity, tls
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.node.pki import ca as authority
+from patchswarm.daemon.node.pki import enrollment, identity, tls
+from patchswarm.daemon.node.pki.identity import Identity
 
 UTC_NOW = dt.datetime.now(dt.UTC)
 

@@ -25,12 +25,12 @@ from patchswarm.daemon.cli.cluster.setup import new_storage
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.net.listener import bind
+from patchswarm.daemon.node.net.listener import bind
 from patchswarm.daemon.node.node import Node
-from patchswarm.daemon.pki import invites
-from patchswarm.daemon.pki.enrollment import Issuer
-from patchswarm.daemon.pki.identity import Identity
-from patchswarm.daemon.pki.publish_right import PublishRight
+from patchswarm.daemon.node.pki import invites
+from patchswarm.daemon.node.pki.enrollment import Issuer
+from patchswarm.daemon.node.pki.identity import Identity
+from patchswarm.daemon.node.pki.publish_right import PublishRight
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.chunk_store import ChunkStore

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import click
 
-from patchswarm.daemon.api.server import endpoints
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.compat.aliases import ALIASES
+from patchswarm.daemon.node.api.server import endpoints
 
 from .markdown import ROOT
 

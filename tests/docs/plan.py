@@ -143,7 +143,7 @@ SHELL = {
     },
     "docs/rl-loop.md": {
         "curl": Read("needs the engine", ("tests/engines/test_tutorial.py",)),
-        "patchswarm fleet": Read("needs rollout hosts", ("tests/daemon/service/test_fleet_service.py",)),
+        "patchswarm fleet": Read("needs rollout hosts", ("tests/daemon/node/service/test_fleet_service.py",)),
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
     },
     "docs/reference/router.md": {

@@ -11,8 +11,8 @@ import typing
 import msgspec
 
 import patchswarm
-from patchswarm.daemon.client.errors import PROBLEMS
-from patchswarm.daemon.client.fleet import Turn
+from patchswarm.daemon.ipc.errors import PROBLEMS
+from patchswarm.daemon.ipc.fleet import Turn
 from patchswarm.protocol.wire.manifest import CheckResult
 from patchswarm.protocol.wire.reports import SettingsReport, UpdateCall
 

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from patchswarm.daemon.api.server import endpoints
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.node.api.server import endpoints
 
 from .markdown import ROOT, Page, pages
 

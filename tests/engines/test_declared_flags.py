@@ -6,7 +6,7 @@ import subprocess
 from real_engines.install import install
 from real_engines.launch import engine_environment
 
-from patchswarm.daemon.client.engine_settings import SETTINGS, choices_of, overrides_in, problem_with, read_options
+from patchswarm.daemon.ipc.engine_settings import SETTINGS, choices_of, overrides_in, problem_with, read_options
 from patchswarm.daemon.serve.engine_command import EngineCommand
 
 SETUPS = ("layouts",)

@@ -16,7 +16,7 @@ from support.daemons.serving import Serve
 from support.engines import stand_in_engine
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.node.pki import enrollment
 
 SETUPS = ("sglang-served",)
 TOKENS = 500

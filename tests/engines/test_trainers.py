@@ -168,7 +168,9 @@ class TestSlimeAndMiles:
         assert answer.json()["choices"][0]["meta_info"]["weight_version"] == "1"
         assert await trainer.serves_final()
 
-    @pytest.mark.skipif(not REAL, reason="the stand-in has no plugin; see tests/daemon/gateway/test_weights_checker.py")
+    @pytest.mark.skipif(
+        not REAL, reason="the stand-in has no plugin; see tests/daemon/gateway/control/test_weights_checker.py"
+    )
     async def test_check_weight_update_equal_passes_only_for_the_same_weights(self, trainer):
         await slime_update(trainer, "final", 0)
         for checkpoint, status in ("final", 200), ("middle", 422):

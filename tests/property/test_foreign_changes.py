@@ -17,9 +17,9 @@ from support.streams import model, resharded, write_tree
 from support.timing import MS, until
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.errors import LocalError, UnknownVersionError
-from patchswarm.daemon.replica import monitor, schedule
-from patchswarm.daemon.replica.upkeep import maintenance, scrubber
+from patchswarm.daemon.ipc.errors import LocalError, UnknownVersionError
+from patchswarm.daemon.node.replica import monitor, schedule
+from patchswarm.daemon.node.replica.upkeep import maintenance, scrubber
 from patchswarm.storage.errors import LeaseGoneError
 
 STREAM = "qwen"

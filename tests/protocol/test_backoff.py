@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from patchswarm.daemon.net.bans import LAST_S, BanList
+from patchswarm.daemon.node.net.bans import LAST_S, BanList
 from patchswarm.protocol.backoff import doubled
 from patchswarm.protocol.gossip.dialer import LAST_RETRY_S, Dialer
 from patchswarm.protocol.swarm.peer_score import MAX_PENALTY_S, PeerScore

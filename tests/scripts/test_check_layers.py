@@ -18,8 +18,8 @@ SOUND = {
     "daemon/compat/old.py": "from ..net import peer\nfrom ..client import api\n",
     "daemon/cli.py": "def main():\n    from .node.node import Node\n",
     "daemon/publisher.py": "from ..storage.files import write\nfrom .net.peer import Peer\n",
-    "daemon/net/__init__.py": "driver.swarm.tick()\n",
-    "daemon/net/peer.py": "import asyncio\nfrom ...protocol.ids import digest\n",
+    "daemon/node/net/__init__.py": "driver.swarm.tick()\n",
+    "daemon/node/net/peer.py": "import asyncio\nfrom ...protocol.ids import digest\n",
     "daemon/client/__init__.py": "",
     "daemon/client/api.py": "from ..publisher import publish\n",
 }
@@ -70,7 +70,11 @@ def test_a_sound_house_passes(tmp_path):
             "from .node.node import Node\n",
             "daemon/publisher.py:1: imports daemon.node.node",
         ),
-        ("daemon/net/peer.py", "from ..compat import old\n", "daemon/net/peer.py:1: .*only for released names"),
+        (
+            "daemon/node/net/peer.py",
+            "from ..compat import old\n",
+            "daemon/node/net/peer.py:1: .*only for released names",
+        ),
         (
             "daemon/client/api.py",
             "from ..net.peer import Peer\n",
@@ -115,7 +119,7 @@ def test_packages_that_import_each_other_are_named_although_no_module_is_in_a_cy
 
 
 def test_a_package_cycle_may_run_through_a_lone_module(tmp_path):
-    returncode, (line,) = check(tmp_path, {"daemon/net/late.py": "from ..publisher import publish\n"})
+    returncode, (line,) = check(tmp_path, {"daemon/node/net/late.py": "from ..publisher import publish\n"})
     assert returncode == 1
     assert "daemon.net.late imports daemon.publisher" in line
 

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from daemon.sharded.conftest import tensors
+from daemon.node.sharded.conftest import tensors
 from local_fleet import COMMAND, Node
 from support.system import slurm as cluster
 from support.system.hosts import head_on, hosts_of

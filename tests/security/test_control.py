@@ -21,11 +21,11 @@ from patchswarm import Client, Publisher
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.gateway.proxy.router_stop import tag_of
-from patchswarm.daemon.pki import enrollment, rotation
-from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.node.pki import enrollment, rotation
+from patchswarm.daemon.node.pki.revocation import revocation
+from patchswarm.daemon.node.service.control_rights import controllers
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.workers import Worker
-from patchswarm.daemon.service.control_rights import controllers
 from patchswarm.protocol.wire.messages import ObjectKind
 
 needs_haproxy = pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")

@@ -10,8 +10,8 @@ from support.daemons.copied_home import copy_of, said
 from support.timing import until
 
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.net import node_record
-from patchswarm.daemon.pki import copies
+from patchswarm.daemon.node.net import node_record
+from patchswarm.daemon.node.pki import copies
 from patchswarm.protocol.swarm.effects import Rival
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog

@@ -10,8 +10,8 @@ from support.timing import until
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Node
 from patchswarm.daemon.errors import ConfigError
-from patchswarm.daemon.net import dial_policy as module
-from patchswarm.daemon.net.dial_policy import BURST, EVERY_S, DialPolicy, ReachError
+from patchswarm.daemon.node.net import dial_policy as module
+from patchswarm.daemon.node.net.dial_policy import BURST, EVERY_S, DialPolicy, ReachError
 from patchswarm.protocol.wire.manifest import NodeRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign

@@ -10,8 +10,8 @@ import pytest
 from support.protocol.versions import Publisher, key_of, raw
 from support.timing import until
 
-from patchswarm.daemon.publish.heartbeat import Heartbeat
-from patchswarm.daemon.telemetry import alerts
+from patchswarm.daemon.node.publish.heartbeat import Heartbeat
+from patchswarm.daemon.node.telemetry import alerts
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.gossip.equivocation import alarms
 from patchswarm.protocol.gossip.state import BEACON_AHEAD_S, Gossip

@@ -12,8 +12,8 @@ from support.protocol.versions import Publisher, key_of, node_record
 from support.running.little_room import keep_little, take_little
 from support.timing import until
 
-from patchswarm.daemon.net import control_connection
-from patchswarm.daemon.net.bans import FORGIVEN_S, BanList
+from patchswarm.daemon.node.net import control_connection
+from patchswarm.daemon.node.net.bans import FORGIVEN_S, BanList
 from patchswarm.protocol.gossip import anti_entropy, node_table, state
 from patchswarm.protocol.swarm import message_limit
 from patchswarm.protocol.swarm.patch_state import MAX_CHUNKS

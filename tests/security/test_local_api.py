@@ -14,11 +14,11 @@ from support.daemons.local_service import MemoryService
 from support.daemons.unix_http import unix_connection
 from support.timing import PATIENCE_S
 
-from patchswarm.daemon.api import auth
-from patchswarm.daemon.api.auth import Right
-from patchswarm.daemon.api.server import LocalConfig, serve_local
 from patchswarm.daemon.config.home import TOKENS, read_token
 from patchswarm.daemon.errors import ConfigError, HomeError, RefusedError
+from patchswarm.daemon.node.api import auth
+from patchswarm.daemon.node.api.auth import Right
+from patchswarm.daemon.node.api.server import LocalConfig, serve_local
 
 READ, PUBLISH, ADMIN = "reading-and-leasing", "publishing-as-well", "all-that-there-is"
 RAISES = [  # what each right is for, and one request that takes it

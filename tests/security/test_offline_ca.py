@@ -10,8 +10,8 @@ from support.timing import until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError, HomeError, RefusedError
-from patchswarm.daemon.pki import ca, enrollment, identity, offline_ca, revocation, rotation
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.node.pki import ca, enrollment, identity, offline_ca, revocation, rotation
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.gossip.membership import verify_membership
 from patchswarm.protocol.wire.manifest import Issuer, StreamRecord

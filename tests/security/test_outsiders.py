@@ -14,9 +14,9 @@ from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.net.listener import PendingHandshakes
-from patchswarm.daemon.pki import enrollment, tls
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.node.net.listener import PendingHandshakes
+from patchswarm.daemon.node.pki import enrollment, tls
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.protocol.wire.data_frames import encode_preamble
 from patchswarm.protocol.wire.enrollment import decode_token, encode_token
 from patchswarm.protocol.wire.framing import encode_frame
@@ -184,7 +184,7 @@ async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
 
 
 async def test_strangers_that_join_for_ever_keep_nobody_out(head, root, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.net.control_connection.MAX_JOINERS", 2)
+    monkeypatch.setattr("patchswarm.daemon.node.net.control_connection.MAX_JOINERS", 2)
     context = tls.joiner_context(None)
     held = [await asyncio.open_connection("127.0.0.1", head.port, ssl=context) for _ in range(8)]
     await until(lambda: len(head.driver.handshaker.joiners) == 2)

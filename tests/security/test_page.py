@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from patchswarm.daemon.api import router
-from patchswarm.daemon.net import connection_pool, control_connection, dial_policy, listener, peer
-from patchswarm.daemon.net.data import uploader
-from patchswarm.daemon.pki import ca
-from patchswarm.daemon.telemetry import alerts
+from patchswarm.daemon.node.api import router
+from patchswarm.daemon.node.net import connection_pool, control_connection, dial_policy, listener, peer
+from patchswarm.daemon.node.net.data import uploader
+from patchswarm.daemon.node.pki import ca
+from patchswarm.daemon.node.telemetry import alerts
 from patchswarm.protocol.gossip import anti_entropy, membership, node_table, state
 from patchswarm.protocol.swarm import availability, core, message_limit, patch_state, peer_score
 from patchswarm.protocol.wire import encryption, enrollment, framing, layout, manifest, signatures

@@ -10,9 +10,9 @@ from support.timing import until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.errors import NotRisingError, RefusedError
-from patchswarm.daemon.pki import rotation
-from patchswarm.daemon.pki.identity import PUBLISHER_KEY, Identity
-from patchswarm.daemon.pki.keyfiles import read_key, write_key
+from patchswarm.daemon.node.pki import rotation
+from patchswarm.daemon.node.pki.identity import PUBLISHER_KEY, Identity
+from patchswarm.daemon.node.pki.keyfiles import read_key, write_key
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.wire.manifest import Header, Manifest, ManifestPart, StreamRecord, Subject
 from patchswarm.protocol.wire.messages import ObjectKind

@@ -7,9 +7,9 @@ from daemon.single import Single
 from support.protocol.swarm_world import World
 from support.timing import MS, until
 
-from patchswarm.daemon.api.routes import admin as local
-from patchswarm.daemon.client.errors import InvalidRequestError
-from patchswarm.daemon.pki import revocation
+from patchswarm.daemon.client import admin as local
+from patchswarm.daemon.ipc.errors import InvalidRequestError
+from patchswarm.daemon.node.pki import revocation
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Revocation
 from patchswarm.protocol.wire.messages import ObjectKind

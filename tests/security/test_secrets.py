@@ -10,9 +10,9 @@ from support.checkpoints import model, write
 from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.pki import ca, identity, tls
-from patchswarm.daemon.pki.identity import Identity
-from patchswarm.daemon.pki.keyfiles import read_key
+from patchswarm.daemon.node.pki import ca, identity, tls
+from patchswarm.daemon.node.pki.identity import Identity
+from patchswarm.daemon.node.pki.keyfiles import read_key
 
 
 def forms(secret):

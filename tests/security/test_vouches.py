@@ -7,11 +7,11 @@ import pytest
 from daemon.nodes import UTC_NOW
 from support.timing import MS, until
 
-from patchswarm.daemon.client.fleet import Registration
-from patchswarm.daemon.pki import ca
-from patchswarm.daemon.pki.issuers import invite_of, invite_to_renew
-from patchswarm.daemon.pki.revocation import revocation
-from patchswarm.daemon.service import fleet_service, vouches
+from patchswarm.daemon.ipc.fleet import Registration
+from patchswarm.daemon.node.pki import ca
+from patchswarm.daemon.node.pki.issuers import invite_of, invite_to_renew
+from patchswarm.daemon.node.pki.revocation import revocation
+from patchswarm.daemon.node.service import fleet_service, vouches
 from patchswarm.protocol.wire.enrollment import decode_token
 from patchswarm.protocol.wire.manifest import CheckResult
 from patchswarm.protocol.wire.messages import ObjectKind

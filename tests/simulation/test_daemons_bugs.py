@@ -12,16 +12,16 @@ from daemon_simulator.scenario import Kind, Scenario
 from daemon_simulator.story import plot
 from simulation import worker
 
-from patchswarm.daemon.admin.copies import Copies
-from patchswarm.daemon.mirror import service
-from patchswarm.daemon.mirror.recovery import RecoveryObjects
-from patchswarm.daemon.mirror.transfer import Transfer
-from patchswarm.daemon.mirror.writer import Writer
+from patchswarm.daemon.node.admin.copies import Copies
+from patchswarm.daemon.node.mirror import service
+from patchswarm.daemon.node.mirror.recovery import RecoveryObjects
+from patchswarm.daemon.node.mirror.transfer import Transfer
+from patchswarm.daemon.node.mirror.writer import Writer
 from patchswarm.daemon.node.node import Node
-from patchswarm.daemon.publish import rollback
-from patchswarm.daemon.publish.announcement import Announcer
-from patchswarm.daemon.replica.upkeep.maintenance import Maintenance
-from patchswarm.daemon.sharded import hand_off
+from patchswarm.daemon.node.publish import rollback
+from patchswarm.daemon.node.publish.announcement import Announcer
+from patchswarm.daemon.node.replica.upkeep.maintenance import Maintenance
+from patchswarm.daemon.node.sharded import hand_off
 from patchswarm.protocol.chain.durability import Recipe
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.gossip.window import Window

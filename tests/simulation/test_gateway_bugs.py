@@ -12,11 +12,11 @@ from gateway_simulator.story import run_seed
 from gateway_simulator.world import World
 
 from patchswarm.daemon.gateway.admission import AdmissionGate, Update
+from patchswarm.daemon.gateway.control.pause_state import PauseFile, Saved
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.drivers.base import EngineError
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
-from patchswarm.daemon.gateway.proxy.pause_state import PauseFile, Saved
 from patchswarm.daemon.gateway.update.doubt_tracker import DoubtTracker
 from patchswarm.daemon.gateway.update.pause import PauseControl
 from patchswarm.daemon.gateway.update.turns import Turns

@@ -10,7 +10,7 @@ from simulator.report import measure
 from simulator.tcp import Tcp
 from simulator.trust import remembered_signatures
 
-from patchswarm.daemon.publish import chunk_sizing
+from patchswarm.daemon.node.publish import chunk_sizing
 from patchswarm.protocol.gossip.topology import SMALL_SITE
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays, chunks_for
 

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from patchswarm.daemon.api.problems import as_local
 from patchswarm.daemon.cli.app import _explain
+from patchswarm.daemon.node.api.problems import as_local
 from patchswarm.storage import cgroup, limits
 
 

@@ -28,7 +28,7 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool, small: bool = 
     FILE is a .tar.gz archive with private keys, signed records and the state of 'watch', but no weights; '-' is
     standard output. The daemon may be running.
     """
-    from ...admin import backup as backups
+    from ...node.admin import backup as backups
 
     data = backups.create(home, small=small)
     if small and len(data) > backups.SECRET_BYTES:
@@ -97,8 +97,8 @@ def restore(*, file: Path, home: Home, as_json: bool, **moved: Any) -> None:
     FILE is from 'patchswarm backup'; '-' is standard input. Unless the mirror is fenced, the original node must not
     run again. 'patchswarm daemon --restore FILE' replaces a head in one step.
     """
-    from ...admin import backup as backups
     from ...config.schema import Config
+    from ...node.admin import backup as backups
 
     own = backups.restore(Path("/dev/stdin") if str(file) == "-" else file, home, config_changes(**moved))
     addresses = Config.load(home).node.addresses

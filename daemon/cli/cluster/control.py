@@ -14,7 +14,7 @@ from ..connect import client_of
 from . import keys
 
 if TYPE_CHECKING:
-    from ...client.fleet import Controller
+    from ...ipc.fleet import Controller
 
 _node = click.argument("node", shell_complete=completers.nodes)
 

@@ -38,9 +38,9 @@ def head(*, home: Home, prefix: str, as_json: bool, **given: Any) -> None:
     """
     import asyncio
 
-    from ...kubernetes.api import Secrets
-    from ...kubernetes.bootstrap import prepare
-    from ...kubernetes.state import Settings
+    from ...node.kubernetes.api import Secrets
+    from ...node.kubernetes.bootstrap import prepare
+    from ...node.kubernetes.state import Settings
     from ...node.main import run
     from ...runtime.threads import ungrouped
     from ...telemetry import logs

@@ -18,9 +18,9 @@ from ....protocol.wire.enrollment import Token, decode_token
 from ...config import schema
 from ...config.home import Home
 from ...errors import BadInputError, HomeError, InUseError, RefusedError, UnreachableError
-from ...pki.identity import Identity
-from ...pki.issuers import invite_of
-from ...pki.known_peers import give_addresses, given_addresses
+from ...node.pki.identity import Identity
+from ...node.pki.issuers import invite_of
+from ...node.pki.known_peers import give_addresses, given_addresses
 from ...runtime.home_holder import ElsewhereError
 from ...trainer.outage import HEAD_S, RETRY_S, outage_limit_s
 
@@ -134,8 +134,8 @@ def is_expiring(home: Home, margin: dt.timedelta = _MARGIN) -> bool:
 def _rejoin(home: Home, token: Token) -> None:
     import uvloop
 
-    from ...mirror.head_address import AddressReader
-    from ...pki.enrollment import rejoin
+    from ...node.mirror.head_address import AddressReader
+    from ...node.pki.enrollment import rejoin
     from ...runtime.signals import with_deferred_signals
 
     url = schema.Config.load(home).mirror.url

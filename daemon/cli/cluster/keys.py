@@ -33,8 +33,8 @@ def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None
     NODE is a node ID, 8 or more leading digits of a known node's ID, or the full ID of an issuing key.
     All nodes disconnect from it within seconds. Run this on an issuer, or pass --ca-dir.
     """
-    from ...pki import revocation
-    from ...pki.identity import Identity
+    from ...node.pki import revocation
+    from ...node.pki.identity import Identity
 
     home.check()
     own = Identity.load(home)
@@ -64,8 +64,8 @@ def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
     """
     import datetime as dt
 
-    from ...pki import ca, identity
-    from ...pki.identity import Identity
+    from ...node.pki import ca, identity
+    from ...node.pki.identity import Identity
 
     home.check()
     with home.lock():
@@ -118,9 +118,9 @@ def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> Non
     """
     import difflib
 
-    from ...pki import rotation
-    from ...pki.identity import Identity
-    from ...pki.stored import read_gossip
+    from ...node.pki import rotation
+    from ...node.pki.identity import Identity
+    from ...node.pki.stored import read_gossip
 
     home.check()
     with home.lock():
@@ -147,8 +147,8 @@ def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
 
     Its streams continue in a new epoch, which supersedes everything signed with the old key.
     """
-    from ...pki import rotation
-    from ...pki.identity import Identity
+    from ...node.pki import rotation
+    from ...node.pki.identity import Identity
 
     home.check()
     with home.lock():
@@ -179,17 +179,17 @@ def node_id(text: str, known: Iterable[bytes]) -> bytes:
 
 def mirror_change(home: Home, *, is_token: bool = False) -> None:
     """Have a head's daemon mirror a change. With `mirror.fence`, or for a new token, warn if that has not happened."""
-    from ...client.errors import LocalError, UnavailableError
     from ...config.mirror_url import is_writable
     from ...config.schema import Config
-    from ...pki.identity import PUBLISHER_KEY
-    from ...pki.term import refuse_if_replaced, stored_term
+    from ...ipc.errors import LocalError, UnavailableError
+    from ...node.pki.identity import PUBLISHER_KEY
+    from ...node.pki.term import refuse_if_replaced, stored_term
 
     refuse_if_replaced(home.root)
     config = Config.load(home)
     if not (is_writable(config.mirror.url) and (home.keys / PUBLISHER_KEY).exists()):
         return
-    from ...api.routes.admin import save_state
+    from ...client.admin import save_state
 
     try:
         save_state(config.local.socket)
@@ -211,11 +211,11 @@ def _remind_of_backup() -> None:
 
 def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -> bool:
     """Give a signed object to the home's daemon and return True. If none runs, store it and return False."""
-    from ...api.routes import admin as local
-    from ...client.errors import NotRunningError
+    from ...client import admin as local
     from ...config.schema import Config
     from ...errors import InUseError
-    from ...pki import revocation
+    from ...ipc.errors import NotRunningError
+    from ...node.pki import revocation
     from ...runtime.home_holder import ElsewhereError
 
     try:

@@ -82,7 +82,7 @@ def init(
 
     The head enrolls other nodes and publishes weights.
     """
-    from ...pki import identity
+    from ...node.pki import identity
 
     storage = new_storage(home, slot_dir, model_bytes, is_head=True)
     local = _local(socket, status_page)
@@ -146,7 +146,7 @@ def join(*, token: str, home: Home, as_json: bool, reconfigure: bool = False, **
     With --reconfigure, it can run before every start of the daemon, and it waits for the head as 'serve' does.
     """
     from ...config.schema import Config
-    from ...pki.identity import Identity
+    from ...node.pki.identity import Identity
     from ...telemetry import logs
     from . import joining
     from .reconfigure import changes_for
@@ -195,9 +195,9 @@ def enroll(
     import uvloop
 
     from ...config.proxy import split_exceptions
-    from ...mirror.head_address import AddressReader
-    from ...net.offline_record import announce_enrolled
-    from ...pki import enrollment
+    from ...node.mirror.head_address import AddressReader
+    from ...node.net.offline_record import announce_enrolled
+    from ...node.pki import enrollment
     from ...runtime.signals import with_deferred_signals
 
     storage = new_storage(home, slot_dir, model_bytes, is_head=False, rebuild=rebuild)
@@ -323,10 +323,10 @@ def invite(
 
     from ...config.schema import Config
     from ...config.units import format_duration
-    from ...pki import enrollment, invites
-    from ...pki.identity import Identity
-    from ...pki.issuers import invite_key_id
-    from ...pki.stored import read_gossip
+    from ...node.pki import enrollment, invites
+    from ...node.pki.identity import Identity
+    from ...node.pki.issuers import invite_key_id
+    from ...node.pki.stored import read_gossip
 
     home.check()
     if withdraw is not None:
@@ -384,8 +384,8 @@ def invite(
 def _withdraw(home: Home, text: str) -> str:
     """Withdraw an invite here and, if it is reusable, at every issuer. Returns its ID."""
     from ....protocol.wire.enrollment import TokenError, decode_token
-    from ...pki import invites, issuers, revocation
-    from ...pki.identity import Identity
+    from ...node.pki import invites, issuers, revocation
+    from ...node.pki.identity import Identity
 
     held = next((each for each in invites.listing(home.invites) if each.id == text), None)
     try:
@@ -414,7 +414,7 @@ def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
 
     Stops the daemon, tells the other nodes, and deletes the node's keys, state and weights. The head need not be up.
     """
-    from ...admin import decommission
+    from ...node.admin import decommission
 
     decommission.check(home, force=force)
     console.confirm(f"Leave the cluster and delete the keys and weights of {home.root}?", yes=yes)
@@ -470,7 +470,7 @@ def daemon(*, home: Home, as_json: bool, bases: dict[str, Path], restore: Path |
 
     changes = config_changes(**moved)
     if restore is not None:
-        from ...admin.backup import ensure_restored
+        from ...node.admin.backup import ensure_restored
 
         if note := ensure_restored(restore, home, changes):
             click.echo(note, err=True)

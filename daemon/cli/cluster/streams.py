@@ -15,7 +15,7 @@ from . import keys
 
 if TYPE_CHECKING:
     from ...client.client import Client
-    from ...client.schemas import ClusterStreams
+    from ...ipc.schemas import ClusterStreams
 
 _CATCH_UP_S: Final = 20.0
 _name = click.argument("name", callback=options.stream_argument, shell_complete=completers.streams)
@@ -64,11 +64,11 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
 
     from ....protocol.wire.manifest import StreamRecord
     from ....protocol.wire.signatures import sign
-    from ...api.routes.admin import spread
-    from ...client.errors import PublishBusyError, UnknownStreamError
-    from ...client.schemas import StreamState
+    from ...client.admin import spread
     from ...config.schema import Config
-    from ...pki.identity import Identity
+    from ...ipc.errors import PublishBusyError, UnknownStreamError
+    from ...ipc.schemas import StreamState
+    from ...node.pki.identity import Identity
 
     client = client_of(home, None)
     cluster = _caught_up(client)
@@ -95,7 +95,7 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
 
 def _caught_up(client: Client) -> ClusterStreams:
     """List the streams once a restored head knows their epochs. A deletion of an older epoch would have no effect."""
-    from ...client.errors import UnavailableError
+    from ...ipc.errors import UnavailableError
 
     deadline_s = time.monotonic() + _CATCH_UP_S
     while (cluster := client.cluster_streams()).catching_up:

@@ -77,8 +77,8 @@ def withdraw(*, witness: str, as_json: bool, home: Home, socket: Path | None) ->
 
 def _invites(home: Home) -> dict[str, str]:
     """Return the witness ID of each invite in the home, by the ID that `invite --list` shows."""
-    from ...pki import invites
-    from ...pki.issuers import invite_key_id
+    from ...node.pki import invites
+    from ...node.pki.issuers import invite_key_id
 
     with suppress(OSError, DaemonError):  # the caller may have only the socket
         return {each.id: invite_key_id(bytes.fromhex(each.id)).hex() for each in invites.listing(home.invites)}
@@ -88,7 +88,7 @@ def _invites(home: Home) -> dict[str, str]:
 def _change(client: Client, witness: str, *, granted: bool, as_json: bool) -> None:
     from ....protocol.wire.enrollment import TokenError, decode_token
     from ...client.fleet import vouches_call, witness_call
-    from ...pki.issuers import invite_key_id
+    from ...node.pki.issuers import invite_key_id
 
     if witness == "-" or witness.lstrip().startswith("patchswarm"):
         try:

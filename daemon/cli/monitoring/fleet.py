@@ -14,7 +14,7 @@ from .. import console, options
 from ..connect import client_of
 
 if TYPE_CHECKING:
-    from ...client.fleet import FleetHost, Until
+    from ...ipc.fleet import FleetHost, Until
 
 _SHOW_S = 2.0
 """On a terminal, `wait` asks in turns of this length, because each timeout names the stragglers."""
@@ -115,7 +115,7 @@ def wait(
 
     Offline and held hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
     """
-    from ...client.errors import BarrierTimeoutError
+    from ...ipc.errors import BarrierTimeoutError
 
     start_s, client = time.monotonic(), client_of(home, socket)
     try:

@@ -16,7 +16,7 @@ from . import wording
 
 if TYPE_CHECKING:
     from ...client.client import Client
-    from ...client.schemas import PeerStatus, StreamStatus, VersionInfo
+    from ...ipc.schemas import PeerStatus, StreamStatus, VersionInfo
 
 _DOUBTS_SHOWN_S = 24 * 3600
 _SMALL_FLEET = 32
@@ -132,8 +132,8 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
 
     With --label, the exit code is 7 if no version has that label.
     """
-    from ...client.errors import UnknownVersionError
     from ...config.units import format_size
+    from ...ipc.errors import UnknownVersionError
 
     known = client_of(home, socket).versions(stream)
     if label is not None:
@@ -168,7 +168,7 @@ def _state(version: VersionInfo) -> str:
 
 
 def _print_streams(streams: list[StreamStatus]) -> None:
-    from ...client.schemas import TRIAL_SUFFIX
+    from ...ipc.schemas import TRIAL_SUFFIX
 
     rows = [
         (

@@ -21,7 +21,7 @@ from . import wording
 
 if TYPE_CHECKING:
     from ...client.client import Client
-    from ...client.schemas import PeerStatus, StreamStatus
+    from ...ipc.schemas import PeerStatus, StreamStatus
 
 INTERVAL_S: Final = 1.0
 _TONES: Final = {"current": "green", "error": "bold red"}

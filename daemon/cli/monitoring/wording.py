@@ -8,7 +8,7 @@ from ...config.units import format_size
 from .. import console
 
 if TYPE_CHECKING:
-    from ...client.schemas import Durability, PeerStatus, StreamFiles, StreamStatus
+    from ...ipc.schemas import Durability, PeerStatus, StreamFiles, StreamStatus
 
 
 def proven(stream: StreamStatus) -> str:

@@ -62,10 +62,10 @@ def _change(
     as_json: bool,
     **fields: Any,
 ) -> None:
-    from ...client.holds import HoldRequest
     from ...gateway.access import read_token
     from ...integrations.endpoint import Endpoint, RolloutError, run_blocking
     from ...integrations.holds import change_hold
+    from ...ipc.holds import HoldRequest
 
     routers = Endpoint.of(endpoint, read_token(str(token_file)) if token_file else None, ca_file, timeout_s)
     try:

@@ -145,7 +145,7 @@ def route(
 
     from ...config.schema import Config
     from ...gateway.access import server_tls
-    from ...net.dial_policy import DialPolicy
+    from ...node.net.dial_policy import DialPolicy
     from ...route import main
     from ...route.haproxy import RouterConfig, find_haproxy
     from ...runtime.ports import require_free
@@ -193,7 +193,7 @@ def _join(home: Home, token: str, stream: str, socket: Path | None, network: dic
     import structlog
 
     from ...config.schema import Node
-    from ...pki.publish_right import PublishRight
+    from ...node.pki.publish_right import PublishRight
     from ...runtime.ports import require_free
     from ..cluster import joining, leftovers
     from ..cluster.reconfigure import changes_for

@@ -296,7 +296,7 @@ def _join(
     import structlog
 
     from ...config.schema import NOT_SERVED
-    from ...service import served_streams
+    from ...node.service import served_streams
     from ..cluster.joining import make_home
 
     if joining["site"] is None:
@@ -328,8 +328,8 @@ def _refuse_publish_token(token: str) -> None:
 
 def _refuse_trainer_home(home: Home, config: Config, streams: list[str]) -> None:
     """Raise HomeError if the home's daemon would never download one of these streams."""
-    from ...pki.identity import Identity
-    from ...pki.publish_right import PublishRight
+    from ...node.pki.identity import Identity
+    from ...node.pki.publish_right import PublishRight
 
     right = PublishRight.load(home.keys) if os.access(home.keys, os.R_OK) else None
     if not right or right.stream not in streams or config.keeps_replica(right.stream):

@@ -19,8 +19,8 @@ from ..connect import client_of
 if TYPE_CHECKING:
     from ....storage.patch.change_stats import ChangeStats, ExponentPart, Part
     from ...client.client import Client
-    from ...client.errors import UnknownVersionError
-    from ...client.schemas import VersionInfo
+    from ...ipc.errors import UnknownVersionError
+    from ...ipc.schemas import VersionInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,8 +124,7 @@ def inspect(
 @contextlib.contextmanager
 def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | None) -> Iterator[list[Pair]]:
     """The versions to compare, under leases until the end. Raises UnknownVersionError for one that is not held here."""
-    from ...client.errors import UnknownVersionError
-    from ...client.reading import require_published
+    from ...ipc.errors import UnknownVersionError, require_published
 
     known = client.versions(stream)
     held = [version.version for version in known if version.path or version.on_demand]
@@ -168,7 +167,7 @@ def _before(known: Sequence[VersionInfo], number: int) -> int:
 
 def _not_held(stream: str, held: Sequence[int], steps: Sequence[tuple[int, int]]) -> UnknownVersionError:
     """Why these steps cannot be compared: one line that names what is missing and what is here."""
-    from ...client.errors import UnknownVersionError
+    from ...ipc.errors import UnknownVersionError
 
     here = f"it has {', '.join(map(str, sorted(held)))}" if held else "it has none"
     for old, new in steps:

@@ -73,8 +73,8 @@ def publish(
 
     Run this on the head, or on a node with a publish token. Every file in DIR is published unless it is excluded.
     """
-    from ...client.schemas import PublishProgress, PublishResult
     from ...config.units import format_size
+    from ...ipc.schemas import PublishProgress, PublishResult
     from ...trainer.file_filter import DEFAULT_EXCLUDES
     from ...trainer.saved import SavedCheckpoint
 

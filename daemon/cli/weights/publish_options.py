@@ -41,7 +41,7 @@ def _parse_settings(
 ) -> dict[str, Any] | None:
     if not given:
         return None
-    from ...client.engine_settings import parse
+    from ...ipc.engine_settings import parse
 
     return parse(",".join(given))
 

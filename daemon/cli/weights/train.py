@@ -89,8 +89,8 @@ def train(
 
     from ....protocol.ids import digest
     from ....protocol.wire.enrollment import TokenError, decode_token
-    from ...client.job import job_name, new_run_name, pod_attempt
-    from ...pki.publish_right import PublishRight
+    from ...ipc.job import job_name, new_run_name, pod_attempt
+    from ...node.pki.publish_right import PublishRight
     from ...serve.train import Training, free_memory, seat_in
     from ...telemetry import logs
     from ..cluster import joining
@@ -143,8 +143,8 @@ train.params += [copy.copy(each) for each in setup.join.params if each.name in {
 
 def _changes(home: Home, given: dict[str, Any], head_site: str, *, reconfigure: bool) -> dict[str, dict[str, Any]]:
     """Return what must change in a kept home. Its node may have a new IP address, as a replaced pod has."""
-    from ...admin.relocation import relocated
     from ...config.schema import Config
+    from ...node.admin.relocation import relocated
     from ..cluster.reconfigure import changes_for
 
     node, changes = Config.load(home).node, dict[str, Any]()
@@ -161,7 +161,7 @@ def _changes(home: Home, given: dict[str, Any], head_site: str, *, reconfigure: 
 def _is_usable(home: Home) -> bool:
     """Return False for a home that is damaged, or that another daemon has, or whose port is taken."""
     from ...config.schema import Config
-    from ...pki.identity import Identity
+    from ...node.pki.identity import Identity
 
     if not home.is_initialised():
         return not (home.root.exists() and home.obstacles())  # a cleaner may have left a part of it
@@ -179,7 +179,7 @@ def _with_port(listen: str) -> str:
     """Replace port 0. Raises InUseError, before a use of the token is spent."""
     import secrets
 
-    from ...net.listener import bind
+    from ...node.net.listener import bind
 
     if listen.endswith(":0"):
         tries = [f"{listen[:-1]}{secrets.choice(_PORTS)}" for _ in range(100)]
@@ -190,7 +190,7 @@ def _with_port(listen: str) -> str:
 
 
 def _is_free(address: str) -> bool:
-    from ...net.listener import bind
+    from ...node.net.listener import bind
 
     try:
         bind(address).close()

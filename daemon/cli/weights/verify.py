@@ -70,7 +70,7 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
 @contextlib.contextmanager
 def _shown(client: Client, stream: str, *, quiet: bool) -> Iterator[None]:
     """Show the daemon's verification progress while the context lasts, by polling its status."""
-    from ...client.errors import LocalError
+    from ...ipc.errors import LocalError
 
     if not console.is_watched(quiet=quiet):
         yield

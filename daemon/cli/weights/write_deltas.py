@@ -94,7 +94,7 @@ def write_deltas(
 
     This is for engines that use /pull_weights. Exits with 0 on SIGTERM or Ctrl-C, and resumes at the next start.
     """
-    from ...client.errors import ConnectionLostError, LeaseGoneError, NotRunningError, UnknownLeaseError
+    from ...ipc.errors import ConnectionLostError, LeaseGoneError, NotRunningError, UnknownLeaseError
     from ...trainer.slime.exporter import Exporter, Options
 
     settings = Options(encoding=encoding, checksum=checksum, full_every=full_every)

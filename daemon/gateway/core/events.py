@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Concatenate, Final, Literal, NamedTuple, ParamSpec
 
 from ....protocol.gossip.turns import Restart
-from ...client.errors import UnknownVersionError
-from ...client.schemas import VersionInfo
+from ...ipc.errors import UnknownVersionError
+from ...ipc.schemas import VersionInfo
 from ..drivers.base import Condition, Running
 from ..errors import GroupRefusedError
 from ..version_policy import Applied, Order

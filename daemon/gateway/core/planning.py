@@ -10,8 +10,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from ...client.schemas import Backlog, StreamState, VersionInfo
 from ...engines.plugin_protocol import UNPREPARED
+from ...ipc.schemas import Backlog, StreamState, VersionInfo
 from ..constraint import Constraint
 from ..drivers.base import Load
 from ..version_policy import Applied, identity, is_read_at_start, next_version

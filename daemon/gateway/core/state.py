@@ -16,8 +16,8 @@ from typing import Final, Literal, NamedTuple
 
 from ....protocol.backoff import doubled
 from ....protocol.gossip.turns import Restart, Restarts
-from ...client.schemas import VersionInfo
 from ...engines.plugin_protocol import Reply
+from ...ipc.schemas import VersionInfo
 from ..version_policy import Applied, Order, identity
 from .profile import EngineProfile
 from .transitions import MOVING, State

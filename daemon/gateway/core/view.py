@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ...client.schemas import HoldInfo, StreamStatus, VersionInfo
+from ...ipc.schemas import HoldInfo, StreamStatus, VersionInfo
 from ..version_policy import Applied, Order
 
 # A rebuild within these limits on its steps and its patches writes change logs, and so gives an absolute delta.

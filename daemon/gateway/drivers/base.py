@@ -14,11 +14,11 @@ from typing import Any, Final, Protocol, Self
 import aiohttp
 import msgspec
 
-from ...client.actual_settings import ActualSettings
 from ...engines.plugin_protocol import Command, Describe, ErrorKind, Reply, decisive_failure
 from ...engines.probe_log import marked
 from ...engines.refused_options import refusal
 from ...errors import DaemonError, Exit, UnreachableError
+from ...ipc.actual_settings import ActualSettings
 from ..errors import InvalidRequestError
 from ..response_stamp import Members
 from ..version_policy import Applied

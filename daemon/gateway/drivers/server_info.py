@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from ....protocol.ids import digest
-from ...client.actual_settings import OVERRIDDEN, ActualSettings
-from ...client.engine_settings import SETTINGS, Value, canonical, overrides_in, read_options
 from ...engines.tensor_names import model_folder
+from ...ipc.actual_settings import OVERRIDDEN, ActualSettings
+from ...ipc.engine_settings import SETTINGS, Value, canonical, overrides_in, read_options
 
 _KV_SCHEMES: Final = ("kv_cache_scheme", "kv_cache_quant_algo")
 

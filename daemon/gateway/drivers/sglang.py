@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from ...client.actual_settings import ActualSettings
 from ...engines.plugin_protocol import METHOD, Command, Reply
 from ...engines.sglang.releases import SUPPORTED
+from ...ipc.actual_settings import ActualSettings
 from ..errors import InvalidRequestError
 from ..response_stamp import Members, assemble, encode, members
 from ..version_policy import Applied

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import msgspec
 
-from ...client.actual_settings import ActualSettings
 from ...engines.plugin_protocol import METHOD, Command, Reload, Reply
 from ...engines.tensor_names import is_wrapped
+from ...ipc.actual_settings import ActualSettings
 from ..response_stamp import Members, encode
 from ..version_policy import Applied
 from .base import (

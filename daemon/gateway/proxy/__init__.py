@@ -1,1 +1,1 @@
-"""Handle requests: check the caller, forward to the engine, and answer control calls."""
+"""Forward requests to the engine, and label the responses with their version."""

@@ -20,7 +20,7 @@ import yarl
 from aiohttp import web
 from multidict import CIMultiDict
 
-from ...client.errors import LocalError
+from ...ipc.errors import LocalError
 from .. import access
 from ..access import CREDENTIALS, attempts, is_preflight
 from ..admission import Admission, AdmissionGate

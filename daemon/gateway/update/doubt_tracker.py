@@ -12,7 +12,7 @@ import time
 import uuid
 from typing import Final
 
-from ...client.schemas import Doubt, StreamState, StreamStatus
+from ...ipc.schemas import Doubt, StreamState, StreamStatus
 from ..version_policy import Applied, Order
 
 _HIDES_CURRENT: Final = frozenset({StreamState.REBUILDING, StreamState.PUBLISHING, StreamState.VERIFYING})

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from ...client.aio_client import AsyncClient
-from ...client.errors import ForbiddenError, LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
-from ...client.fleet import FleetTurns
-from ...client.schemas import Backlog, HoldRequest, NextDelta, StreamStatus, VersionInfo
+from ...ipc.errors import ForbiddenError, LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
+from ...ipc.fleet import FleetTurns
+from ...ipc.schemas import Backlog, HoldRequest, NextDelta, StreamStatus, VersionInfo
 from ..core.view import HostView
 from ..version_policy import Applied, is_read_at_start
 from .doubt_tracker import DoubtTracker

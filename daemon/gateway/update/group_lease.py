@@ -30,9 +30,9 @@ import aiohttp
 import msgspec
 
 from ...client.aio_client import AsyncClient, AsyncLease
-from ...client.errors import ConnectionLostError, ForbiddenError, LeaseGoneError, LocalError, NotRunningError
 from ...client.lease import REATTACH_S
-from ...client.schemas import Doubt, HoldRequest, VersionInfo
+from ...ipc.errors import ConnectionLostError, ForbiddenError, LeaseGoneError, LocalError, NotRunningError
+from ...ipc.schemas import Doubt, HoldRequest, VersionInfo
 from ...runtime.threads import together
 from ..constraint import Number
 from ..errors import GroupNotReadyError, GroupRefusedError

@@ -12,9 +12,9 @@ import structlog
 
 from ....protocol.ids import digest
 from ....protocol.wire.manifest import MAX_KINDS, CheckResult
-from ...client.errors import LocalError
-from ...client.fleet import Vouches
 from ...engines.plugin_protocol import Reply
+from ...ipc.errors import LocalError
+from ...ipc.fleet import Vouches
 
 _log: Final = structlog.get_logger(__name__)
 _ASK_S: Final = 10.0

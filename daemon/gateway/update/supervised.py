@@ -22,9 +22,9 @@ import structlog
 
 from ....protocol.gossip.turns import Restart
 from ...client.aio_client import AsyncLease
-from ...client.errors import LocalError
 from ...client.lease import REATTACH_S
-from ...client.schemas import VersionInfo
+from ...ipc.errors import LocalError
+from ...ipc.schemas import VersionInfo
 from ..core import events
 from ..core.state import Fault
 from ..drivers.base import EngineError, EngineGoneError, Load

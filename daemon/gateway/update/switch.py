@@ -23,9 +23,9 @@ import msgspec
 import structlog
 
 from ...client.aio_client import AsyncLease
-from ...client.errors import LocalError
-from ...client.schemas import VersionInfo
 from ...errors import DaemonError
+from ...ipc.errors import LocalError
+from ...ipc.schemas import VersionInfo
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import Admission, Drain
 from ..core import events, planning

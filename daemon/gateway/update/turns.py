@@ -18,9 +18,9 @@ import structlog
 
 from ....protocol.gossip.turns import LONG_S, SETTLE_S, ReloadQueue, ReloadTimes, TurnLimits, TurnQueue
 from ....protocol.wire.manifest import Phase, Reload
-from ...client.errors import LocalError, UnknownRouteError
-from ...client.fleet import FleetTurns, Turn
-from ...client.schemas import VersionInfo
+from ...ipc.errors import LocalError, UnknownRouteError
+from ...ipc.fleet import FleetTurns, Turn
+from ...ipc.schemas import VersionInfo
 from ..core.state import Fault
 from .context import UpdateContext
 

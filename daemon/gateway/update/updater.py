@@ -22,8 +22,8 @@ from typing import Final
 
 import structlog
 
-from ...client.errors import LocalError, UnknownVersionError
-from ...client.schemas import VersionInfo
+from ...ipc.errors import LocalError, UnknownVersionError
+from ...ipc.schemas import VersionInfo
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
 from ..core import events, planning

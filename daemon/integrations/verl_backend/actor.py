@@ -10,8 +10,8 @@ from concurrent.futures import Future
 from typing import Any, Final
 
 from ...client.client import Client
-from ...client.engine_settings import Declaration
 from ...errors import BadInputError
+from ...ipc.engine_settings import Declaration
 from ...trainer.export.megatron import MegatronModel
 from ...trainer.export.side_files import local_copy
 from ...trainer.publisher import Publisher, suits_background

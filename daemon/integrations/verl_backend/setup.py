@@ -10,8 +10,8 @@ from verl.utils.tokenizer.tokenizer import get_processor_token_id
 from verl.workers.rollout.utils import get_max_position_embeddings, get_vision_placeholder_token_ids
 
 from ...client.client import Client
-from ...client.engine_settings import Declaration
 from ...errors import BadInputError
+from ...ipc.engine_settings import Declaration
 from ...trainer.publisher import Publisher, declarer_of
 from ..host_settings import declare
 from .generator import MAX_BIASES, Policy

@@ -6,8 +6,8 @@ import contextlib
 import ssl
 
 from ...config.home import Home
-from ...pki import ca, tls
-from ...pki.identity import NODE_CERTIFICATE, NODE_KEY, Identity
+from ...node.pki import ca, tls
+from ...node.pki.identity import NODE_CERTIFICATE, NODE_KEY, Identity
 
 
 class Credentials:

@@ -23,9 +23,6 @@ import structlog
 from aiohttp import web
 
 from ...client.aio_client import AsyncClient, AsyncLease
-from ...client.engine_settings import SETTINGS
-from ...client.errors import LocalError
-from ...client.schemas import VersionInfo
 from ...config.units import format_address, format_duration
 from ...gateway.core import events
 from ...gateway.core.state import Fault
@@ -36,6 +33,9 @@ from ...gateway.update.links import Links
 from ...gateway.update.updater import Updater
 from ...gateway.version_policy import Applied
 from ...gateway.version_policy import Order as Version
+from ...ipc.engine_settings import SETTINGS
+from ...ipc.errors import LocalError
+from ...ipc.schemas import VersionInfo
 from ...runtime.threads import finish
 from ..other_nodes import FOLDER, NodeEnd, OtherNodes
 from ..placement import Placement

@@ -19,14 +19,14 @@ from aiohttp import web
 from aiohttp.connector import Connection
 
 from ...client.aio_client import AsyncClient
-from ...client.engine_settings import Declaration
-from ...client.errors import LocalError
 from ...config.units import format_address
 from ...errors import BadInputError, DaemonError, reason
 from ...gateway.access import Access
 from ...gateway.server import GatewayConfig, listening
 from ...gateway.status import is_unpublished
 from ...gateway.update.links import Links
+from ...ipc.engine_settings import Declaration
+from ...ipc.errors import LocalError
 from ...runtime.threads import finish, within
 from ...telemetry.phases import PhaseLog
 from .. import model_folder

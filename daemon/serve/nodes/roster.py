@@ -9,7 +9,7 @@ import time
 from typing import Final
 
 from ...client.aio_client import AsyncClient
-from ...client.errors import LocalError
+from ...ipc.errors import LocalError
 
 _KNOWN_S: Final = 30.0
 """How long a revocation may go unnoticed."""

@@ -22,11 +22,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
+from ...ipc.scale_rule import Found, NoRule, Rule
 from .. import collective
 from ..errors import BadTensorError
 from ..layout_check import Known, known_of
 from ..memo import Memo
-from ..scale_rule import Found, NoRule, Rule, check_power_of_two
+from ..scale_rule import check_power_of_two
 from ..tensors.arrays import DTYPES, Cast, planned_spec, problem_of
 from ..tensors.description import METADATA, Export, Group, untied
 from ..tensors.shard import Shards, with_shards

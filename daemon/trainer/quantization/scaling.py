@@ -13,17 +13,18 @@ from typing import Final
 
 from ....storage.checkpoint.lost_tensors import counted
 from ...client.client import Client
-from ...client.errors import LocalError
 from ...client.sums import check_sums
 from ...errors import BadInputError, DaemonError
+from ...ipc.errors import LocalError
+from ...ipc.messages import Described
+from ...ipc.scale_rule import RECORDED, Found, NoRule, Rule
 from ..outage import TRANSIENT
-from ..scale_rule import RECORDED, Found, NoRule, Rule, describe_latest, rule_of_layout
+from ..scale_rule import describe_latest, rule_of_layout
 from ..tensors.arrays import Raw
 from ..tensors.description import Export
 from ..tensors.shard_writer import SHARD_BYTES
 from ..tensors.stored import Stored, read
 from ..transport.channel import Channel, NoChannelError
-from ..transport.messages import Described
 from .block_fp8 import SMALLEST_TENSOR_SCALE, BlockFp8, ServedFp8
 from .blocks import as_torch
 from .row_groups import RowGroups, ServedGroups

@@ -16,9 +16,9 @@ import numpy as np
 
 from ....protocol.sharding.records import SignedPart
 from ....storage.checkpoint.reader import Source
-from ...client.schemas import PublishProgress, PublishResult
+from ...ipc import messages
+from ...ipc.schemas import PublishProgress, PublishResult
 from ..tensors.arrays import Reader
-from ..transport import messages
 from ..transport.channel import Channel
 from .group import RankGroup
 from .publisher import Weights, publish_parts

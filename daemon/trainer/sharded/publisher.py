@@ -24,19 +24,20 @@ from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart
 from ....protocol.swarm.patch_state import MAX_CHUNKS
 from ....protocol.wire.layout import decode_layout
 from ...client.client import Client
-from ...client.errors import ConnectionLostError, LocalError, UnavailableError, UnknownVersionError
-from ...client.schemas import PublishProgress, PublishResult
 from ...errors import BadInputError, DaemonError
+from ...ipc import messages
+from ...ipc.errors import ConnectionLostError, LocalError, UnavailableError, UnknownVersionError
+from ...ipc.scale_rule import RECORDED, Found, NoRule
+from ...ipc.schemas import PublishProgress, PublishResult
 from ..calls import calls_of
 from ..collective import check_same_stream, distributed
 from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from ..layout_check import Known, known_of
 from ..outage import PAUSE_S, Outage, Patience
 from ..retry import COPY_S, Attempts
-from ..scale_rule import RECORDED, Found, NoRule, rule_of_layout
+from ..scale_rule import rule_of_layout
 from ..tensors.arrays import Reader, Spec
 from ..tensors.description import Export
-from ..transport import messages
 from ..transport.channel import Channel, NoChannelError
 from ..transport.checkpoint import ALIGNMENT, plan_checkpoint
 from .exchange import Buffer, Exchange, inventory_of, samples_of

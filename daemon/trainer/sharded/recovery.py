@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from ....protocol.sharding.records import Stage
+from ...ipc.messages import Joined, Recover, Recovered
 from ..transport.channel import Channel
-from ..transport.messages import Joined, Recover, Recovered
 from .group import RankGroup
 
 _DOING: Final = "recovering the nodes' shares"

@@ -7,11 +7,11 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from ....protocol.sharding.records import BATCH_BYTES, Batch, Extent, Mode, Numbering, padded
 from ....protocol.wire.layout import Layout, Role
-from ...client.schemas import PublishProgress
+from ...ipc.messages import Encoded, Filled, Freed, Start
+from ...ipc.schemas import PublishProgress
 from ..tensors.arrays import Raw, Reader, Spec
 from ..transport.channel import Channel
 from ..transport.checkpoint import ALIGNMENT
-from ..transport.messages import Encoded, Filled, Freed, Start
 from ..transport.ranges import copy_range
 from .assignment import Piece
 

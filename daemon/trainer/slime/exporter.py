@@ -26,10 +26,10 @@ from ....protocol.wire.file_digest import FileHasher
 from ....protocol.wire.layout import BLOCK_BYTES
 from ...client.client import Client
 from ...client.connection import read_json, stream_path
-from ...client.errors import LeaseGoneError, LocalError, UnauthorizedError, UnknownVersionError
 from ...client.lease import Lease
-from ...client.schemas import FileInfo, FileList
 from ...errors import BadInputError, InUseError, reason
+from ...ipc.errors import LeaseGoneError, LocalError, UnauthorizedError, UnknownVersionError
+from ...ipc.schemas import FileInfo, FileList
 from ...runtime.file_lock import alone
 from .format import ChecksumName, Encoding, folder_name, number_of
 from .reader import THREADS

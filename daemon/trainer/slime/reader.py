@@ -17,8 +17,8 @@ from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
 from ....storage.limits import usable_threads
 from ...client.client import Client
-from ...client.errors import UnknownStreamError, UnknownVersionError
-from ...client.schemas import LeaseInfo
+from ...ipc.errors import UnknownStreamError, UnknownVersionError
+from ...ipc.schemas import LeaseInfo
 from .. import staging
 from ..errors import StagingError
 from ..tensors.shard_writer import write_at

@@ -16,10 +16,9 @@ import msgspec
 import numpy as np
 
 from ....protocol.sharding.records import BATCH_BYTES, RUN_REQUEST
-from ...client.errors import ConnectionLostError, LocalError, NotRunningError
-from ...client.job import ATTEMPT, as_trainer, job_and_attempt
-from ..tensors.ring import Ring
-from .messages import (
+from ...ipc.errors import ConnectionLostError, LocalError, NotRunningError
+from ...ipc.job import ATTEMPT, as_trainer, job_and_attempt
+from ...ipc.messages import (
     LENGTH_BYTES,
     REVISION,
     Answer,
@@ -33,6 +32,7 @@ from .messages import (
     frame_pieces,
     socket_path,
 )
+from ..tensors.ring import Ring
 
 M = TypeVar("M", bound=Message)
 

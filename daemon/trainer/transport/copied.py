@@ -16,10 +16,10 @@ from ....protocol.wire.layout import Layout
 from ....storage.checkpoint.completeness import check_complete
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
-from ...client.schemas import PublishResult
+from ...ipc.messages import Done, Publish
+from ...ipc.schemas import PublishResult
 from ..host_copy import HostCopy
 from .channel import Channel
-from .messages import Done, Publish
 
 
 class CopiedCheckpoint:

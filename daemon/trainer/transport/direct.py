@@ -17,14 +17,14 @@ import numpy as np
 
 from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import BLOCK_BYTES, Role
-from ...client.schemas import PublishProgress, PublishResult
+from ...ipc.messages import Done, Progress, Publish
+from ...ipc.schemas import PublishProgress, PublishResult
 from ..tensors.arrays import Raw, Reader
 from ..tensors.description import Export
 from ..tensors.ring import ring_of
 from ..tensors.shard import Shards
 from .channel import Channel
 from .checkpoint import plan_checkpoint
-from .messages import Done, Progress, Publish
 from .ranges import copy_range
 
 _IDLE_BYTES: Final = 256 * 1024 * 1024

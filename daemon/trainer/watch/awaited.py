@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...client.fleet import FleetStatus
+from ...ipc.fleet import FleetStatus
 
 
 @dataclass(frozen=True, slots=True)

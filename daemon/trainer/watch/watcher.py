@@ -21,8 +21,9 @@ import msgspec
 from ....storage.errors import StorageError
 from ...client.aio_client import AsyncClient
 from ...client.client import Client
-from ...client.engine_settings import Declarable
-from ...client.errors import (
+from ...errors import BadInputError
+from ...ipc.engine_settings import Declarable
+from ...ipc.errors import (
     BadSourceError,
     ConnectionLostError,
     InvalidRequestError,
@@ -34,9 +35,8 @@ from ...client.errors import (
     UnknownRouteError,
     UnknownStreamError,
 )
-from ...client.schemas import ClusterStreams, PublishResult, VersionInfo
-from ...client.text import check_label
-from ...errors import BadInputError
+from ...ipc.schemas import ClusterStreams, PublishResult, VersionInfo
+from ...ipc.text import check_label
 from ...runtime.signals import on_stop
 from ...runtime.threads import within
 from .. import staging

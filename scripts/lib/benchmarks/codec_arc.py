@@ -22,7 +22,7 @@ import zstandard
 from local_fleet import scratch
 from measuring.targets import Target
 
-from patchswarm.daemon.publish.chunk_sizing import plan_sizes
+from patchswarm.daemon.node.publish.chunk_sizing import plan_sizes
 from patchswarm.protocol.codec.chunk import CodecOptions
 from patchswarm.protocol.codec.decode.batches import decode_chunk
 from patchswarm.protocol.scheduler.relay_assignment import MIN_CHUNKS

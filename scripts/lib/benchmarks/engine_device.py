@@ -10,12 +10,12 @@ import numpy as np
 import torch
 from measuring.targets import Target
 
-from patchswarm.daemon.client.schemas import TensorSums
 from patchswarm.daemon.engines.checks.comparison import Comparison
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.placement.repacker import Repacker
 from patchswarm.daemon.engines.proof import Verdict, combine
 from patchswarm.daemon.engines.relative import RelativeMap, SumPass
+from patchswarm.daemon.ipc.schemas import TensorSums
 from patchswarm.protocol.codec.hashing.element_sum import range_sums
 
 RANKS = 2

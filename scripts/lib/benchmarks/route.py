@@ -25,7 +25,7 @@ from safetensors.numpy import save_file
 
 from benchmarks.token_engine import TokenEngine
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.fleet import Registration, ServedVersion
+from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
 
 from .balance import balance

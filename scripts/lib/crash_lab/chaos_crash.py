@@ -38,7 +38,7 @@ from rich.console import Console
 from workloads.trainer import Tensor, write_safetensors
 
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
-from patchswarm.daemon.client.errors import (
+from patchswarm.daemon.ipc.errors import (
     LeaseGoneError,
     LoadInFullError,
     LocalError,

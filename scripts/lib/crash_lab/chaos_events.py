@@ -24,7 +24,7 @@ from local_fleet.served_host import Served
 from measuring.processes import cpu_s
 from workloads.sharded_trainer import ShardedTrainer, flip_bit
 
-from patchswarm.daemon.client.errors import LocalError
+from patchswarm.daemon.ipc.errors import LocalError
 
 STREAM: Final = "chaos"
 MODEL_MIB: Final = 24

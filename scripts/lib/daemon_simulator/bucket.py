@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from patchswarm.daemon.mirror.bucket import BucketError, Got, NotThereError, Revision, TooLongError
+from patchswarm.daemon.node.mirror.bucket import BucketError, Got, NotThereError, Revision, TooLongError
 from patchswarm.protocol.ids import digest
 
 from .scheduler import Host

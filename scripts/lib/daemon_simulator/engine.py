@@ -10,8 +10,8 @@ from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.applying import apply_delta
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.connection import DaemonAddress
-from patchswarm.daemon.client.errors import VersionNotReadyError
 from patchswarm.daemon.errors import DaemonError, LocalError
+from patchswarm.daemon.ipc.errors import VersionNotReadyError
 
 from .history import History
 from .machine import Machine

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from patchswarm.daemon.client.schemas import PublishResult
+from patchswarm.daemon.ipc.schemas import PublishResult
 
 from .machine import Machine
 from .weights import Tree, Weights, are_equal, tensors

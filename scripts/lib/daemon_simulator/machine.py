@@ -9,9 +9,9 @@ from random import Random
 from typing import Final, TypeVar
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.schemas import StreamStatus
 from patchswarm.daemon.errors import DaemonError
-from patchswarm.daemon.replica.building import relative_steps
+from patchswarm.daemon.ipc.schemas import StreamStatus
+from patchswarm.daemon.node.replica.building import relative_steps
 from patchswarm.storage import ram_folder
 
 from . import programs

@@ -12,7 +12,7 @@ from typing import Final
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.errors import DaemonError
-from patchswarm.daemon.pki.term import ReplacedError
+from patchswarm.daemon.node.pki.term import ReplacedError
 
 from .scheduler import Host, Process
 from .world import World

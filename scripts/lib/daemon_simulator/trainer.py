@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.schemas import PublishResult
+from patchswarm.daemon.ipc.schemas import PublishResult
 from patchswarm.daemon.trainer.publisher import Publisher
 
 from . import programs

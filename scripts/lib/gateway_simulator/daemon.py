@@ -11,10 +11,10 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from patchswarm.daemon.client import errors, schemas
 from patchswarm.daemon.client.aio_client import AsyncConnection
 from patchswarm.daemon.client.calls import ApiCall
-from patchswarm.daemon.client.fleet import Controller, Controllers, FleetTurns, Registration
+from patchswarm.daemon.ipc import errors, schemas
+from patchswarm.daemon.ipc.fleet import Controller, Controllers, FleetTurns, Registration
 
 from .faults import Fault, Faults
 from .loop import PROCESS

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Final
 
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.errors import LocalError
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.planning import old_files_will_do, takes_relative
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError
 from patchswarm.daemon.gateway.update.loader import VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
+from patchswarm.daemon.ipc.errors import LocalError
 from patchswarm.daemon.runtime.threads import first
 
 from .engine_api import EngineApi

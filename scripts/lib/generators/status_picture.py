@@ -17,7 +17,7 @@ from local_fleet import LocalFleet, Node, free_port, termination_as_exit
 from workloads import minilm
 from workloads.trainer import Trainer
 
-from patchswarm.daemon.client.fleet import Registration, ServedVersion
+from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 
 PICTURE: Final = Path(__file__).resolve().parents[3] / "docs" / "images" / "status-page.png"
 STREAM: Final = "policy"

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from patchswarm.daemon.client.errors import LocalError
+from patchswarm.daemon.ipc.errors import LocalError
 
 T = TypeVar("T")
 WAIT_S: Final = 180.0

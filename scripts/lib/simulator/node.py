@@ -1,4 +1,4 @@
-"""Drive one `Swarm` in the simulation, as daemon/net does in the daemon."""
+"""Drive one `Swarm` in the simulation, as daemon/node/net does in the daemon."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from .wire import Parcel, Wire
 
 _OPEN_INDEX_S: Final = 0.001
 _LOOK_S: Final = 0.1
-"""As daemon/net/driver.py: how often it is looked how much has come."""
+"""As daemon/node/net/driver.py: how often it is looked how much has come."""
 
 _SILENT: Final = (Lie.SILENCE, Lie.FALSE_SILENCE)
 _BOASTING: Final = (Lie.FALSE_HAVE, Lie.FALSE_SILENCE)
@@ -268,7 +268,7 @@ class Node:
         self.carry_out()
 
     def _greeted(self, wire: Wire, now_s: float) -> None:
-        """As daemon/net does: the side that was dialled offers a lane, the other dials it."""
+        """As daemon/node/net does: the side that was dialled offers a lane, the other dials it."""
         end = wire.end_of(self)
         if end is wire.ends[1]:
             rtt_s = end.path.rtt_s

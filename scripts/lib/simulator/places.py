@@ -126,7 +126,7 @@ class Patch:
 
 
 def chunk_count(size: int, map_: Map) -> int:
-    """Return the number of chunks in a patch, by the rule of daemon/publish."""
+    """Return the number of chunks in a patch, by the rule of daemon/node/publish."""
     members = Counter(map_.sites[host.site].label for host in map_.hosts[1:])
     home = map_.sites[map_.hosts[0].site].label
     borders = (

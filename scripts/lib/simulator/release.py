@@ -13,7 +13,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from patchswarm.daemon.publish.index_pages import FIRST_DELAY_S, LAST_DELAY_S
+from patchswarm.daemon.node.publish.index_pages import FIRST_DELAY_S, LAST_DELAY_S
 from patchswarm.protocol.ids import MAX_CHUNK_BYTES, digest
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY
 from patchswarm.protocol.wire.manifest import (

@@ -22,7 +22,7 @@ class Tcp:
     """What common sysctls allow: 21 MB/s per flow at 200 ms."""
     lanes: int = _LANES
     """Flows between two hosts at most. They are simulated as one, whose window goes on beyond `max_window` by
-    `growth_paced`: eight times as wide in ten round trips, as with daemon/net/data/pool_size.py."""
+    `growth_paced`: eight times as wide in ten round trips, as with daemon/node/net/data/pool_size.py."""
     first_window: float = 10 * SEGMENT_BYTES
     growth_paced: float = 0.25
     """Window growth per byte delivered once the flow has met its share: between cubic's probing and slow start."""

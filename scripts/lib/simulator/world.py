@@ -159,7 +159,7 @@ class World:
     # -- the publish ----------------------------------------------------------------------------------------
 
     def _publish(self, release: Release) -> None:
-        """As daemon/publish does: opening, pages as chunks are encoded, then what closes the version."""
+        """As daemon/node/publish does: opening, pages as chunks are encoded, then what closes the version."""
         head, now_s = self.head, self.clock.now_s
         if release is self.releases[0]:
             self.published_s = now_s

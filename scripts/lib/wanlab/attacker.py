@@ -21,7 +21,7 @@ from typing import Final
 import msgpack
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.protocol.swarm.patch_state import MAX_CHUNKS
 from patchswarm.protocol.wire.framing import MAX_FRAME_BYTES, encode_frame
 from patchswarm.protocol.wire.manifest import SERIAL_BITS, Header, NodeRecord, Subject

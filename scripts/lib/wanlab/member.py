@@ -16,10 +16,10 @@ import time
 from pathlib import Path
 
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.net.data.data_connection import DataConnection
-from patchswarm.daemon.net.data.uploader import PeerUploader
-from patchswarm.daemon.net.peer import Peer
-from patchswarm.daemon.net.peers import Peers
+from patchswarm.daemon.node.net.data.data_connection import DataConnection
+from patchswarm.daemon.node.net.data.uploader import PeerUploader
+from patchswarm.daemon.node.net.peer import Peer
+from patchswarm.daemon.node.net.peers import Peers
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import Have, Message
 from patchswarm.storage.chunk_store import ChunkFile

@@ -15,9 +15,9 @@ from typing import Any, Final, NamedTuple
 import torch
 from safetensors.torch import load_file, save_file
 
+from patchswarm.daemon.ipc.scale_rule import Rule
 from patchswarm.daemon.trainer import file_quantize
 from patchswarm.daemon.trainer.export.reference import Reference
-from patchswarm.daemon.trainer.scale_rule import Rule
 
 _E2M1: Final = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6])
 _FUSED: Final = re.compile(r"\b((q|k|v)_proj|q_a_proj|kv_a_proj_with_mqa)\b|\b(gate|up)_proj\b")

@@ -16,7 +16,7 @@ from local_fleet import Node
 from numpy.typing import NDArray
 
 from patchswarm import Publisher, Shard
-from patchswarm.daemon.client.schemas import PublishResult
+from patchswarm.daemon.ipc.schemas import PublishResult
 
 from .rank_pool import RankPool
 from .trainer import read_safetensors

@@ -3,7 +3,7 @@
 from pathlib import Path
 from types import SimpleNamespace
 
-from patchswarm.daemon.client.schemas import (
+from patchswarm.daemon.ipc.schemas import (
     HeadInfo,
     LastError,
     NodeStatus,

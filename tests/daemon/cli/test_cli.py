@@ -22,13 +22,13 @@ from daemon.nodes import free_port
 from patchswarm.daemon import errors
 from patchswarm.daemon.cli import app, console
 from patchswarm.daemon.cli.cluster.setup import engine_rebuild
-from patchswarm.daemon.client.errors import UnknownStreamError
-from patchswarm.daemon.client.schemas import Progress
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, DaemonError, Exit, InUseError, reason
-from patchswarm.daemon.pki import enrollment
-from patchswarm.daemon.pki.term import Term
+from patchswarm.daemon.ipc.errors import UnknownStreamError
+from patchswarm.daemon.ipc.schemas import Progress
+from patchswarm.daemon.node.pki import enrollment
+from patchswarm.daemon.node.pki.term import Term
 from patchswarm.protocol.wire.enrollment import decode_token
 
 # -- init, join, invite ----------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from daemon.single import head_of, short_path
 from support.checkpoints import model, write
 
 from patchswarm.daemon.cli import app, completers
-from patchswarm.daemon.client.errors import NotRunningError
+from patchswarm.daemon.ipc.errors import NotRunningError
 
 COMMAND = Path(sys.executable).parent / "patchswarm"
 

@@ -6,7 +6,7 @@ from click.testing import CliRunner
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.monitoring import fleet
-from patchswarm.daemon.client.fleet import FleetHost
+from patchswarm.daemon.ipc.fleet import FleetHost
 
 
 def test_another_node_of_an_engine_is_listed_only_with_a_problem_of_its_own(monkeypatch):

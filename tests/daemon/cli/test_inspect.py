@@ -14,8 +14,8 @@ from support.timing import until
 
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.client import client as client_module
-from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.ipc.schemas import VersionInfo
 
 STREAM = "qwen"
 

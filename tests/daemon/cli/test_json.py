@@ -14,7 +14,7 @@ from support.checkpoints import model, write
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.gateway import main as gateway_run
 from patchswarm.daemon.node import main as daemon_run
-from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.node.pki import enrollment
 from patchswarm.daemon.trainer.slime import exporter
 from patchswarm.daemon.trainer.watch import watcher as trainer_run
 from patchswarm.daemon.trainer.watch.watcher import Event

@@ -10,7 +10,7 @@ from daemon.nodes import make_head, make_member
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog

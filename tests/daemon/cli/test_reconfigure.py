@@ -17,8 +17,8 @@ from patchswarm.daemon.cli.cluster import joining
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.pki import invites
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.node.pki import invites
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
 
 SERVE = "serve", "--stream=qwen", "--engine=vllm", "--gateway-listen=127.0.0.1:0"
@@ -31,7 +31,7 @@ async def cluster(root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.telemetry.logs.configure", Mock())
     monkeypatch.setattr("patchswarm.daemon.serve.main.run", Mock())
     monkeypatch.setattr("patchswarm.daemon.route.main.route", AsyncMock())
-    monkeypatch.setattr("patchswarm.daemon.net.head_search.TURN_S", 50 * MS)
+    monkeypatch.setattr("patchswarm.daemon.node.net.head_search.TURN_S", 50 * MS)
     monkeypatch.setattr(joining, "time", Mock(monotonic=itertools.count(step=10).__next__))
     async with Cluster(root) as cluster:
         cluster.homes["new"] = Home.at(root / "new")

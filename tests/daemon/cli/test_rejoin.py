@@ -16,7 +16,7 @@ from patchswarm.daemon.cli.serving.route import route
 from patchswarm.daemon.cli.serving.serve import serve
 from patchswarm.daemon.cli.weights.train import train
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.pki import enrollment, identity, invites, revocation
+from patchswarm.daemon.node.pki import enrollment, identity, invites, revocation
 from patchswarm.daemon.serve.engine_command import EngineCommand
 from patchswarm.protocol.wire.messages import ObjectKind
 

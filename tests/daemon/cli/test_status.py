@@ -12,7 +12,7 @@ from support.timing import until
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.monitoring.status_screen import picture
-from patchswarm.daemon.client.schemas import StreamFiles, StreamState, StreamStatus, VersionInfo
+from patchswarm.daemon.ipc.schemas import StreamFiles, StreamState, StreamStatus, VersionInfo
 
 TEXT = "[/b]é\x1b[2J\x9b\n\u202e"
 SHOWN = r"[/b]é\x1b[2J\x9b\n\u202e"

@@ -11,7 +11,7 @@ from local_fleet import Node
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, Exit
-from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.node.pki import enrollment
 
 INIT = "init", "--site", "a", "--listen", "127.0.0.1:7340"
 

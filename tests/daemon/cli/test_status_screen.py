@@ -9,7 +9,9 @@ from daemon.cli.fakes import PEER
 from rich.console import Console
 
 from patchswarm.daemon.cli.monitoring.status_screen import _pictures, picture, watch
-from patchswarm.daemon.client.schemas import (
+from patchswarm.daemon.config.units import format_size
+from patchswarm.daemon.errors import DaemonError
+from patchswarm.daemon.ipc.schemas import (
     HeadInfo,
     LastError,
     NodeStatus,
@@ -19,8 +21,6 @@ from patchswarm.daemon.client.schemas import (
     StreamState,
     StreamStatus,
 )
-from patchswarm.daemon.config.units import format_size
-from patchswarm.daemon.errors import DaemonError
 
 BEHIND = StreamStatus(
     stream="qwen",

@@ -12,7 +12,8 @@ from support.timing import until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.errors import (
+from patchswarm.daemon.errors import BadInputError, Exit
+from patchswarm.daemon.ipc.errors import (
     BadSourceError,
     InvalidRequestError,
     LeaseGoneError,
@@ -22,9 +23,8 @@ from patchswarm.daemon.client.errors import (
     UnknownStreamError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.client.schemas import PublishProgress
-from patchswarm.daemon.errors import BadInputError, Exit
-from patchswarm.daemon.telemetry.timeline import TimelineEvent
+from patchswarm.daemon.ipc.schemas import PublishProgress
+from patchswarm.daemon.node.telemetry.timeline import TimelineEvent
 
 
 @pytest.fixture

@@ -18,7 +18,8 @@ from support.streams import read_tree
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.connection import error_of
-from patchswarm.daemon.client.errors import (
+from patchswarm.daemon.errors import BadInputError, Exit
+from patchswarm.daemon.ipc.errors import (
     AmbiguousTensorError,
     BadSourceError,
     ConnectionLostError,
@@ -32,9 +33,8 @@ from patchswarm.daemon.client.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.client.schemas import PublishProgress
-from patchswarm.daemon.errors import BadInputError, Exit
-from patchswarm.daemon.telemetry.timeline import TimelineEvent
+from patchswarm.daemon.ipc.schemas import PublishProgress
+from patchswarm.daemon.node.telemetry.timeline import TimelineEvent
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.delta import Delta, whole
-from patchswarm.daemon.client.errors import ConnectionLostError, LoadInFullError, LocalError, UnknownVersionError
+from patchswarm.daemon.ipc.errors import ConnectionLostError, LoadInFullError, LocalError, UnknownVersionError
 
 BEFORE = {"w": ("F32", (4, 2), bytes(32)), "n": ("U8", (3,), b"abc")}
 AFTER = {"w": ("F32", (4, 2), bytes(20) + b"\x00\x00\x80\x3f" + bytes(8)), "n": ("U8", (3,), b"abd")}
@@ -64,9 +64,9 @@ def test_a_local_client_maps_the_daemons_file_and_cannot_change_it(offering):
 @pytest.mark.parametrize("obstacle", ["an older daemon", "a proxy that drops descriptors"])
 def test_without_a_descriptor_the_delta_is_copied(offering, monkeypatch, obstacle):
     if obstacle == "an older daemon":
-        monkeypatch.setattr("patchswarm.daemon.api.routes.deltas.DESCRIPTOR", "Unknown")
+        monkeypatch.setattr("patchswarm.daemon.node.api.routes.deltas.DESCRIPTOR", "Unknown")
     else:
-        monkeypatch.setattr("patchswarm.daemon.api.sendfile.send_fds", lambda own, data, _: own.sendmsg(data))
+        monkeypatch.setattr("patchswarm.daemon.node.api.sendfile.send_fds", lambda own, data, _: own.sendmsg(data))
     delta = Client(offering.api.socket).delta(STREAM, 1)
     assert not is_mapped(delta)
     check(delta)

@@ -13,8 +13,8 @@ from support.storage.relative import as_tensor, kinds_of, relative_bytes, relati
 
 from patchswarm import TensorSums, apply_delta, check_sums
 from patchswarm.daemon.client.delta import Delta
-from patchswarm.daemon.client.errors import LocalError
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.ipc.errors import LocalError
 from patchswarm.protocol.dtypes import BITS, WIDTHS
 
 

@@ -6,7 +6,7 @@ import signal
 
 import numpy as np
 import pytest
-from daemon.sharded.members import total
+from daemon.node.sharded.members import total
 from support.checkpoints import files_of, model, stepped, write
 from support.timing import wait_until
 

@@ -8,8 +8,8 @@ import pytest
 from support.checkpoints import files_of, model, weights, write
 
 from patchswarm import Publisher
-from patchswarm.daemon.client.errors import BadSourceError, VersionNotReadyError
 from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.ipc.errors import BadSourceError, VersionNotReadyError
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.integrations.slime import publish_weights, wait_for_weights
 

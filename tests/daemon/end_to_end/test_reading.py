@@ -11,7 +11,7 @@ from support.checkpoints import files_of, model, stepped, write
 from support.daemons.unix_http import unix_connection
 from support.timing import wait_until
 
-from patchswarm.daemon.client.errors import UnknownVersionError
+from patchswarm.daemon.ipc.errors import UnknownVersionError
 
 SHARED = "shared"
 

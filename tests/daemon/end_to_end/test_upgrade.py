@@ -16,9 +16,9 @@ from support.checkpoints import files_of, model, stepped, write
 from support.running.programs import later_program
 
 from patchswarm.daemon.client.connection import DaemonAddress, read_json, stream_path
-from patchswarm.daemon.client.schemas import LeaseInfo, LeaseRequest, RenewRequest
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.ipc.schemas import LeaseInfo, LeaseRequest, RenewRequest
 from patchswarm.storage.catalog.database import Catalog
 
 COMMAND = Path(sys.executable).parent / "patchswarm"

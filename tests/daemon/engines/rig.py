@@ -9,11 +9,10 @@ import torch
 from daemon.engines.sharded_model import Model, ModelWorker, save
 from support.storage.relative import as_tensor, kinds_of, relative_delta, sums_of
 
-from patchswarm.daemon.client.delta import FORMAT
-from patchswarm.daemon.client.schemas import TensorSums
 from patchswarm.daemon.gateway.drivers.base import Load, Running, checked_replies
 from patchswarm.daemon.gateway.update import loader
 from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.daemon.ipc.schemas import FORMAT, TensorSums
 from patchswarm.protocol.dtypes import BITS
 
 

@@ -17,10 +17,10 @@ torch = pytest.importorskip("torch")
 
 from support.checkpoints import Tensor, weights  # noqa: E402
 
-from patchswarm.daemon.client.errors import UnknownVersionError  # noqa: E402
 from patchswarm.daemon.engines import sglang_loader, vllm_plugin  # noqa: E402
 from patchswarm.daemon.engines.in_place import Move, move_in_place  # noqa: E402
 from patchswarm.daemon.errors import BadInputError  # noqa: E402
+from patchswarm.daemon.ipc.errors import UnknownVersionError  # noqa: E402
 
 STREAM = "qwen"
 HIDDEN, KV, INNER, VOCAB = 16, 8, 24, 40

@@ -11,9 +11,9 @@ torch = pytest.importorskip("torch")
 from daemon.engines.rig import drifting, two_ranks
 from daemon.engines.sharded_model import checkpoint
 
-from patchswarm.daemon.client import errors
 from patchswarm.daemon.engines import worker
 from patchswarm.daemon.engines.plugin_protocol import Reload
+from patchswarm.daemon.ipc import errors
 
 
 @pytest.mark.parametrize(

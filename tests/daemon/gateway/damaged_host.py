@@ -10,8 +10,8 @@ from daemon.single import short_path
 from support.timing import MS, until
 
 from patchswarm.daemon.config.schema import Stream
-from patchswarm.daemon.replica import bootstrap, schedule
-from patchswarm.daemon.replica.block_reader import BlockReader
+from patchswarm.daemon.node.replica import bootstrap, schedule
+from patchswarm.daemon.node.replica.block_reader import BlockReader
 
 UNTOUCHED, IN_STEP_2 = 500, 2
 """Elements of the tensor `experts`: one that no step changes, and the one that version 2 changes."""

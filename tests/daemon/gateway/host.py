@@ -16,10 +16,11 @@ from daemon.gateway.drivers.contract_engine import write_weights
 from safetensors.numpy import save_file
 from support.timing import MS, PATIENCE_S, until
 
-from patchswarm.daemon.api.server import LocalConfig, serve_local
-from patchswarm.daemon.client.errors import LeaseGoneError, UnknownLeaseError, UnknownStreamError, UnknownVersionError
-from patchswarm.daemon.client.fleet import Controllers
-from patchswarm.daemon.client.schemas import (
+from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
+from patchswarm.daemon.gateway.status import Status
+from patchswarm.daemon.ipc.errors import LeaseGoneError, UnknownLeaseError, UnknownStreamError, UnknownVersionError
+from patchswarm.daemon.ipc.fleet import Controllers
+from patchswarm.daemon.ipc.schemas import (
     Doubt,
     HeadInfo,
     LeaseInfo,
@@ -29,8 +30,7 @@ from patchswarm.daemon.client.schemas import (
     StreamStatus,
     VersionInfo,
 )
-from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
-from patchswarm.daemon.gateway.status import Status
+from patchswarm.daemon.node.api.server import LocalConfig, serve_local
 from patchswarm.protocol.ids import digest
 
 STREAM = "qwen"

@@ -7,7 +7,7 @@ from daemon.gateway.drivers.contract_vllm import ContractVllm
 from support.timing import until
 
 from daemon.gateway import host
-from patchswarm.daemon.client.fleet import Registration, Turn
+from patchswarm.daemon.ipc.fleet import Registration, Turn
 from patchswarm.protocol.wire.manifest import Phase, Reload
 
 WAITS = "version {} needs a long reload, and waits for its turn"

@@ -22,9 +22,9 @@ from support import timing
 
 from daemon.gateway import host
 from daemon.gateway.drivers import contract_engine
-from patchswarm.daemon.api import server as api
 from patchswarm.daemon.client import aio_client
 from patchswarm.daemon.gateway import server
+from patchswarm.daemon.node.api import server as api
 
 simulated = pytest.mark.usefixtures("virtual_time")
 

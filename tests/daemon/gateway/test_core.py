@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from patchswarm.daemon import gateway
-from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.engines.plugin_protocol import Reply
 from patchswarm.daemon.gateway.core import events as e
 from patchswarm.daemon.gateway.core.profile import EngineProfile
@@ -15,6 +14,7 @@ from patchswarm.daemon.gateway.core.state import RUNNING, Fault, GatewayState, P
 from patchswarm.daemon.gateway.core.transitions import Event as Step
 from patchswarm.daemon.gateway.drivers.base import Condition, Running
 from patchswarm.daemon.gateway.version_policy import identity
+from patchswarm.daemon.ipc.schemas import VersionInfo
 
 FROZEN, UPDATE = Pause("trainer", keep_cache=True), Pause("update")
 PAUSED = e.described("vllm", Condition(paused=True, workers=(Reply(manifest="model1"),)))

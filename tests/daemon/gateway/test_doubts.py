@@ -20,9 +20,9 @@ from support.timing import PATIENCE_S, until
 from patchswarm import AsyncClient, Client, LoadInFullError, LocalError, UnknownVersionError
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
-from patchswarm.daemon.replica import bootstrap
-from patchswarm.daemon.replica.building.builder import VersionBuilder
-from patchswarm.daemon.service.delta_cache import _Absolute
+from patchswarm.daemon.node.deltas.delta_cache import _Absolute
+from patchswarm.daemon.node.replica import bootstrap
+from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.errors import NoSpaceError

@@ -13,7 +13,7 @@ from daemon.gateway.plugin_host import PluginHost
 from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
-from patchswarm.daemon.replica.building.builder import VersionBuilder
+from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 
 
 def weights(version):

@@ -9,9 +9,9 @@ from daemon.gateway.simulated import simulated
 from support.timing import MS, takes
 
 from daemon.gateway import host
-from patchswarm.daemon.client.errors import ForbiddenError, VersionNotReadyError
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.update import group_lease
+from patchswarm.daemon.ipc.errors import ForbiddenError, VersionNotReadyError
 
 TOKEN = "the-secret-of-the-group"
 

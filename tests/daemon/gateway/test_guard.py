@@ -18,10 +18,10 @@ from support.timing import MS, PATIENCE_S, until
 from wanlab.nat import missing, nat
 
 from daemon.gateway import host
-from patchswarm.daemon.client.fleet import Controller
 from patchswarm.daemon.gateway.access import CALL_HEADER, CLUSTER_HEADER, NODE_HEADER, STREAM_HEADER, Access
 from patchswarm.daemon.gateway.drivers.routes import SGLANG, VLLM, RouteKind
 from patchswarm.daemon.gateway.proxy.proxy import Proxy
+from patchswarm.daemon.ipc.fleet import Controller
 from patchswarm.daemon.route.caller import Caller
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.control import MAX_AGE_S, RouterKey, request_digest

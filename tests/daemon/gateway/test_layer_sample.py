@@ -18,12 +18,12 @@ from safetensors.torch import load
 from daemon.gateway import host
 from patchswarm.daemon.client import calls
 from patchswarm.daemon.client.connection import DaemonAddress
-from patchswarm.daemon.client.errors import LocalError
 from patchswarm.daemon.engines.checks.layer_sample import LayerKinds, LayerSample
 from patchswarm.daemon.engines.placement.module_state import fingerprints
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Reply
 from patchswarm.daemon.gateway.update.group_lease import Group
+from patchswarm.daemon.ipc.errors import LocalError
 from patchswarm.protocol.gossip.turns import ReloadTimes
 
 LAYERS, MIDDLE, LAST = 20, 7, 19

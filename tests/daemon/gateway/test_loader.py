@@ -14,8 +14,8 @@ from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.gateway.core import profile
+from patchswarm.daemon.ipc.errors import BarrierTimeoutError
 
 
 @pytest.mark.extended_after(1)

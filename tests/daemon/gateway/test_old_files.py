@@ -12,9 +12,9 @@ from daemon.gateway.plugin_host import supervised_gateway, weights
 from support.timing import PATIENCE_S
 
 from daemon.gateway import host
-from patchswarm.daemon.client.errors import NotRunningError
 from patchswarm.daemon.gateway.update.loader import Loader, VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
+from patchswarm.daemon.ipc.errors import NotRunningError
 
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 

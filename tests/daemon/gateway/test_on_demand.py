@@ -21,7 +21,6 @@ from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.engines import proof, worker
 from patchswarm.daemon.gateway.core import view
 from patchswarm.daemon.gateway.core.state import GatewayState
@@ -29,10 +28,11 @@ from patchswarm.daemon.gateway.errors import GroupNotReadyError, GroupRefusedErr
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
-from patchswarm.daemon.replica import catch_up, policy
-from patchswarm.daemon.replica.building.builder import VersionBuilder
-from patchswarm.daemon.replica.building.relative_steps import RelativeSteps
-from patchswarm.daemon.replica.delta_limit import DeltaLimit
+from patchswarm.daemon.ipc.errors import ConnectionLostError
+from patchswarm.daemon.node.replica import catch_up, policy
+from patchswarm.daemon.node.replica.building.builder import VersionBuilder
+from patchswarm.daemon.node.replica.building.relative_steps import RelativeSteps
+from patchswarm.daemon.node.replica.delta_limit import DeltaLimit
 from patchswarm.daemon.serve.other_nodes import OtherNodes
 from patchswarm.daemon.serve.weights import lease_current
 from patchswarm.storage.errors import LoadInFullError

@@ -8,8 +8,8 @@ from support.timing import PATIENCE_S
 
 from patchswarm import AsyncClient, Client
 from patchswarm.daemon.client.calls import ApiCall
-from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.gateway.update.group_lease import Group
+from patchswarm.daemon.ipc.errors import ConnectionLostError
 
 
 async def test_an_engine_without_the_plugin_serves_its_version_until_the_next_is_rebuilt(open_gateway, node, sglang):

@@ -13,10 +13,10 @@ from local_fleet import COMMAND, free_port
 from support.timing import MS, takes, until
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.fleet import FleetTurns, Registration, Turn
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.update import turns
 from patchswarm.daemon.gateway.version_policy import Staleness
+from patchswarm.daemon.ipc.fleet import FleetTurns, Registration, Turn
 from patchswarm.daemon.route.haproxy import find_haproxy
 from patchswarm.protocol.wire.manifest import Phase, Reload
 

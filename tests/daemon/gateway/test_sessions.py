@@ -6,11 +6,11 @@ import contextlib
 import pytest
 from structlog.testing import capture_logs
 
-from patchswarm.daemon.client.schemas import Doubt
 from patchswarm.daemon.config.schema import Gateway
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.main import configured
 from patchswarm.daemon.gateway.sessions import RankPins
+from patchswarm.daemon.ipc.schemas import Doubt
 
 PICTURE = [{"role": "user", "content": [{"image_url": {"url": "data:,"}}]}]
 

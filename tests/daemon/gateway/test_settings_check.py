@@ -9,14 +9,14 @@ from daemon.gateway.drivers.recorded import RecordedSglang, RecordedVllm, record
 from daemon.gateway.simulated import simulated
 from msgspec.structs import replace
 
-from patchswarm.daemon.client.actual_settings import COMPARED, ActualSettings
-from patchswarm.daemon.client.engine_settings import SETTINGS, Declaration, EngineSettings, declaration_of
-from patchswarm.daemon.client.fleet import FleetTurns
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.drivers.server_info import sglang_settings, vllm_settings
 from patchswarm.daemon.gateway.update.checks import engine_settings
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
+from patchswarm.daemon.ipc.actual_settings import COMPARED, ActualSettings
+from patchswarm.daemon.ipc.engine_settings import SETTINGS, Declaration, EngineSettings, declaration_of
+from patchswarm.daemon.ipc.fleet import FleetTurns
 from patchswarm.protocol.wire.manifest import Phase
 
 PROCESSED = EngineSettings(logprobs_mode="processed_logprobs")

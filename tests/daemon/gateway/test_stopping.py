@@ -11,8 +11,8 @@ from local_fleet import COMMAND, clean_environment, free_port
 from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
-from patchswarm.daemon.api.server import LocalConfig, serve_local
-from patchswarm.daemon.client.errors import LeaseGoneError
+from patchswarm.daemon.ipc.errors import LeaseGoneError
+from patchswarm.daemon.node.api.server import LocalConfig, serve_local
 
 
 def complete(gateway, **body):

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import pytest
 from support.timing import MS, until
 
-from patchswarm.daemon.client.errors import NotRunningError, UnknownRouteError
-from patchswarm.daemon.client.fleet import FleetTurns, Turn
 from patchswarm.daemon.gateway.admission import AdmissionGate
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.update import turns as module
 from patchswarm.daemon.gateway.update.turns import Turns
 from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.daemon.ipc.errors import NotRunningError, UnknownRouteError
+from patchswarm.daemon.ipc.fleet import FleetTurns, Turn
 from patchswarm.protocol.gossip.turns import RETRY_S, Restart
 from patchswarm.protocol.wire.manifest import Phase
 

@@ -13,13 +13,13 @@ from daemon.engines.sharded_model import ModelWorker, new_workers
 from support.timing import MS, until
 
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.client.errors import NotRunningError
-from patchswarm.daemon.client.fleet import Vouches
 from patchswarm.daemon.engines import worker
 from patchswarm.daemon.engines.checks.identity import identity
 from patchswarm.daemon.engines.plugin_protocol import Findings, Reply
 from patchswarm.daemon.gateway.update.shared_check import SharedCheck
-from patchswarm.daemon.service import fleet_service
+from patchswarm.daemon.ipc.errors import NotRunningError
+from patchswarm.daemon.ipc.fleet import Vouches
+from patchswarm.daemon.node.service import fleet_service
 
 
 @pytest.fixture(autouse=True)

@@ -16,13 +16,13 @@ from support.daemons.trainer_head import tensors_of
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import Client, Publisher
-from patchswarm.daemon.admin import backup
-from patchswarm.daemon.client.errors import BarrierTimeoutError, NotRunningError
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import miles, openrlhf, slime
 from patchswarm.daemon.integrations.rank_publisher import numbers_of
 from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
+from patchswarm.daemon.ipc.errors import BarrierTimeoutError, NotRunningError
+from patchswarm.daemon.node.admin import backup
 from patchswarm.daemon.trainer import collective, outage, retry
 
 

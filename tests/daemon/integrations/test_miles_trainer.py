@@ -13,7 +13,7 @@ if not (os.environ.get("PATCHSWARM_TEST_TRAINER") and (CHECKOUT := os.environ.ge
 
 from support.trainers import slime_jobs as jobs
 
-from patchswarm.daemon.client.engine_settings import Declaration
+from patchswarm.daemon.ipc.engine_settings import Declaration
 
 pytestmark = pytest.mark.timeout(3 * jobs.TIMEOUT_S)
 

@@ -9,8 +9,8 @@ import pytest
 from support.checkpoints import files_of, model, write
 from support.daemons.trainer_head import tensors_of
 
-from patchswarm.daemon.client.errors import BadSourceError
 from patchswarm.daemon.integrations.openrlhf import PublishingSetup, publish_saves
+from patchswarm.daemon.ipc.errors import BadSourceError
 from patchswarm.daemon.trainer.publisher import Publisher
 
 

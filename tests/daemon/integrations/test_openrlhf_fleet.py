@@ -22,7 +22,7 @@ from real_engines.models import write_model
 from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet, safetensors
 from support.timing import until
 
-from patchswarm.daemon.client.engine_settings import Declaration
+from patchswarm.daemon.ipc.engine_settings import Declaration
 
 pytestmark = pytest.mark.timeout(1800)
 

@@ -3,8 +3,8 @@
 import pytest
 
 from patchswarm import Publisher
-from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.integrations import rank_publisher
+from patchswarm.daemon.ipc.engine_settings import Declaration
 
 
 @pytest.mark.parametrize(("daemons", "chosen"), [([True] * 3, 0), ([False, True, True], 1), ([False] * 3, 0)])

@@ -21,10 +21,10 @@ from support.system import hosts
 from support.system.certificates import write_certificate
 from support.timing import MS, PATIENCE_S, until
 
-from patchswarm.daemon.client import keepalive
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint, framework_http
 from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError
+from patchswarm.daemon.runtime import keepalive
 from patchswarm.daemon.trainer import outage
 from patchswarm.integrations.miles import data_source
 

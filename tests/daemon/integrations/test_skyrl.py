@@ -15,9 +15,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from support.timing import until
 
-from patchswarm.daemon.client.engine_settings import Declaration
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.endpoint import RolloutError
+from patchswarm.daemon.ipc.engine_settings import Declaration
 from patchswarm.integrations.skyrl import use_fleet
 
 ENGINE = "generator.inference_engine"

@@ -32,7 +32,7 @@ from support.timing import MS
 from transformers import AutoModelForCausalLM
 
 from patchswarm import Publisher
-from patchswarm.daemon.client.engine_settings import Declaration
+from patchswarm.daemon.ipc.engine_settings import Declaration
 
 pytestmark = pytest.mark.timeout(3600)
 

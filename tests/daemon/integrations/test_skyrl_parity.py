@@ -32,8 +32,8 @@ from support.engines import recording_engine
 from support.engines.recording_engine import VERSION, RecordingEngine, assert_same_calls, plain, sampling_params
 from transformers import AutoTokenizer
 
-from patchswarm.daemon.client.engine_settings import read_options
 from patchswarm.daemon.integrations.endpoint import RolloutError
+from patchswarm.daemon.ipc.engine_settings import read_options
 from patchswarm.integrations.skyrl import use_fleet
 
 SERVERS, CONTEXT = "skyrl.backends.skyrl_train.inference_servers", 200

@@ -12,10 +12,10 @@ from support.checkpoints import files_of, model, stepped, write
 from support.trainers.slime_fleet import Host, Trainer
 
 from patchswarm import Client
-from patchswarm.daemon.client.engine_settings import Declaration
-from patchswarm.daemon.client.errors import VersionNotReadyError
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import slime, slime_log
+from patchswarm.daemon.ipc.engine_settings import Declaration
+from patchswarm.daemon.ipc.errors import VersionNotReadyError
 from patchswarm.daemon.trainer import metrics
 from patchswarm.daemon.trainer.errors import StagingError
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options

@@ -10,9 +10,9 @@ import pytest
 from support.checkpoints import model, write
 from support.daemons.trainer_head import tensors_of
 
-from patchswarm.daemon.client.errors import LocalError, VersionNotReadyError
 from patchswarm.daemon.integrations import verl as hook
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
+from patchswarm.daemon.ipc.errors import LocalError, VersionNotReadyError
 from patchswarm.daemon.trainer.errors import BadTensorError
 
 BUCKET = 1 << 20

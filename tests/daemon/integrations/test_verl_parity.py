@@ -40,10 +40,10 @@ from verl.utils.tracking import Tracking
 from verl.workers.rollout.llm_server import FullyAsyncLLMServerClient, LLMServerManager
 from verl.workers.rollout.router import GlobalRequestLoadBalancer
 
-from patchswarm.daemon.client.engine_settings import read_options
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.verl_backend import backend
 from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
+from patchswarm.daemon.ipc.engine_settings import read_options
 
 STEP, CONTEXT, ROWS = 40, 160, 264
 TRAINING = {"temperature": 0.7, "top_p": 0.95, "top_k": 50, "repetition_penalty": 1.0, "logprobs": True}

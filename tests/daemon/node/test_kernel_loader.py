@@ -30,8 +30,8 @@ from patchswarm.daemon.engines.placement.signatures import signatures as placeme
 from patchswarm.daemon.engines.placement.sums import numba_kernel
 from patchswarm.daemon.node import kernel_loader, node
 from patchswarm.daemon.node.kernel_loader import KernelLoader
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.daemon.node.systemd import ServiceManager
-from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.runtime.compiler import Budget, Compiler, CompilerError, Variant, all_variants, store_all
 
 GIB = 1 << 30

@@ -19,12 +19,12 @@ from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.compat.route import keep_synced
 from patchswarm.daemon.gateway.access import Access
+from patchswarm.daemon.node.service import routing
 from patchswarm.daemon.route import caller, fan_out, fleet_pause, main
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
-from patchswarm.daemon.service import routing
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,7 @@
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from patchswarm.daemon.client.fleet import FleetGateway, FleetHost
+from patchswarm.daemon.ipc.fleet import FleetGateway, FleetHost
 from patchswarm.daemon.route.workers import WorkerSelector
 
 

@@ -17,8 +17,8 @@ from support.timing import until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.fleet import Registration
 from patchswarm.daemon.gateway.load import LoadReport
+from patchswarm.daemon.ipc.fleet import Registration
 from patchswarm.daemon.route.config import METRICS_PATH
 from patchswarm.daemon.route.haproxy import ServerStats, Stats
 from patchswarm.daemon.route.metrics import render_metrics

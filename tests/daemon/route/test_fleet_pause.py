@@ -19,9 +19,9 @@ from support.timing import MS, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.fleet import RouterRegistration
 from patchswarm.daemon.gateway.access import Access
-from patchswarm.daemon.gateway.proxy.pause_state import PAUSE_CALL_HEADER, PAUSE_HEADER, now_ms
+from patchswarm.daemon.gateway.control.pause_state import PAUSE_CALL_HEADER, PAUSE_HEADER, now_ms
+from patchswarm.daemon.ipc.fleet import RouterRegistration
 from patchswarm.daemon.route import fleet_pause
 from patchswarm.daemon.route.api import _VOTE_S, Target
 from patchswarm.daemon.route.caller import Caller

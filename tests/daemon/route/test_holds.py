@@ -27,8 +27,8 @@ from daemon.route import reported, storing_fleet
 from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.constraint import Constraint
+from patchswarm.daemon.node.telemetry.fleet_metrics import FleetCollector
 from patchswarm.daemon.route import forwarding, haproxy, holds, placement
-from patchswarm.daemon.telemetry.fleet_metrics import FleetCollector
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
 GUIDE = Path(__file__).parents[3] / "docs" / "evaluation.md"

@@ -17,12 +17,13 @@ from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.fleet import Registration, ServedVersion
 from patchswarm.daemon.gateway.access import ID_HEADER
-from patchswarm.daemon.pki import copies, renewal
+from patchswarm.daemon.ipc import router_answers as answers
+from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
+from patchswarm.daemon.node.pki import copies, renewal
+from patchswarm.daemon.node.tunnel import acceptor, dialer
+from patchswarm.daemon.node.tunnel.multiplexer import Tunnel
 from patchswarm.daemon.route import outages
-from patchswarm.daemon.tunnel import acceptor, answers, dialer
-from patchswarm.daemon.tunnel.multiplexer import Tunnel
 from patchswarm.protocol.wire.reports import gateway_id
 
 

@@ -12,10 +12,10 @@ from support.timing import MS, PATIENCE_S, until
 
 from daemon.route import storing_fleet
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
 from patchswarm.daemon.gateway.errors import EngineSettingsError
 from patchswarm.daemon.gateway.version_policy import Staleness
+from patchswarm.daemon.ipc.errors import UnavailableError
 from patchswarm.daemon.route import fan_out, forwarding, haproxy, main, placement
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")

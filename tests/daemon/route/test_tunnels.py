@@ -19,10 +19,10 @@ from support.timing import PATIENCE_S, until
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.errors import BarrierTimeoutError
-from patchswarm.daemon.client.fleet import RouterRegistration
 from patchswarm.daemon.gateway.access import Access, server_tls
-from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.ipc.errors import BarrierTimeoutError
+from patchswarm.daemon.ipc.fleet import RouterRegistration
+from patchswarm.daemon.node.pki.revocation import revocation
 from patchswarm.daemon.route import outages
 from patchswarm.protocol.wire.messages import ObjectKind
 

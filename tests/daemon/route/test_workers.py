@@ -5,7 +5,7 @@ import pytest
 from daemon.route.reported import host, selector
 from msgspec.structs import replace
 
-from patchswarm.daemon.client.fleet import FleetStatus, Tunnels
+from patchswarm.daemon.ipc.fleet import FleetStatus, Tunnels
 from patchswarm.daemon.route import workers
 from patchswarm.daemon.route.workers import WorkerSelector
 from patchswarm.protocol.wire.reports import gateway_id

@@ -7,7 +7,7 @@ from daemon.serve.hosts import REQUEST, cluster_of, events, generated
 from support.engines import stand_in_engine
 
 from patchswarm import Declaration, EngineSettings
-from patchswarm.daemon.client.actual_settings import ActualSettings
+from patchswarm.daemon.ipc.actual_settings import ActualSettings
 from patchswarm.daemon.serve.declared import DeclaredStarts
 from patchswarm.daemon.serve.engine_command import EngineCommand
 

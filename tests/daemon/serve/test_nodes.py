@@ -23,10 +23,10 @@ from support.released import FOURTH, released_command
 from support.timing import MS
 
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.client.engine_settings import declaration_of
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import BadInputError, Exit, InUseError
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.ipc.engine_settings import declaration_of
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
 from patchswarm.daemon.serve.nodes import link_folder
 from patchswarm.daemon.serve.nodes.group_token import VARIABLE, GroupToken

@@ -13,8 +13,8 @@ from support.timing import PATIENCE_S
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.cluster import joining
-from patchswarm.daemon.client.errors import NotRunningError, UnavailableError
 from patchswarm.daemon.errors import HomeError, RefusedError, UnreachableError
+from patchswarm.daemon.ipc.errors import NotRunningError, UnavailableError
 from patchswarm.daemon.serve import daemon, main, patience, train, weights
 from patchswarm.daemon.serve.base import Repository
 from patchswarm.daemon.serve.nodes import member

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.timing import wait_until
 
-from patchswarm.daemon.client.schemas import HeadInfo, Progress, StreamState, StreamStatus, VersionInfo
 from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.daemon.ipc.schemas import HeadInfo, Progress, StreamState, StreamStatus, VersionInfo
 from patchswarm.daemon.serve.engine_output import Tail, find_cause
 from patchswarm.daemon.serve.model_folder import survey
 from patchswarm.daemon.serve.starts import Elsewhere, Failure, Starts

@@ -16,16 +16,17 @@ from support.timing import until
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.cluster import setup
-from patchswarm.daemon.client.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.gateway.update.follower import Follower, Target
-from patchswarm.daemon.pki.identity import PUBLISHER_KEY
-from patchswarm.daemon.pki.publish_right import PublishRight
+from patchswarm.daemon.ipc.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
+from patchswarm.daemon.node.pki.identity import PUBLISHER_KEY
+from patchswarm.daemon.node.pki.publish_right import PublishRight
+from patchswarm.daemon.node.telemetry import timeline
 from patchswarm.daemon.serve import main as serve_main
 from patchswarm.daemon.serve import weights
 from patchswarm.daemon.serve.other_nodes import OtherNodes
-from patchswarm.daemon.telemetry import logs, timeline
+from patchswarm.daemon.telemetry import logs
 
 
 @pytest.fixture

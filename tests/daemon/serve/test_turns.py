@@ -11,8 +11,8 @@ from local_fleet import COMMAND, free_port
 from support.timing import PATIENCE_S, until
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.errors import BarrierTimeoutError
-from patchswarm.daemon.client.fleet import Registration, Turn
+from patchswarm.daemon.ipc.errors import BarrierTimeoutError
+from patchswarm.daemon.ipc.fleet import Registration, Turn
 from patchswarm.protocol.wire.manifest import Phase, Reload
 
 

@@ -12,9 +12,9 @@ from daemon.serve.hosts import BAD, GOOD, UNKNOWN, cluster_of, generated, printe
 from daemon.single import EACH_STEP
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.errors import StorageFailedError
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.gateway.version_policy import identity
+from patchswarm.daemon.ipc.errors import StorageFailedError
 from patchswarm.daemon.serve.older_copy import OlderCopy
 
 

@@ -63,7 +63,7 @@ import os, sys, pytest, torch, torch.distributed as dist
 from types import SimpleNamespace
 from unittest import mock
 from patchswarm import Publisher, ShardedPublishError
-from patchswarm.daemon.client.errors import UnavailableError
+from patchswarm.daemon.ipc.errors import UnavailableError
 from patchswarm.daemon.integrations import endpoint, trl
 from patchswarm.daemon.trainer.sharded.publisher import _Publish
 

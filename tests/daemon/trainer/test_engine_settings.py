@@ -14,10 +14,10 @@ from support.timing import PATIENCE_S
 
 from patchswarm import BarrierTimeoutError, Client, Declaration, EngineSettings, Publisher
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.client.engine_settings import SETTINGS
-from patchswarm.daemon.client.schemas import HoldRequest
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.host_settings import VARIABLE, declare, is_declared
+from patchswarm.daemon.ipc.engine_settings import SETTINGS
+from patchswarm.daemon.ipc.schemas import HoldRequest
 from patchswarm.daemon.trainer.publisher import declarer_of
 
 TENSORS = {"w": np.arange(64, dtype=np.float32)}

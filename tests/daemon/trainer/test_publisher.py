@@ -15,8 +15,8 @@ from support.daemons.local_service import STREAM
 from support.daemons.trainer_head import header, left, tensors_of
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.errors import BadSourceError, NotRunningError
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.ipc.errors import BadSourceError, NotRunningError
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError, StagingError
 from patchswarm.daemon.trainer.publisher import Publisher, share
 from patchswarm.daemon.trainer.tensors.arrays import Raw

@@ -9,13 +9,13 @@ from support.released import FIFTH, THIRD, released_python
 from support.trainers.hf_models import load, save_base, torch
 
 from patchswarm import Publisher
+from patchswarm.daemon.ipc.messages import Welcome
 from patchswarm.daemon.trainer import pickling
 from patchswarm.daemon.trainer.errors import OutOfStepError
 from patchswarm.daemon.trainer.sharded.assignment import Piece
 from patchswarm.daemon.trainer.sharded.schedule import Cut, RankInventory, Round, Schedule, Task
 from patchswarm.daemon.trainer.tensors.arrays import Spec
 from patchswarm.daemon.trainer.tensors.boxes import Box
-from patchswarm.daemon.trainer.transport.messages import Welcome
 
 from support.trainers.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
 

@@ -10,7 +10,7 @@ from support.daemons.trainer_head import tensors_of
 from support.timing import MS, PATIENCE_S
 
 from patchswarm import Publisher
-from patchswarm.daemon.client.errors import (
+from patchswarm.daemon.ipc.errors import (
     ConnectionLostError,
     NotPublisherError,
     NotRunningError,

@@ -16,7 +16,7 @@ from support.ranks.rank_threads import Job, bytes_of, export_of, shard
 
 from patchswarm import BadTensorError, Client, Publisher
 from patchswarm.daemon.compat.sharded import holdings_of
-from patchswarm.daemon.service.tensors import server
+from patchswarm.daemon.node.tensor_socket import server
 from patchswarm.daemon.trainer.sharded.sender import Sender, SendPlan
 from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader
 from patchswarm.daemon.trainer.tensors.ring import Ring

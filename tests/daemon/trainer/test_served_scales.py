@@ -20,11 +20,11 @@ from workloads.quantized_checkpoints import FORMATS, read_dequantized, read_tens
 
 from patchswarm import Publisher
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.ipc.errors import UnavailableError
+from patchswarm.daemon.ipc.scale_rule import NoRule, Rule
 from patchswarm.daemon.trainer.export.reference import Reference
 from patchswarm.daemon.trainer.quantization import blocks, row_groups, scaling
-from patchswarm.daemon.trainer.scale_rule import NoRule, Rule
 from patchswarm.storage.checkpoint.completeness import check_complete
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.patch.diagnosis import explain_large_patch

@@ -17,11 +17,11 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers.core_model_loading import Chunk, WeightConverter, WeightRenaming
 
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.ipc.scale_rule import Rule
 from patchswarm.daemon.trainer.errors import LayoutChangedError
 from patchswarm.daemon.trainer.export import model_export
 from patchswarm.daemon.trainer.export.model_export import ModelExporter
 from patchswarm.daemon.trainer.layout_check import known_of
-from patchswarm.daemon.trainer.scale_rule import Rule
 from patchswarm.daemon.trainer.sharded import parts
 from patchswarm.daemon.trainer.sharded.exchange import inventory_of
 

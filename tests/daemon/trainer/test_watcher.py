@@ -14,8 +14,8 @@ from support.timing import MS, PATIENCE_S
 from support.trainers.slime_fleet import Trainer
 
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.client.errors import BadSourceError, NotPublisherError, PublishBusyError, UnavailableError
 from patchswarm.daemon.errors import BadInputError, HomeError, InUseError
+from patchswarm.daemon.ipc.errors import BadSourceError, NotPublisherError, PublishBusyError, UnavailableError
 from patchswarm.daemon.trainer.watch.checkpoint_folders import look
 from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
 from patchswarm.daemon.trainer.watch.watcher_state import Intent, open_record

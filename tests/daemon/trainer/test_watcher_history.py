@@ -35,7 +35,7 @@ async def backup_by(release, cluster):
 
 
 async def test_a_backup_holds_the_state_of_a_watcher(cluster, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.publish.restore_guard.STALL_S", 0)  # no peer will send the lost weights
+    monkeypatch.setattr("patchswarm.daemon.node.publish.restore_guard.STALL_S", 0)  # no peer will send the lost weights
     await watched(cluster, 1, 2, 3)
     await cluster.restore(await cluster.backup())
     await cluster.command("head", "publisher", "confirm")

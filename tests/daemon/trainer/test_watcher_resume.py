@@ -15,9 +15,9 @@ from support.timing import MS, PATIENCE_S, until
 from support.trainers.slime_fleet import Trainer
 
 from daemon.gateway import host
-from patchswarm.daemon.client.fleet import Registration
 from patchswarm.daemon.gateway import registration
-from patchswarm.daemon.gateway.proxy import update_calls
+from patchswarm.daemon.gateway.control import update_calls
+from patchswarm.daemon.ipc.fleet import Registration
 from patchswarm.daemon.trainer.watch.awaited import Awaited
 from patchswarm.protocol.wire.reports import UpdateCall
 

@@ -1,12 +1,12 @@
 """Each check must fire when the safeguard that it watches is taken out of the product."""
 
-from patchswarm.daemon.fence.claims import Fence
-from patchswarm.daemon.mirror.contents import StreamContents
-from patchswarm.daemon.mirror.state import writer as state_writer
-from patchswarm.daemon.publish.restore_evidence import RestoreEvidence
-from patchswarm.daemon.replica.building.builder import VersionBuilder
-from patchswarm.daemon.replica.rebuilds import Rebuilds
-from patchswarm.daemon.replica.upkeep import retention
+from patchswarm.daemon.node.fence.claims import Fence
+from patchswarm.daemon.node.mirror.contents import StreamContents
+from patchswarm.daemon.node.mirror.state import writer as state_writer
+from patchswarm.daemon.node.publish.restore_evidence import RestoreEvidence
+from patchswarm.daemon.node.replica.building.builder import VersionBuilder
+from patchswarm.daemon.node.replica.rebuilds import Rebuilds
+from patchswarm.daemon.node.replica.upkeep import retention
 from patchswarm.storage import files
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.catalog.signed_log import SignedLog

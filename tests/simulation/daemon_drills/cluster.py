@@ -7,8 +7,8 @@ from daemon_simulator import programs, weights
 from daemon_simulator.scenario import STREAM
 
 from patchswarm.daemon.client import calls
-from patchswarm.daemon.client.errors import BarrierTimeoutError
-from patchswarm.daemon.client.fleet import Registration, ServedVersion
+from patchswarm.daemon.ipc.errors import BarrierTimeoutError
+from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 
 from .stage import drill, fill_disk
 

@@ -2,7 +2,7 @@
 
 from daemon_simulator.scenario import Kind
 
-from patchswarm.daemon.mirror.bucket import BucketError
+from patchswarm.daemon.node.mirror.bucket import BucketError
 
 from .stage import drill
 

@@ -7,7 +7,7 @@ from daemon_simulator import experiments
 from daemon_simulator.scenario import STREAM, Kind
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.service.tensors import memory_source
+from patchswarm.daemon.node.tensor_socket import memory_source
 
 from .stage import drill, fill_disk
 

@@ -19,9 +19,9 @@ from support.drills import (
     drill,
 )
 
-from patchswarm.daemon.client import schemas
 from patchswarm.daemon.engines import plugin_protocol as plugin
 from patchswarm.daemon.engines.plugin_protocol import Reply
+from patchswarm.daemon.ipc import schemas
 
 
 async def load_damage(run, stream=MODEL):

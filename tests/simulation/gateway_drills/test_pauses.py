@@ -15,8 +15,8 @@ from support.drills import (
     took,
 )
 
-from patchswarm.daemon.client.fleet import Controller
-from patchswarm.daemon.gateway.proxy.pause_state import now_ms
+from patchswarm.daemon.gateway.control.pause_state import now_ms
+from patchswarm.daemon.ipc.fleet import Controller
 from patchswarm.protocol.wire.control import PauseState, RouterKey, encode_pause, sign
 
 KEEP = "/pause?mode=keep&clear_cache=false"

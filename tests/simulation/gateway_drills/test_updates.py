@@ -24,9 +24,9 @@ from support.drills import (
     drill,
 )
 
-from patchswarm.daemon.client import schemas
 from patchswarm.daemon.engines import plugin_protocol as plugin
 from patchswarm.daemon.engines.plugin_protocol import Reply
+from patchswarm.daemon.ipc import schemas
 
 FAILS = Reply(error="out of memory")
 

@@ -15,8 +15,9 @@ from support.protocol.mutated_chunks import SIZES, attack, valid_chunks
 from support.storage.relative import steps_between
 
 from patchswarm.daemon.client import delta as reader
-from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta
-from patchswarm.daemon.client.errors import LocalError
+from patchswarm.daemon.client.delta import Delta
+from patchswarm.daemon.ipc.errors import LocalError
+from patchswarm.daemon.ipc.schemas import RELATIVE_FORMAT
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.decode import merge, steps
 from patchswarm.protocol.codec.decode.batches import Batch

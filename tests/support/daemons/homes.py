@@ -12,14 +12,14 @@ from support.streams import read_tree, write_tree
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import Client
-from patchswarm.daemon.admin import backup
-from patchswarm.daemon.admin.inventory import StateInventory
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
 from patchswarm.daemon.config.home import WATCH
+from patchswarm.daemon.ipc import messages as m
+from patchswarm.daemon.node.admin import backup
+from patchswarm.daemon.node.admin.inventory import StateInventory
 from patchswarm.daemon.trainer.sharded.publisher import _choose_mode
-from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
 from patchswarm.daemon.trainer.watch.watcher_state import open_record

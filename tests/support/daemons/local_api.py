@@ -19,7 +19,7 @@ from support.daemons.local_service import MemoryService
 from support.daemons.unix_http import unix_connection
 from support.timing import PATIENCE_S, until
 
-from patchswarm.daemon.api.server import LocalApi, LocalConfig, serve_local
+from patchswarm.daemon.node.api.server import LocalApi, LocalConfig, serve_local
 
 TOKEN = "a-token-for-tests-only"
 T = TypeVar("T")

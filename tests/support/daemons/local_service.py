@@ -1,6 +1,6 @@
 """A LocalService that keeps everything in memory, with real checkpoint directories under it.
 
-It follows the Protocol in daemon/api/backend.py, word for word, and nothing else: what the local API does is
+It follows the Protocol in daemon/node/api/backend.py, word for word, and nothing else: what the local API does is
 tested against it, what the node does is tested with the node.
 """
 
@@ -15,9 +15,7 @@ from pathlib import Path
 import numpy as np
 from safetensors import TensorSpec, serialize
 
-from patchswarm.daemon.api.backend import OpenDelta, OpenVersion
-from patchswarm.daemon.api.routes.events import ChunkMap, GroupChange, PatchContents, PatchInfo
-from patchswarm.daemon.client.errors import (
+from patchswarm.daemon.ipc.errors import (
     LeaseGoneError,
     LoadInFullError,
     UnknownLeaseError,
@@ -25,8 +23,8 @@ from patchswarm.daemon.client.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.client.fleet import FleetStatus
-from patchswarm.daemon.client.schemas import (
+from patchswarm.daemon.ipc.fleet import FleetStatus
+from patchswarm.daemon.ipc.schemas import (
     ClusterStreams,
     HeadInfo,
     LeaseInfo,
@@ -42,7 +40,9 @@ from patchswarm.daemon.client.schemas import (
     VersionInfo,
     VersionLife,
 )
-from patchswarm.daemon.telemetry.timeline import Timelines
+from patchswarm.daemon.node.api.backend import OpenDelta, OpenVersion
+from patchswarm.daemon.node.api.routes.events import ChunkMap, GroupChange, PatchContents, PatchInfo
+from patchswarm.daemon.node.telemetry.timeline import Timelines
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.checkpoint.reader import scan
 

@@ -7,7 +7,7 @@ import time
 from daemon.nodes import make_member
 from support.timing import PATIENCE_S
 
-from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
 from patchswarm.protocol.wire.manifest import SERIAL_BITS, NodeRecord
 from patchswarm.protocol.wire.messages import Hello, decode_message, encode_message

@@ -10,7 +10,7 @@ import uvloop
 from support.daemons.local_service import STREAM
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.schemas import PublishResult
+from patchswarm.daemon.ipc.schemas import PublishResult
 from patchswarm.storage.checkpoint.reader import scan
 
 

@@ -8,8 +8,8 @@ import signal
 import numpy as np
 from msgspec.structs import replace
 
+from patchswarm.daemon.ipc import messages as m
 from patchswarm.daemon.trainer.sharded.publisher import _number_chunks, _reserve_indexes
-from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.sharding.records import Mode

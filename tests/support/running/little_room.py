@@ -2,7 +2,7 @@
 
 import socket
 
-from patchswarm.daemon.net import peer as peers
+from patchswarm.daemon.node.net import peer as peers
 
 BYTES = 64 * 1024
 

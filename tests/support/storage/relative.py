@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 from support.streams import Tensor, safetensors_bytes
 
-from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta
+from patchswarm.daemon.client.delta import Delta
+from patchswarm.daemon.ipc.schemas import RELATIVE_FORMAT
 from patchswarm.protocol.codec.hashing.element_sum import element_sum
 from patchswarm.protocol.dtypes import BITS, FLOAT_FIELDS, NUMPY, TORCH, WIDTHS, Kind
 from patchswarm.protocol.wire.layout import Role

@@ -8,7 +8,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import msgspec
 from support.system.certificates import write_certificate
 
-from patchswarm.daemon.kubernetes.api import Metadata, Secret, Secrets
+from patchswarm.daemon.node.kubernetes.api import Metadata, Secret, Secrets
 
 
 class SecretsServer(HTTPServer):

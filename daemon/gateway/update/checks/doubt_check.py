@@ -15,9 +15,9 @@ from typing import Final
 
 import structlog
 
-from ....client.errors import LocalError
-from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Forget, Reply
+from ....ipc.errors import LocalError
+from ....ipc.schemas import VersionInfo
 from ...admission import Admission
 from ...core import events
 from ...drivers.base import EngineAnswerError, EngineError

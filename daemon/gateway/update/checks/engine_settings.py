@@ -18,8 +18,8 @@ import structlog
 
 from .....protocol.backoff import doubled
 from .....protocol.wire.reports import MAX_TEXT, SettingsReport, declaration_id
-from ....client.actual_settings import ActualSettings
-from ....client.engine_settings import Declaration, Value
+from ....ipc.actual_settings import ActualSettings
+from ....ipc.engine_settings import Declaration, Value
 from ....runtime.threads import first
 from ...core.state import Fault
 from ...drivers.base import EngineError, EngineRefusedError

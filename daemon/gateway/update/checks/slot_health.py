@@ -10,8 +10,8 @@ from typing import Final
 import structlog
 
 from .....protocol.ids import digest
-from ....client.errors import ForbiddenError, LocalError
-from ....client.schemas import Doubt, VersionInfo
+from ....ipc.errors import ForbiddenError, LocalError
+from ....ipc.schemas import Doubt, VersionInfo
 from ...core import events
 from ...errors import EngineUnavailableError, GroupNotReadyError
 from ...version_policy import identity, is_read_at_start

@@ -21,9 +21,9 @@ from typing import Final
 import msgspec
 
 from ....client.aio_client import AsyncLease
-from ....client.errors import LocalError
-from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Compare, Reply
+from ....ipc.errors import LocalError
+from ....ipc.schemas import VersionInfo
 from ...core import events
 from ...drivers.base import NO_PLUGIN, EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError

@@ -31,7 +31,7 @@ from real_engines.launch import ROOT, RealEngine, engine_environment, python_pat
 
 from benchmarks.step import footprint
 from benchmarks.step.meter import Meter
-from patchswarm.daemon.replica.upkeep.maintenance import RETENTION_S
+from patchswarm.daemon.node.replica.upkeep.maintenance import RETENTION_S
 from patchswarm.storage.chunk_store import IDLE_S
 
 from . import engine_trainer

@@ -16,7 +16,7 @@ from local_fleet import LocalFleet, Node, scratch, sha256_of_files
 from local_fleet.polling import until
 from measuring.targets import Target
 
-from patchswarm.daemon.client.schemas import PublishResult
+from patchswarm.daemon.ipc.schemas import PublishResult
 
 from .model import Model
 from .rivals import WAIT_S, delta_folder, full_copy, megabytes, same

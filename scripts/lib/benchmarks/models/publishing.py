@@ -23,14 +23,14 @@ from torch.distributed.fsdp import fully_shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from patchswarm import Client, Publisher, Shard
+from patchswarm.daemon.ipc.messages import Welcome
+from patchswarm.daemon.ipc.scale_rule import Rule
 from patchswarm.daemon.trainer.pickling import dumps, loads
-from patchswarm.daemon.trainer.scale_rule import Rule
 from patchswarm.daemon.trainer.sharded import group, publisher
 from patchswarm.daemon.trainer.sharded.schedule import Cut, RankInventory
 from patchswarm.daemon.trainer.tensors.arrays import shared_spec
 from patchswarm.daemon.trainer.tensors.boxes import Box
 from patchswarm.daemon.trainer.tensors.description import SCALE
-from patchswarm.daemon.trainer.transport.messages import Welcome
 from patchswarm.protocol.safetensors import frame_header
 
 from .catalog import BLOCK, MODELS, WIDTHS, Model, Tensors, size_bytes

@@ -15,7 +15,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from patchswarm.daemon.replica.building.patch_reader import chunk_names, read_blob, read_digests, read_layout
+from patchswarm.daemon.node.replica.building.patch_reader import chunk_names, read_blob, read_digests, read_layout
 from patchswarm.protocol.swarm import effects
 from patchswarm.protocol.swarm.core import Settings, Swarm
 from patchswarm.protocol.wire.manifest import REVISION, Membership, NodeRecord, Transition

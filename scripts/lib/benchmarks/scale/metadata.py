@@ -18,9 +18,9 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from patchswarm.daemon.publish.chunk_sizing import plan_sizes
-from patchswarm.daemon.publish.context import signed
-from patchswarm.daemon.replica.building.patch_reader import read_digests
+from patchswarm.daemon.node.publish.chunk_sizing import plan_sizes
+from patchswarm.daemon.node.publish.context import signed
+from patchswarm.daemon.node.replica.building.patch_reader import read_digests
 from patchswarm.daemon.runtime.allocator import keep_loaded
 from patchswarm.protocol.codec.chunk import CodecOptions
 from patchswarm.protocol.gossip.state import WINDOW

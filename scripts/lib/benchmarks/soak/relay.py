@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from patchswarm.daemon.pki.tls import ALPN_TUNNEL
+from patchswarm.daemon.node.pki.tls import ALPN_TUNNEL
 
 LOOPBACK: Final = "127.0.0.1"
 _CHUNK_BYTES: Final = 65536

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.errors import LocalError
+from patchswarm.daemon.ipc.errors import LocalError
 
 from .judge import Event
 from .weights import STREAM, write_checkpoint

@@ -17,7 +17,7 @@ from measuring.processes import wait_until_idle
 from workloads.rank_pool import RankPool
 
 from patchswarm.daemon.client.delta import Delta
-from patchswarm.daemon.client.schemas import PublishResult
+from patchswarm.daemon.ipc.schemas import PublishResult
 
 from . import footprint, meter, ranks
 from .meter import Meter, Usage

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 
 from patchswarm.daemon.client.delta import MAX_READER_THREADS
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.publish.chunk_sizing import few_chunks, plan_sizes
-from patchswarm.daemon.sharded.part import THREADS_PER_RANK, job_bytes_for
+from patchswarm.daemon.node.publish.chunk_sizing import few_chunks, plan_sizes
+from patchswarm.daemon.node.sharded.part import THREADS_PER_RANK, job_bytes_for
 
 CORES = 64
 RANKS_PER_NODE = 8

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from patchswarm import Publisher
-from patchswarm.daemon.client.schemas import PublishProgress, PublishResult
+from patchswarm.daemon.ipc.schemas import PublishProgress, PublishResult
 
 from .model import SHAPE, mapped, name_of
 

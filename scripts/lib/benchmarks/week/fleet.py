@@ -16,7 +16,7 @@ from local_fleet.served_host import Served
 from measuring.processes import proc_bytes
 from workloads.sharded_trainer import ShardedTrainer
 
-from patchswarm.daemon.client.errors import LocalError
+from patchswarm.daemon.ipc.errors import LocalError
 
 from .network import Hub, Machine
 

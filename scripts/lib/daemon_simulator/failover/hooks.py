@@ -7,8 +7,8 @@ from functools import partial
 from typing import Final
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.schemas import PublishResult
 from patchswarm.daemon.integrations.settings import publisher_for
+from patchswarm.daemon.ipc.schemas import PublishResult
 from patchswarm.daemon.trainer.publisher import Publisher
 
 from ..fleet import Fleet

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from patchswarm.daemon.client.fleet import Registration
+from patchswarm.daemon.ipc.fleet import Registration
 
 from ..engine import Generation
 from ..scenario import MODEL

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from patchswarm.daemon.client.fleet import Registration
+from patchswarm.daemon.ipc.fleet import Registration
 
 from ..request import Request
 from ..scenario import MODEL, Trouble

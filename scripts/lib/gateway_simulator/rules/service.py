@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from patchswarm.daemon.client.fleet import Registration
+from patchswarm.daemon.ipc.fleet import Registration
 
 from ..request import Request
 from ..scenario import DRAIN_S, MODEL, Trouble

@@ -12,8 +12,8 @@ from support.timing import MS, PATIENCE_S
 from support.trainers.slime_fleet import Host
 
 from patchswarm.daemon.cli.weights.write_deltas import write_deltas
-from patchswarm.daemon.client.errors import LeaseGoneError
 from patchswarm.daemon.errors import BadInputError, InUseError
+from patchswarm.daemon.ipc.errors import LeaseGoneError
 from patchswarm.daemon.trainer.slime import exporter as following_module
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.daemon.trainer.slime.writer import write_full

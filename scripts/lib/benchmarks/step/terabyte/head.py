@@ -19,8 +19,8 @@ import numpy as np
 from benchmarks.engine_cost import Moe
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.node import node
-from patchswarm.daemon.publish.announcement import Announcer
-from patchswarm.daemon.publish.index_pages import IndexPages
+from patchswarm.daemon.node.publish.announcement import Announcer
+from patchswarm.daemon.node.publish.index_pages import IndexPages
 from patchswarm.protocol.codec.chunk import CodecOptions
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.wire import manifest as wire

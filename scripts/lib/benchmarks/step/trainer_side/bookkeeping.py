@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from local_fleet import LocalFleet, Node, scratch
 from measuring.processes import wait_until_idle
 
-from patchswarm.daemon.trainer.transport import messages as m
+from patchswarm.daemon.ipc import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.sharding.records import Grant, Mode, Numbering, PartReceipt, PartReport, PatchPart

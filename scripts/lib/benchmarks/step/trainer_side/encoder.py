@@ -17,8 +17,8 @@ from unittest import mock
 
 import numpy as np
 
-from patchswarm.daemon.service.tensors.sharded_session import BATCHES_AT_ONCE
-from patchswarm.daemon.sharded.streaming import sealer_of
+from patchswarm.daemon.node.sharded.streaming import sealer_of
+from patchswarm.daemon.node.tensor_socket.sharded_session import BATCHES_AT_ONCE
 from patchswarm.protocol.codec.chunk import CodecOptions
 from patchswarm.protocol.sharding.records import BATCH_BYTES, RUN_REQUEST, Grant, Mode
 from patchswarm.storage.chunk_store import ChunkStore

@@ -11,8 +11,8 @@ from msgspec import msgpack
 from workloads.rank_pool import RankPool
 
 from benchmarks.sharded import rank_cpu_by_axis
+from patchswarm.daemon.ipc.messages import Sealed
 from patchswarm.daemon.trainer.sharded.group import RankGroup
-from patchswarm.daemon.trainer.transport.messages import Sealed
 
 from ..fleet import TIMEOUT_S, Figures, Setup
 from ..projection import NODES, RANKS_PER_NODE, job_bytes

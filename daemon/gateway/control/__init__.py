@@ -1,0 +1,1 @@
+"""Answer a trainer's control calls: pause, resume, abort, hold and weight update."""

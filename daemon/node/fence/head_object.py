@@ -1,0 +1,140 @@
+"""Read and conditionally write the head object, which holds a head's term and the version numbers that it has claimed.
+
+It is encrypted under a key derived from the node key, so only the homes of that head can read or make one. Each write
+has a fresh nonce, so no ETag comes back, and a request that arrives late or twice changes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+import msgspec
+import structlog
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from ....protocol.errors import ProtocolError
+from ....protocol.ids import digest
+from ....protocol.wire.mirror_index import NONCE_BYTES
+from ....protocol.wire.serialization import pack, unpack_as
+from ...errors.bucket import BucketError, NoConditionsError, NotThereError, TooLongError
+from ..pki.identity import Identity
+
+_log: Final = structlog.get_logger(__name__)
+
+_DOMAIN: Final = b"patchswarm mirror head 1\0"
+_MAX_BYTES: Final = 1024 * 1024
+
+
+class _Got(Protocol):
+    @property
+    def data(self) -> bytes: ...
+
+
+class Store(Protocol):
+    """What the fence uses of `mirror.bucket.Bucket`."""
+
+    url: str
+
+    async def get(self, path: str, limit_bytes: int) -> _Got | None:
+        """Read an object."""
+
+    async def put(self, path: str, data: bytes) -> None:
+        """Write an object."""
+
+    async def revision(self, path: str) -> tuple[str, str] | None:
+        """Return an object's (ETag, version) for a conditional `swap`, or None if it is missing."""
+
+    async def swap(self, path: str, data: bytes, expected: tuple[str, str] | None) -> tuple[str, str] | None:
+        """Write an object only if its revision is `expected`. Return the new revision, or None on a mismatch."""
+
+    async def delete(self, paths: Iterable[str]) -> None:
+        """Delete objects."""
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True):
+    """A stream's last (epoch, version) that may have been signed, and the random ID of the process that claimed it."""
+
+    order: tuple[int, int]
+    process: bytes = b""
+
+
+class HeadState(msgspec.Struct, frozen=True, array_like=True):
+    """The contents of a head object."""
+
+    term: int = 0
+    claims: dict[str, Claim] = {}
+    is_complete: bool = False
+    """Whether the head claims every number here before it signs."""
+    moved_to: str = ""
+    """The URL of the mirror that the head has gone on to."""
+
+
+class HeadObject:
+    """One head's object in a mirror. The coroutines raise BucketError, and must not overlap."""
+
+    def __init__(self, bucket: Store, identity: Identity) -> None:
+        self.url, self._bucket = bucket.url, bucket
+        self._path = f"heads/{digest(_DOMAIN + identity.node_public_key)[:16].hex()}"
+        self._cipher = AESGCM(digest(_DOMAIN + identity.node_key.private_bytes_raw()))
+        self._revision: tuple[str, str] | None = None
+        self._state: HeadState | None = None
+        self._is_probed = False
+        self._spare_term = 0
+
+    async def read(self) -> HeadState | None:
+        """Return what the object holds now, or None if it is missing or damaged."""
+        revision = await self._bucket.revision(self._path)
+        if revision != self._revision:
+            self._state = await self._open(self._path) if revision else None
+            self._revision = revision
+            if self._state is None:
+                self._spare_term = 0
+                _log.warning("the mirror's head object is deleted or damaged", path=f"{self.url}/{self._path}")
+        return self._state
+
+    async def write(self, state: HeadState) -> bool:
+        """Replace what was read last. After False or an error, only the next `read` tells what the object holds."""
+        if revision := await self._bucket.swap(self._path, self._seal(state), self._revision):
+            self._revision, self._state = revision, state
+        return revision is not None
+
+    async def read_spare(self) -> HeadState:
+        """Return the state as of the last takeover or start. It keeps out an old head if the object itself is lost."""
+        return await self._open(f"{self._path}.spare") or HeadState()
+
+    async def write_spare(self, state: HeadState) -> None:
+        """Store a second copy, once for each term."""
+        if state.term != self._spare_term:
+            await self._bucket.put(f"{self._path}.spare", self._seal(HeadState(state.term, state.claims)))
+            self._spare_term = state.term
+
+    async def probe(self) -> None:
+        """Raise NoConditionsError unless the store refuses both kinds of conditional write when it must."""
+        if self._is_probed:
+            return
+        bucket, path = self._bucket, f"{self._path}.probe-{secrets.token_hex(8)}"
+        first = await bucket.swap(path, b"1", None)
+        second = first and await bucket.swap(path, b"2", first)
+        ignores = second and (await bucket.swap(path, b"3", first) or await bucket.swap(path, b"4", None))
+        with contextlib.suppress(BucketError):
+            await bucket.delete([path])
+        if ignores:
+            raise NoConditionsError(f"{self.url}: the store ignores the condition of a write")
+        if not second:  # also if an answer was lost
+            raise BucketError(f"{self.url}: the store refused a write whose condition held")
+        self._is_probed = True
+
+    def _seal(self, state: HeadState) -> bytes:
+        nonce = secrets.token_bytes(NONCE_BYTES)
+        return nonce + self._cipher.encrypt(nonce, pack(state), None)
+
+    async def _open(self, path: str) -> HeadState | None:
+        with contextlib.suppress(NotThereError, TooLongError, InvalidTag, ValueError, ProtocolError):
+            if got := await self._bucket.get(path, _MAX_BYTES):
+                body = self._cipher.decrypt(got.data[:NONCE_BYTES], got.data[NONCE_BYTES:], None)
+                return unpack_as(body, HeadState, limit=_MAX_BYTES)
+        return None

@@ -1,0 +1,225 @@
+"""Roll back to, pin and export versions that have left the slots."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from ....protocol.gossip.records import Records
+from ....storage.errors import NotRetainedError
+from ....storage.files import Files, remove_tree
+from ....storage.pins import Checkout, PinStore, VersionId
+from ...errors import ConflictError, RefusedError
+from ...errors.bucket import BucketError
+from ...ipc.errors import NotPublisherError, PublishBusyError, UnavailableError, UnknownVersionError, require_published
+from ...ipc.schemas import PublishRequest, PublishResult, VersionInfo
+from ...runtime.threads import finish
+from ..api.backend import LocalService
+from ..mirror.state.pins import PinMirror
+from ..publish.context import PublishContext
+from ..publish.publisher import Publisher
+from ..publish.rollback import RollbackStep
+from ..replica.copies import Copy
+from ..replica.replica import Replica
+from .checkout import CheckoutBuilder, local_copies
+
+_log: Final = structlog.get_logger(__name__)
+
+
+class History:
+    """The older versions of this node's streams. Implements `api.backend.HistoryBackend`.
+
+    `catch_up` waits until a restored head knows the versions that are newer than its backup. With `publishing`, a head
+    that has no copy of the model rolls back by a step too. `mirror` adds the pins of the head that this one replaced.
+    """
+
+    def __init__(
+        self,
+        service: LocalService,
+        replicas: Mapping[str, Replica],
+        gossip: Records,
+        builder: CheckoutBuilder,
+        pins: PinStore,
+        catch_up: Callable[[], Awaitable[object]] | None = None,
+        publishing: tuple[PublishContext, Publisher] | None = None,
+        mirror: PinMirror | None = None,
+    ) -> None:
+        self._mirror = mirror
+        self._publishing = publishing
+        self._catch_up = catch_up
+        self._service = service
+        self._replicas = replicas
+        self._gossip = gossip
+        self._builder = builder
+        self._pins = pins
+        self._readers: Counter[VersionId] = Counter()
+        # Each checkout takes a model's worth of disk. Exports queue apart, so a slow reader cannot delay a rollback.
+        self._exporting = asyncio.Lock()
+        self._changing = asyncio.Lock()
+
+    def is_reading(self, stream: str) -> bool:
+        """Return whether a version of the stream is being rebuilt or read."""
+        return any(each.stream == stream for each in self._readers)
+
+    async def pins(self, stream: str) -> list[VersionInfo]:
+        """Return the stream's pinned versions."""
+        return [_pinned(pin) for pin in await self._live_pins(stream)]
+
+    async def _live_pins(self, stream: str) -> list[VersionId]:
+        """Return a stream's pins, except those from before a deletion, which are about to be removed."""
+        pins = await asyncio.to_thread(self._pins.list, stream)
+        if self._mirror is not None:
+            here = {(pin.epoch, pin.version) for pin in pins}
+            pins += [pin for pin in self._mirror.of(stream) if (pin.epoch, pin.version) not in here]
+        return [pin for pin in pins if pin.epoch > self._gossip.deleted.get(stream, -1)]
+
+    async def _pinned_files(self, stream: str) -> dict[bytes, Path]:
+        here = filter(self._pins.has, await self._live_pins(stream))
+        return {pin.manifest: self._pins.files_of(pin) for pin in here if pin.manifest}
+
+    @asynccontextmanager
+    async def export(self, stream: str, version: int | None) -> AsyncIterator[Checkout]:
+        """Provide a verified copy of a retained version while the context lasts."""
+        async with self._exporting, self._checkout(*await self.find(stream, version)) as checkout:
+            yield checkout
+
+    async def rollback(self, stream: str, version: int, label: str) -> PublishResult:
+        """Publish a retained version's files as the next version."""
+        if self._catch_up is not None:
+            await self._catch_up()
+        if not self._service.status(stream).publisher:
+            raise NotPublisherError(f"this node does not publish {stream}", remedy="run the rollback on its head")
+        async with self._changing:
+            wanted, pinned = await self.find(stream, version)
+            label, replica = label or f"rollback to {version}", self._replicas[stream]
+            await replica.apply_pending("a rollback")
+            if result := await self._step_back(
+                wanted, label, await local_copies(replica, await self._pinned_files(stream))
+            ):
+                return result
+            async with self._checkout(wanted, pinned) as checkout:
+                copy = Copy.of_files(wanted.manifest, checkout.files, checkout.layout)
+                request = PublishRequest(directory=str(checkout.files), label=label, allow_incomplete=True)
+                return await self._step_back(wanted, label, [copy]) or await self._service.publish(
+                    stream, request, lambda _: None
+                )
+
+    async def _step_back(self, wanted: VersionId, label: str, copies: Sequence[Copy]) -> PublishResult | None:
+        """Roll back without files. Returns None if a slot has the latest version, or a version cannot be read."""
+        replica = self._replicas[wanted.stream]
+        if self._publishing is None or replica.slots.find(self._gossip.head_digest(wanted.stream) or b""):
+            return None
+        context, publisher = self._publishing
+        try:
+            async with publisher.reserve(wanted.stream) as reserved:
+                step = RollbackStep(context, reserved, replica.reader, wanted.manifest, copies)
+                return await step.publish(label)
+        except NotRetainedError as error:
+            _log.warning("the rollback needs a copy of the model on this node", stream=wanted.stream, reason=str(error))
+            return None
+        except RefusedError as error:
+            raise NotPublisherError(str(error), remedy="") from None
+        except ConflictError as error:
+            raise PublishBusyError(str(error), remedy="") from None
+
+    async def pin(self, stream: str, version: int | None) -> VersionInfo:
+        """Keep a copy of a retained version until it is unpinned. An existing pin is verified."""
+        async with self._changing:
+            wanted, pinned = await self.find(stream, version)
+            async with self._checkout(wanted, pinned) as checkout:
+                if not self._pins.has(wanted):
+                    await finish(asyncio.to_thread(self._pins.add, checkout))
+        if self._mirror is not None:
+            await self._mirror.add(wanted)
+        return _pinned(wanted)
+
+    async def unpin(self, stream: str, version: int | None) -> None:
+        """Delete a pinned copy."""
+        async with self._mirror.barrier.changing() if self._mirror else nullcontext(), self._changing:
+            wanted, pinned = await self.find(stream, version)
+            name = f"version {wanted.version} of {stream}"
+            if not pinned:
+                raise UnknownVersionError(f"{name} is not pinned on this node")
+            if wanted in self._readers:
+                raise UnavailableError(f"{name} is being read", remedy="try again when the pull has ended")
+            if self._pins.has(wanted):
+                await finish(asyncio.to_thread(self._pins.remove, wanted))
+            if self._mirror is not None:
+                await self._mirror.remove(wanted)
+
+    async def find(self, stream: str, version: int | None) -> tuple[VersionId, bool]:
+        """Return the version with this number in the newest epoch that has one, and whether it is pinned."""
+        current = self._service.status(stream).current
+        number = current.version if version is None and current else version
+        pins = await self._live_pins(stream)
+        known = pins + [
+            VersionId(stream, each.epoch, each.version, name, each.label, each.size)
+            for name, each in self._gossip.manifests.items()
+            if each.stream == stream
+        ]
+        found = max((each for each in known if each.version == number), key=lambda each: each.epoch, default=None)
+        if found is None:
+            require_published(stream, number, [each.version for each in known])
+            raise UnknownVersionError(f"stream {stream} has no version {'yet' if number is None else number}")
+        return found, found in pins
+
+    @asynccontextmanager
+    async def _checkout(self, wanted: VersionId, pinned: bool) -> AsyncIterator[Checkout]:
+        replica, scratch = self._replicas[wanted.stream], None
+        self._readers[wanted] += 1
+        try:
+            if pinned and self._pins.has(wanted):
+                yield await asyncio.to_thread(self._pins.open, wanted, replica.threads)
+            else:
+                scratch = self._pins.make_scratch()
+                yield await self._build(replica, wanted, scratch, {}, pinned=pinned)
+        finally:
+            self._readers -= Counter([wanted])
+            if scratch is not None:
+                await finish(asyncio.to_thread(remove_tree, Files(), scratch))
+
+    async def copy(self, wanted: VersionId, scratch: Path, starts: Mapping[bytes, Path]) -> Checkout:
+        """Make a verified copy in the empty directory `scratch`. `starts` are further copies, by manifest digest."""
+        pinned = wanted in await self._live_pins(wanted.stream)
+        if not (pinned and self._pins.has(wanted)):
+            return await self._build(self._replicas[wanted.stream], wanted, scratch, starts, pinned=pinned)
+        async with self._checkout(wanted, pinned) as pin:
+            await finish(asyncio.to_thread(shutil.copytree, pin.files, scratch / "files"))
+            return replace(pin, files=scratch / "files")
+
+    async def _build(
+        self, replica: Replica, wanted: VersionId, scratch: Path, starts: Mapping[bytes, Path], *, pinned: bool
+    ) -> Checkout:
+        """Make a version from what the fleet retains, or else from its pin in the mirror."""
+        try:
+            starts = {**starts, **await self._pinned_files(wanted.stream)}
+            return await self._builder.build(replica, wanted, scratch, starts)
+        except UnknownVersionError:
+            if not pinned or self._mirror is None:
+                raise
+        try:
+            return await self._mirror.download(wanted, scratch / "mirrored", replica.threads)
+        except BucketError as error:
+            name = f"pinned version {wanted.version} of {wanted.stream}"
+            raise UnavailableError(f"cannot read {name} from the mirror: {error}", remedy="") from None
+
+
+def _pinned(pin: VersionId) -> VersionInfo:
+    return VersionInfo(
+        stream=pin.stream,
+        epoch=pin.epoch,
+        version=pin.version,
+        label=pin.label,
+        manifest=pin.manifest.hex(),
+        size_bytes=pin.size_bytes,
+        proven=False,
+        pinned=True,
+    )

@@ -1,0 +1,377 @@
+"""Send and receive chunks on one plain TCP connection.
+
+The event loop's transport only reads. Writes go to a duplicate of its socket with sendfile(2), so chunks travel from
+the page cache to the network without a copy in this process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import select
+import socket
+import time
+from collections.abc import Callable
+from typing import Final, cast
+
+import structlog
+
+from .....protocol.errors import FrameError
+from .....protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_PROBES, PADDING, DataFrameCodec
+from .....protocol.wire.encryption import unfilled
+from .....storage.chunk_store import ChunkFile
+from .congestion import UNLIMITED, Congestion, Reading, limit_rate, limit_unsent, read
+
+_log: Final = structlog.get_logger(__name__)
+
+QUEUED_S: Final = 1.0
+"""How long an observed queue or buffer limit is assumed to persist."""
+
+PAUSE_S: Final = 1.0
+"""After this long without sending, everything has arrived and the path is empty."""
+
+SENDING_S: Final = 0.15
+"""The longest usual pause between two chunks of one version."""
+
+WATCH_S: Final = 10.0
+"""How long a connection is monitored after a send, since data may still be in the kernel."""
+
+GATHER_S: Final = 0.05
+"""A chunk's bytes collect in the kernel for about this long before they are read. Reading each packet would cost a
+wakeup, and a partial chunk is of no use."""
+
+MAX_GATHERED_BYTES: Final = 256 * 1024
+"""The most bytes that collect in this way, so that reading overlaps receiving on a fast path."""
+
+FIRST_BUFFER_BYTES: Final = 2 * 1024 * 1024
+"""The initial receive buffer of a data connection, as far as tcp_rmem allows.
+
+The kernel starts at 128 KiB and doubles that every few round trips, which slows down slow start. SO_RCVBUF would
+disable autotuning; SO_RCVLOWAT grows the buffer and leaves autotuning on (tcp_set_rcvlowat in net/ipv4/tcp.c). The
+buffer must be far larger than MAX_GATHERED_BYTES: if it filled up below the low-water mark, the connection would stall.
+"""
+
+
+class DataConnection(asyncio.BufferedProtocol):
+    """One data connection. Receives into per-chunk buffers; `send` applies backpressure.
+
+    `expected(name)` returns the size of a requested chunk, or None. `received(connection, name, body)` gets each
+    unverified body. `closed(connection)` is called once, and `lossy()` when a WAN path turns out to lose packets.
+    `expected_block(name, size)` tells whether a frame is a requested block, which goes to `received` too.
+    """
+
+    def __init__(
+        self,
+        codec: DataFrameCodec,
+        congestion: Congestion,
+        expected: Callable[[bytes], int | None],
+        received: Callable[[DataConnection, bytes, memoryview], None],
+        closed: Callable[[DataConnection], None],
+        lossy: Callable[[], None] = lambda: None,
+        expected_block: Callable[[bytes, int], bool] = lambda _name, _size: False,
+    ) -> None:
+        self._codec = codec
+        self._congestion = congestion
+        self._expected = expected
+        self._expected_block = expected_block
+        self._received = received
+        self._closed = closed
+        self._lossy = lossy
+        self._header = memoryview(bytearray(HEADER_BYTES))
+        self._target = self._header
+        self._name = b""
+        self._filled = 0
+        self._began_s = 0.0  # when the current body started to arrive
+        self._gathered = 1
+        self._transport: asyncio.Transport | None = None
+        self._reading: Reading | None = None
+        self._judged: Reading | None = None  # the baseline for loss detection
+        self._read_at_s = 0.0
+        self._sent_at_s = 0.0
+        self._queued_at_s = -math.inf  # when queueing was last seen on the path
+        self._capped_at_s = -math.inf
+        self._uses_bbr = False
+        self._padding_left = MAX_PADDING_BYTES  # peers of revision 0 pad new connections
+        self._probes_left = 0
+        self._send_lock = asyncio.Lock()
+        self._writable = asyncio.Event()
+        self._writable.set()
+        self.received_bytes = 0
+        """Bytes received so far, including headers, padding and partial chunks."""
+        self.is_fresh = True
+        """Whether no chunk has been sent over it yet."""
+        self.slow_rate = 0
+        """The bytes per second to pace the current chunk at while patches are queueing; 0 for full priority."""
+        self.began_at_s = 0.0
+        """When the current or last chunk started to be sent."""
+        self.gone = asyncio.Event()
+        """Set when the connection has closed."""
+
+    # -- asyncio.BufferedProtocol ---------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Store the transport and prepare the socket."""
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
+        self._out = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
+        self._out.setblocking(False)
+        self._poll = select.poll()
+        self._poll.register(self._out, select.POLLOUT)
+        for size in (FIRST_BUFFER_BYTES, 1):  # the buffer keeps the size that the first call gives it
+            self._wake_at(size)
+
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
+        """Return the unfilled rest of the current header or body."""
+        return self._target[self._filled :]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Process received bytes."""
+        self.received_bytes += nbytes
+        self._filled += nbytes
+        if self._filled < len(self._target):
+            if self._target is not self._header:
+                self._gather()
+        elif self._target is self._header:
+            self._begin_body()
+        else:
+            name, body = self._name, self._target
+            self._target, self._filled = self._header, 0
+            self._wake_at(1)
+            if name != PADDING:
+                self._padding_left += MAX_PROBES
+                self._received(self, name, body)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        """Release the socket and notify the owner."""
+        self._transport = None
+        self._has_room()
+        self._out.close()
+        self.gone.set()
+        self._closed(self)
+
+    # -- receiving and sending ------------------------------------------------------------------------------
+
+    def _begin_body(self) -> None:
+        try:
+            name, size = self._codec.open_header(bytes(self._header))
+        except FrameError as error:
+            _log.warning("data connection closed", reason=str(error))
+            self.close()
+            return
+        if name == PADDING and 0 < size <= self._padding_left:
+            self._padding_left -= size
+        elif self._expected(name) != size and not self._expected_block(name, size):
+            _log.warning("data connection closed", reason=f"received an unrequested chunk of {size} bytes")
+            self.close()
+            return
+        self._name, self._target, self._filled = name, unfilled(size), 0
+        self._began_s = time.monotonic()
+
+    def _gather(self) -> None:
+        """Set the low-water mark to what should arrive within GATHER_S, at this body's rate so far.
+
+        The first packets say nothing about the rate, so until GATHER_S has passed the amount only doubles.
+        """
+        rate = self._filled / max(time.monotonic() - self._began_s, GATHER_S)
+        left = len(self._target) - self._filled
+        self._wake_at(min(left, MAX_GATHERED_BYTES, int(rate * GATHER_S) + 1))
+
+    def _wake_at(self, size: int) -> None:
+        """Have the kernel report the socket readable only once `size` bytes have arrived or it has closed."""
+        if size != self._gathered:
+            self._gathered = size
+            with contextlib.suppress(OSError):  # already closed; `connection_lost` follows
+                self._out.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+
+    @property
+    def incoming(self) -> tuple[bytes, int] | None:
+        """The name of the frame whose body is arriving, and the bytes of it so far."""
+        return None if self._target is self._header else (self._name, self._filled)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the socket's send buffer is full."""
+        return not self._writable.is_set()
+
+    @property
+    def path_is_lossy(self) -> bool:
+        """Whether any path from this host is known to lose packets."""
+        return self._congestion.uplink.is_lossy
+
+    @property
+    def path_is_full(self) -> bool:
+        """Whether the path recently had a queue, so that another connection would add no throughput."""
+        return time.monotonic() - self._queued_at_s < QUEUED_S
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether socket buffers, rather than the path, recently limited this connection."""
+        return time.monotonic() - self._capped_at_s < QUEUED_S
+
+    @property
+    def has_more(self) -> bool:
+        """Whether part of the current chunk has not been written to the kernel yet."""
+        return self._send_lock.locked()
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a chunk is being sent, or was sent within SENDING_S."""
+        return not self.is_fresh and (self.has_more or time.monotonic() - self._sent_at_s < SENDING_S)
+
+    @property
+    def is_contended(self) -> bool:
+        """Whether its data queues for bandwidth: on a WAN path, or in the socket on a local one."""
+        return self.is_full if self._reading is None or self._reading.is_near else self.path_is_full
+
+    def pace(self, rate: int) -> None:
+        """Limit this connection to `rate` bytes per second."""
+        limit_rate(self._out, rate)
+
+    def hurry(self) -> None:
+        """Remove the pacing limit. BBR is reset, because it would take the paced rate for the path's capacity."""
+        self.pace(UNLIMITED)
+        if self._uses_bbr:
+            self._congestion.restart_bbr(self._out)
+
+    async def ready(self) -> None:
+        """Wait until the socket is writable or closed."""
+        if self._transport is not None and not self._poll.poll(0):
+            await self._wait_for_room()
+
+    async def _wait_for_room(self) -> None:
+        self._writable.clear()
+        asyncio.get_running_loop().add_writer(self._out, self._has_room)
+        await self._writable.wait()
+
+    def _has_room(self) -> None:
+        if not self._writable.is_set():
+            asyncio.get_running_loop().remove_writer(self._out)
+            self._writable.set()
+
+    def send_preamble(self, preamble: bytes) -> None:
+        """Send the preamble that identifies this connection. The dialing side calls this first."""
+        with contextlib.suppress(OSError):  # already closed; `connection_lost` follows
+            self._out.send(preamble)
+
+    async def send(self, name: bytes, chunk: ChunkFile) -> bool:
+        """Write a whole chunk to the kernel. Returns False if the connection has closed."""
+
+        def send_body(offset: int) -> int:
+            return os.sendfile(self._out.fileno(), chunk.descriptor, offset, chunk.size - offset)
+
+        return await self._send_frame(name, chunk.size, send_body, self.slow_rate)
+
+    async def send_bytes(self, name: bytes, body: memoryview, slow_rate: int, progress: Callable[[], None]) -> bool:
+        """The same as `send`, for a body in memory. Calls `progress` whenever the kernel has taken some of it."""
+
+        def send_body(offset: int) -> int:
+            sent = self._out.send(body[offset:])
+            progress()
+            return sent
+
+        return await self._send_frame(name, len(body), send_body, slow_rate)
+
+    async def _send_frame(self, name: bytes, size: int, send_body: Callable[[int], int], slow_rate: int) -> bool:
+        self.is_fresh = False
+        async with self._send_lock:
+            self.slow_rate = slow_rate
+            self._probes_left = MAX_PROBES
+            self.began_at_s = time.monotonic()
+            if self._uses_bbr and time.monotonic() - self._sent_at_s > PAUSE_S:
+                self._congestion.restart_bbr(self._out)
+            header = self._codec.header(name, size)
+
+            def send_header(offset: int) -> int:
+                return self._out.send(header[offset:], socket.MSG_MORE)
+
+            return await self._write_all(HEADER_BYTES, send_header) and await self._write_all(size, send_body)
+
+    def read(self) -> Reading | None:
+        """Return the connection's TCP statistics, or None if it has closed."""
+        return read(self._out) if self._transport is not None else None
+
+    async def _write_all(self, size: int, move: Callable[[int], int]) -> bool:
+        """Write `size` bytes. `move(offset)` writes some from that offset on, and returns how many."""
+        done = 0
+        while done < size:
+            if self._transport is None or self._transport.is_closing():
+                return False
+            self._sent_at_s = time.monotonic()
+            try:
+                moved = move(done)
+            except BlockingIOError:
+                await self._wait_for_room()
+                continue
+            except OSError as error:
+                _log.debug("data connection failed", reason=str(error))
+                moved = 0
+            if not moved:  # also if the file was truncated: the size in the header cannot be met
+                self.close()
+                return False
+            done += moved
+        return True
+
+    def watch(self) -> bool:
+        """Read the TCP statistics, and switch the congestion control or send a probe if needed.
+
+        Returns whether to keep polling, which ends once nothing has been sent for WATCH_S.
+        """
+        if self._transport is None:
+            return False
+        if self.path_is_lossy != self._uses_bbr:
+            self._uses_bbr = self._congestion.choose(self._out)
+            self.pace(UNLIMITED)
+            now = read(self._out)
+            if self._uses_bbr and now is not None and not now.is_near:
+                self._lossy()
+        if time.monotonic() - self._sent_at_s > WATCH_S and not self.is_full:
+            return False
+        before, since_s = self._reading, self._read_at_s
+        self._reading, self._read_at_s = read(self._out), time.monotonic()
+        if before is not None and self._reading is not None:
+            self._judged = self._congestion.look(self._judged or before, self._reading)
+            if not self._reading.is_near:
+                passed_s = max(self._read_at_s - since_s, 1e-3)
+                limit_unsent(self._out, (self._reading.acked_bytes - before.acked_bytes) / passed_s)
+                if not self._reading.queue_is_short:
+                    self._queued_at_s = self._read_at_s
+                # With a smaller window, the kernel is still growing the buffers.
+                if self._reading.limited_s > before.limited_s and self._reading.window_bytes > FIRST_BUFFER_BYTES:
+                    self._capped_at_s = self._read_at_s
+                if self._reading.is_under_way:
+                    self._probe()
+        return True
+
+    def _probe(self) -> None:
+        """Send a byte of padding while sent data is unacknowledged, up to MAX_PROBES times per chunk.
+
+        TCP detects a loss when a later packet arrives. After the last packet none does, so the kernel would wait for a
+        timeout of half a second, and sometimes two.
+        """
+        if not self._probes_left or self._send_lock.locked() or not self._poll.poll(0):
+            return
+        self._probes_left -= 1
+        with contextlib.suppress(OSError):  # already closed; `connection_lost` follows
+            self._out.send(self._codec.header(PADDING, 1) + bytes(1))
+
+    async def finish(self) -> None:
+        """Shut down the sending side, and wait until the peer has read everything and closed the connection."""
+        if self._transport is not None:
+            self._transport.write_eof()
+        await self.gone.wait()
+
+    def pause_reading(self) -> None:
+        """Stop reading: the store's queue is full."""
+        if self._transport is not None and self._transport.is_reading():
+            self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Resume reading."""
+        if self._transport is not None and not self._transport.is_reading():
+            self._transport.resume_reading()
+
+    def close(self) -> None:
+        """Abort the connection and discard any queued data."""
+        if self._transport is not None:
+            self._transport.abort()

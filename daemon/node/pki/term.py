@@ -1,0 +1,145 @@
+"""Keep the term that orders the homes of one head, which all have the same keys.
+
+The home that `init` made has term 0. A restored one takes the Unix time of its first start, in microseconds, so that it
+outranks the earlier homes even if the mirror has lost their terms. While it takes over, it goes above a term that
+cannot have begun since its start, because clocks may be wrong. Any other larger term replaces a head for good.
+Clocks decide only which head goes on. The claims in the mirror keep version numbers unique whatever the clocks say.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import structlog
+
+from ...config.home import TERM, write_private
+from ...errors import HomeError, RefusedError, UnreachableError
+
+_log: Final = structlog.get_logger(__name__)
+
+_MAX_RAISES: Final = 8  # ends the contest of two new homes that each take the other for a predecessor
+_SPREAD_US: Final = 1000  # keeps two homes that start together from taking one term
+
+
+class ReplacedError(RefusedError):
+    """Another home of this head has taken over."""
+
+
+class TermFile(msgspec.Struct, frozen=True):
+    """What a home stores about its term. No backup holds it."""
+
+    term: int = 0
+    is_new: bool = False
+    """The home was restored, and has not signed, written its term to its mirror or, without one, met its fleet."""
+    takes_over: bool = True
+    """Whether the home replaces earlier heads. If not, it acts as a copy of the first home, as up to 0.4.0."""
+    replaced_by: int = 0
+    fenced_at: tuple[str, ...] = ()
+    """The mirrors whose head object may promise to know all version numbers."""
+    inherits_fence: bool = False
+    """The head that this one has replaced was fenced."""
+
+
+def begin_term(home: Path, *, takes_over: bool) -> None:
+    """Have a restored home take a new term when it starts. With a fence, it takes over in any case."""
+    write_private(home / TERM, msgspec.json.encode(TermFile(is_new=True, takes_over=takes_over)))
+
+
+def stored_term(home: Path) -> TermFile:
+    """Read a home's file. Raises HomeError if it is damaged."""
+    try:
+        return msgspec.json.decode((home / TERM).read_bytes(), type=TermFile)
+    except FileNotFoundError:
+        return TermFile()
+    except (OSError, msgspec.DecodeError) as error:
+        raise HomeError(f"{home / TERM}: {error}", remedy="restore a backup into an empty home") from None
+
+
+def refuse_if_replaced(home: Path) -> None:
+    """Raise ReplacedError if a change to this home would reach nobody."""
+    if stored_term(home).replaced_by:
+        raise Term(home).error()
+
+
+def began(term: int) -> str:
+    """Return the time at which a term began, for messages."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(term // 10**6))
+
+
+class Term:
+    """A home's term. `changed` is called when `number` rises. Raises HomeError if its file is damaged."""
+
+    def __init__(self, home: Path, changed: Callable[[], None] = lambda: None, *, is_fenced: bool = False) -> None:
+        self._path, self._changed = home / TERM, changed
+        self.replaced = asyncio.Event()
+        self.stored = stored_term(home)
+        self._began_s: float | None = None  # on the monotonic clock, if this process began the term
+        self._raises = 0
+        if self.stored.replaced_by:
+            self.replaced.set()
+        elif self.stored.is_new and not self.stored.term:
+            self._began_s = time.monotonic()
+            self.store(term=_after(int(time.time() * 1e6)), takes_over=self.stored.takes_over or is_fenced)
+
+    @property
+    def number(self) -> int:
+        """The term that this home shows to its peers and the mirror."""
+        return self.stored.term if self.stored.takes_over else 0
+
+    def see(self, term: int) -> None:
+        """React to the term of another home of this head."""
+        if not term or self.replaced.is_set():
+            return
+        if term <= self.stored.term:
+            self.take_over()
+        elif self.stored.is_new and self._raises < _MAX_RAISES and self._is_predecessor(term):
+            self._raises += 1
+            self.store(term=_after(term), takes_over=True)
+            self._changed()
+        else:
+            self.replaced.set()
+            self.store(replaced_by=term)
+
+    def _is_predecessor(self, term: int) -> bool:
+        """Whether a larger term began before this home's. The clock may have been set since."""
+        age_s = time.time() - (term - _SPREAD_US) / 1e6
+        if self._began_s is None:
+            return age_s < 0
+        return age_s < 0 or time.monotonic() - self._began_s < age_s
+
+    def take_over(self) -> None:
+        """Stop acting as a copy of the first home."""
+        if not self.stored.takes_over:
+            self.store(takes_over=True)
+            self._changed()
+
+    def require(self) -> None:
+        """Raise UnreachableError if this head is replaced, so that the caller tries again and finds the new one."""
+        if self.replaced.is_set():
+            raise UnreachableError("this head was replaced, and is stopping", remedy="use the new head")
+
+    def error(self) -> ReplacedError:
+        """Return the error with which a replaced head ends."""
+        return ReplacedError(
+            f"this head was replaced by one that started from its backup at {began(self.stored.replaced_by)}",
+            remedy=f"its data stays in {self._path.parent}; to move the head back, restore a backup into an empty home",
+        )
+
+    def store(self, **changes: Any) -> None:
+        """Change fields of `stored`. They hold for this process even if the disk is full."""
+        before, self.stored = self.stored, msgspec.structs.replace(self.stored, **changes)
+        try:
+            if self.stored != before:
+                write_private(self._path, msgspec.json.encode(self.stored))
+        except (OSError, HomeError) as error:
+            _log.error("cannot store this head's term", reason=str(error))
+
+
+def _after(term: int) -> int:
+    return term + 1 + secrets.randbelow(_SPREAD_US)

@@ -1,0 +1,93 @@
+"""Decide when a stream's files are built, and from which patches. The decisions are pure functions of a `State`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.ids import digest
+from ....protocol.wire.manifest import Transition
+from ....storage.slots.doubts import Order
+from ....storage.slots.manager import Slot
+from .catch_up import MAX_PENDING_STEPS
+
+MIN_PENDING_BYTES: Final = 1 << 20
+"""This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
+
+AUTO_STEPS: Final = 320
+AUTO_SHARE: Final = 1.6
+"""By default, a chain is long at this many steps or this share of the model, if the disk has room. One write of
+the model then adds under 0.7% of it to each step that changes at most 1% of it."""
+
+_SPREAD: Final = 0.3
+"""Each host lowers its automatic limits by up to this share, so that hosts rebuild at different steps."""
+
+Chain = tuple[Transition, ...]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Demand:
+    """A reader that waits for the version `order`, or for any later one unless it is `exact`."""
+
+    order: Order
+    exact: bool
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class State:
+    """What one node has of a stream, and who wants its files."""
+
+    node: bytes
+    base: Slot | None  # the newest slot
+    steps: Chain  # committed, from `base` on
+    route: Chain = ()  # stored, toward the latest version
+    problem: str = ""  # why a patch of `route` cannot be committed without files
+    wanted: str = ""  # why every version needs files
+    demands: Sequence[Demand] = ()
+    lacks_room: bool = False
+    has_old_followers: bool = False  # they forget versions by number, so skipped numbers count
+    pending_share: float | None = None  # replaces the automatic limits
+
+
+def due(state: State) -> tuple[Chain, str]:
+    """Return the patches that must be applied now, and why."""
+    steps, base = state.steps, state.base
+    for count, step in enumerate(steps, 1):
+        if exact := [demand for demand in state.demands if demand.exact and demand.order == step.order]:
+            return steps[:count], exact[0].reason
+    if state.route and (reason := state.problem or state.wanted):
+        return state.route, reason
+    if not steps or base is None:
+        return (), ""
+    if waiting := [demand for demand in state.demands if demand.order > base.order]:
+        return steps, waiting[0].reason
+    if state.wanted:
+        return steps, state.wanted
+    if state.lacks_room:
+        return steps, "the disk had no room for more pending patches"
+    if steps[-1].epoch > base.epoch:  # gossip forgets the versions of old epochs
+        return steps, "a new epoch began"
+    behind = steps[-1].version - base.version if state.has_old_followers else len(steps)
+    if behind >= MAX_PENDING_STEPS * scale(state.node, base):
+        return steps, f"the files were {behind} versions behind"
+    return (), ""
+
+
+def why_long(state: State) -> str:
+    """Return why the steps should be applied as soon as no engine needs the old files, or nothing."""
+    if not state.steps or state.base is None:
+        return ""
+    count, factor = len(state.steps), scale(state.node, state.base)
+    if state.pending_share is None and count >= AUTO_STEPS * factor:
+        return f"{count} steps were pending"
+    share = state.pending_share or round(AUTO_SHARE * factor, 2)
+    is_long = sum(map(size_of, state.steps)) > max(share * state.base.layout.size, MIN_PENDING_BYTES)
+    return f"the pending patches exceeded {share * 100:g}% of the model" if is_long else ""
+
+
+def scale(node: bytes, base: Slot) -> float:
+    """Return the share of each automatic limit that applies on a node until its next rebuild."""
+    return 1 - _SPREAD * digest(node + base.manifest)[0] / 256

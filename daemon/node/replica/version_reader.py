@@ -1,0 +1,348 @@
+"""Make blocks of any retained version from the nearest copy at any version, and the steps between the two.
+
+Joins, repairs, checkouts, rollbacks and trainer nodes' shares get their bytes here.
+
+Invariant: a block is handed out only if it matches the signed digest table. A copy is therefore read without a lock,
+and may be damaged or change meanwhile. What one copy does not give is asked of the next.
+
+Locking: the methods run on the event loop, and take no lock. Any number of reads may run at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+from itertools import groupby, islice
+from typing import Final
+
+import structlog
+
+from ....protocol.chain.shortest_path import NOTHING
+from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.chain.two_way_paths import Move, PathsTo
+from ....protocol.errors import ProtocolError
+from ....protocol.ids import short
+from ....protocol.swarm.block_transfer import SLOW_S
+from ....protocol.wire.layout import BLOCK_BYTES, Layout
+from ....protocol.wire.manifest import Transition
+from ....storage.block_table import block_table
+from ....storage.checkpoint.mapped_files import Bytes
+from ....storage.chunk_store import ChunkStore
+from ....storage.errors import ChunkCorruptError, ChunkMissingError, NotRetainedError
+from ....storage.parallel import for_each
+from ....storage.patch.replay import Extent, Hop, Read, Replay, within_blocks
+from ....storage.slots.manager import StreamSlots
+from ....storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy, first_blocks
+from ....storage.verify import DIGEST_BYTES, block_digest
+from ...runtime.threads import finish
+from ..net.block_transfer import Body
+from ..net.driver import SwarmDriver
+from ..net.range_transfer import BlockPart
+from ..net.view import RANGES_REVISION
+from .building.patch_reader import chunk_readers, read_digests, read_layout
+from .copies import Copy, Distance, blocks_of, copies_elsewhere
+from .patch_supply import PatchSupply
+
+_log: Final = structlog.get_logger(__name__)
+
+Sink = Callable[[int, memoryview], object]
+RangeSink = Callable[[int, int, memoryview], object]
+Wanted = dict[int, Extent]
+Made = dict[int, memoryview]
+
+_THREAD_BLOCKS: Final = 16
+_MOST_BLOCKS: Final = 128
+"""The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory."""
+
+_TRIES: Final = 6
+"""A window is asked of at most this many copies at each distance, besides those that the site had at first."""
+
+_RETRY_S: Final = 120.0
+"""A copy whose steps could not be fetched is passed over for this long."""
+
+_APPLY_SHARE: Final = 64
+"""Applying this many bytes of a patch counts as much as downloading one from another site."""
+
+
+class VersionReader:
+    """Reads one stream's versions, whether or not this node has a copy of any."""
+
+    def __init__(self, slots: StreamSlots, store: ChunkStore, driver: SwarmDriver, threads: int) -> None:
+        self._slots = slots
+        self._stream = slots.stream
+        self._store = store
+        self._driver = driver
+        self.threads = threads
+        self.window_blocks = min(_THREAD_BLOCKS * threads, _MOST_BLOCKS)
+        self.partial = PartialCopy(slots.directory / DIRECTORY_NAME, threads)
+        """The copy that a join fills."""
+        self.patches = PatchSupply(slots.stream, driver, store, threads)
+        self.poor: deque[Copy] = deque(maxlen=_TRIES)
+        """The site's last copies that were slow or gave nothing. Its other copies go first."""
+
+    async def metadata(self, manifest: bytes) -> tuple[Layout, bytes]:
+        """Return a version's layout and digest table, fetching them if necessary. Raises NotRetainedError."""
+
+        def read(patch: Transition) -> tuple[Layout, bytes]:
+            return read_layout(self._store, patch), read_digests(self._store, patch)
+
+        for _ in range(_TRIES):
+            try:
+                return await asyncio.to_thread(read, await self.patches.patch_to(manifest))
+            except (ChunkMissingError, ChunkCorruptError):
+                self._driver.rescan(self._stream)
+        raise NotRetainedError(f"the chunk store keeps losing the metadata of a version of {self._stream}")
+
+    @asynccontextmanager
+    async def replay(self, source: bytes, target: bytes) -> AsyncIterator[Replay]:
+        """Fetch the patches between two versions, and keep them while the context lasts. Raises NotRetainedError."""
+        paths = self.paths_to(target)
+        if source not in paths.costs:
+            raise NotRetainedError(f"neither this node nor its peers retain the steps of {self._stream} that it needs")
+        path = paths.path(source)
+        with self.patches.keeping(move.patch for move in path):
+            yield await self.prepare(source, path)
+
+    @asynccontextmanager
+    async def reading(self, manifest: bytes, later_bytes: int | None = None) -> AsyncIterator[Reading]:
+        """Read a version in several calls, which share the preparation of its patches. Raises NotRetainedError.
+
+        `later_bytes` estimates what is read after any one call, and defaults to the whole version. The more it is, the
+        longer a chain from a near copy is worth preparing.
+        """
+        layout, digests = await self.metadata(manifest)
+        with ExitStack() as kept:
+            yield Reading(self, manifest, layout, digests, kept, layout.size if later_bytes is None else later_bytes)
+
+    async def blocks(
+        self, manifest: bytes, numbers: Iterable[int], sink: Sink, *, within_site: bool = False
+    ) -> list[int]:
+        """Call `Reading.blocks` once. Raises NotRetainedError if nobody has the version's metadata."""
+        async with self.reading(manifest, later_bytes=0) as reading:
+            return await reading.blocks(numbers, sink, reach=Distance.SHARES if within_site else Distance.FAR)
+
+    # -- for `Reading` --------------------------------------------------------------------------------------
+
+    def paths_to(self, target: bytes, *, stored_forwards: bool = False) -> PathsTo:
+        """Plan with the patches that are stored or on offer. A snapshot counts only if it is stored."""
+
+        def cost(move: Move) -> int | None:
+            missing = self._driver.view.fetch_cost(move.patch)
+            if missing is None or (missing and not move.start) or (stored_forwards and (missing or move.backward)):
+                return None
+            return missing + size_of(move.patch) // _APPLY_SHARE + 1
+
+        return PathsTo(target, self._driver.view.records.routes(self._stream), cost)
+
+    async def prepare(self, source: bytes, path: Sequence[Move]) -> Replay:
+        """Fetch what a path needs. Without a `source`, the replay starts from no bytes. Raises NotRetainedError."""
+        await self.patches.fetch([move.patch for move in path])
+        versions, leading = [source, *(move.end for move in path)], {move.patch.target: move.patch for move in path}
+        layouts = {NOTHING: Layout(())} | {slot.manifest: slot.layout for slot in self._slots.slots()}
+        for name in set(versions) - leading.keys() - layouts.keys():
+            leading[name] = await self.patches.patch_to(name)
+
+        def prepare() -> Replay:
+            layouts.update((name, read_layout(self._store, patch)) for name, patch in leading.items())
+            hops = []
+            for start, move in zip(versions, path, strict=False):
+                before, chunks = move.end if move.backward else start, list(chunk_readers(self._store, move.patch))
+                hops.append(Hop(layouts[before], layouts[move.patch.target], chunks, move.backward, move.patch.attempt))
+            return Replay(layouts[source], hops, self.threads)
+
+        return await asyncio.to_thread(prepare)
+
+    def copies(self, target: bytes) -> Iterator[Copy]:
+        """Yield the copies that this node knows of."""
+        yield from (Copy.of_files(slot.manifest, slot.path, slot.layout) for slot in self._slots.slots())
+        yield Copy(NOTHING)
+        yield from copies_elsewhere(self._driver.view, self._stream, target)
+
+    async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> Made:
+        """Return those verified blocks of a copy in peers' slots that they supply."""
+        is_near, got = copy.distance is Distance.SITE, Made()
+
+        async def keep(number: int, data: Body) -> None:
+            got[number] = memoryview(data).toreadonly()  # `blocks.fetch` would copy it under the GIL
+
+        await self._driver.peers.blocks.download(copy.manifest, numbers, digests, keep, pin=False, within_site=is_near)
+        return got
+
+    async def download_parts(self, copy: Copy, extents: Sequence[Extent], layout: Layout) -> Read:
+        """Fetch extents of a copy on other nodes, each within one block. Return a reader of those that came."""
+        view, firsts = self._driver.view, layout.derived(first_blocks)
+        wanted: dict[int, list[tuple[int, int]]] = {}
+        for file, offset, size in extents:
+            index, start = divmod(offset, BLOCK_BYTES)
+            wanted.setdefault(firsts[file] + index, []).append((start, start + size))
+        parts = {number: BlockPart(copy.manifest, number, spans) for number, spans in wanted.items()}
+        if copy.distance is Distance.SHARES:
+            peers = view.share_holders(copy.manifest)
+        else:
+            peers = view.block_holders(copy.manifest, within_site=copy.distance is Distance.SITE)
+        links = [peer.number for peer in peers if peer.speaks(RANGES_REVISION)]
+        async with asyncio.TaskGroup() as tasks:
+            for number, part in parts.items():
+                first = number % len(links) if links and copy.distance is not Distance.SHARES else 0
+                tasks.create_task(self._driver.peers.ranges.gather(part, links[first:] + links[:first]))
+        return lambda file, offset, size: parts[firsts[file] + offset // BLOCK_BYTES].read(offset % BLOCK_BYTES, size)
+
+    def note_read(self) -> None:
+        """Have the pages of slots that are rebuilt on demand dropped again."""
+        self._slots.note_read()
+
+
+class Reading:
+    """One version that is being read. One call at a time."""
+
+    def __init__(
+        self, reader: VersionReader, manifest: bytes, layout: Layout, digests: bytes, kept: ExitStack, later_bytes: int
+    ) -> None:
+        self.manifest = manifest
+        self.layout = layout
+        self.digests = digests
+        self._reader = reader
+        self._kept = kept
+        self._later_bytes = later_bytes
+        self._replays: dict[bytes, tuple[Replay, bytes]] = {}  # by source, with its digest table if that is needed
+        self._history: Replay | None = None
+        self._unreachable: dict[bytes, float] = {}  # by source, until when
+        self._attempts: set[bytes] = set()
+
+    async def blocks(
+        self, numbers: Iterable[int], sink: Sink, copies: Sequence[Copy] = (), reach: Distance = Distance.FAR
+    ) -> list[int]:
+        """Pass verified blocks to `sink(number, data)`, and return the numbers of those that no copy gave.
+
+        `sink` may block, and runs in several threads at once. What it raises ends the call. `copies` are further local
+        copies, besides the slots. No copy beyond `reach` is asked.
+        """
+        wanted = sorted(set(numbers))
+        extents: Wanted = dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
+        return await self._read(extents, sink, copies, reach, whole=True)
+
+    async def ranges(self, extents: Iterable[Extent], sink: RangeSink, reach: Distance = Distance.FAR) -> list[Extent]:
+        """Do what `blocks` does for any extents, which are cut at the blocks' borders, but verify nothing.
+
+        The caller checks the whole that it makes of them, and falls back to `blocks`.
+        """
+        pieces = [piece for extent in sorted(extents) for piece in within_blocks(*extent)]
+        missing = await self._read(
+            dict(enumerate(pieces)), lambda n, data: sink(*pieces[n][:2], data), (), reach, whole=False
+        )
+        return [pieces[number] for number in missing]
+
+    async def _read(
+        self, extents: Wanted, sink: Sink, copies: Sequence[Copy], reach: Distance, *, whole: bool
+    ) -> list[int]:
+        """Read numbered extents a window at a time. If they are `whole` blocks, each is verified."""
+        missing, size_bytes = list[int](), self._later_bytes + sum(size for *_, size in extents.values())
+        for left in _windows(extents, self._reader.window_blocks):
+            tried, tries = set[Copy](), Counter[Distance]()
+            tries[Distance.SITE] -= sum(each.distance is Distance.SITE for each in self._reader.copies(self.manifest))
+            while left:
+                paths, poor, began_s = self._reader.paths_to(self.manifest), self._reader.poor, time.monotonic()
+                costs = {
+                    copy: paths.costs[copy.manifest] + size_bytes * copy.distance // Distance.FAR
+                    for copy in (*copies, *self._reader.copies(self.manifest))
+                    if copy.manifest in paths.costs and copy not in tried and tries[copy.distance] < _TRIES
+                    if copy.distance <= reach and self._unreachable.get(copy.manifest, 0) <= began_s
+                }
+                if not costs:
+                    break
+                distance = min(costs, key=costs.__getitem__).distance
+                rivals = {
+                    c: cost + (c in poor) * size_bytes // 4 for c, cost in costs.items() if c.distance is distance
+                }
+                copy = min(rivals, key=rivals.__getitem__)
+                tries[copy.distance] += 1
+                if (made := await self._try(copy, paths.path(copy.manifest), left, whole=whole)) is not None:
+                    tried.add(copy)
+                    if distance is Distance.SITE and (not made or time.monotonic() > began_s + SLOW_S):
+                        poor.append(copy)
+                    await finish(asyncio.to_thread(for_each, lambda b: sink(*b), made.items(), self._reader.threads))
+                    size_bytes -= sum(left.pop(number)[2] for number in made)
+            missing += left
+        return missing
+
+    async def _try(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> Made | None:
+        """Return what a copy gives, or None if it is worth another try."""
+        try:
+            return await self._make(copy, path, wanted, whole=whole)
+        except (ChunkMissingError, ChunkCorruptError):
+            self._replays.pop(copy.manifest, None)
+            await self._reader.patches.find_lost(move.patch for move in path)
+            return None
+        except (NotRetainedError, ProtocolError) as error:
+            _log.info("a copy cannot be used", copy=short(copy.manifest), reason=str(error))
+            self._unreachable[copy.manifest] = time.monotonic() + _RETRY_S
+            return {}
+
+    async def _make(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> Made:
+        reader, read, extents = self._reader, copy.read, list(wanted.values())
+        by_blocks = whole and copy.distance in (Distance.SITE, Distance.FAR)
+        if by_blocks and not path:
+            return await reader.download(copy, [*wanted], self.digests)
+        replay, digests = await self._replay_from(copy, path)
+        history = await self._stored_history() if any(move.backward for move in path) else None
+        if copy.distance is Distance.LOCAL:
+            reader.note_read()
+        elif needed := await finish(asyncio.to_thread(replay.needs, extents)):
+            if by_blocks:
+                blocks = await reader.download(copy, blocks_of(needed, replay.start), digests)
+                read = Copy.of_blocks(copy.manifest, blocks, replay.start).read
+            else:
+                read = await reader.download_parts(copy, needed, replay.start)
+        results = await finish(
+            asyncio.to_thread(replay.make, extents, read, partial(_from_patches, history) if history else None)
+        )
+        made = {number: data for number, data in zip(wanted, results, strict=True) if data is not None}
+        if whole:
+            await finish(asyncio.to_thread(for_each, partial(self._drop_if_wrong, made), list(made), reader.threads))
+        return {number: data.data for number, data in made.items()}
+
+    async def _replay_from(self, copy: Copy, path: Sequence[Move]) -> tuple[Replay, bytes]:
+        """Return the replay from a copy, and the copy's digest table unless it is local. The last few are kept."""
+        if copy.manifest in self._replays:
+            replay, digests = self._replays.pop(copy.manifest)
+        else:
+            new = [move.patch for move in path if move.patch.attempt not in self._attempts]
+            self._attempts.update(patch.attempt for patch in new)
+            self._kept.enter_context(self._reader.patches.keeping(new))
+            replay, digests = await self._reader.prepare(copy.manifest, path), b""
+            for earlier, _ in self._replays.values():  # a copy that follows the stream adds one hop at each step
+                replay.reuse(earlier)
+        if not digests and copy.distance is not Distance.LOCAL:
+            _, digests = await self._reader.metadata(copy.manifest)
+        self._replays = dict([*self._replays.items(), (copy.manifest, (replay, digests))][-_TRIES:])
+        return replay, digests
+
+    async def _stored_history(self) -> Replay | None:
+        """Return the longest stored chain to this version. It has the side files that later steps have replaced."""
+        if self._history is None:
+            paths = self._reader.paths_to(self.manifest, stored_forwards=True)
+            if path := paths.path(NOTHING if NOTHING in paths.costs else max(paths.costs, key=paths.costs.__getitem__)):
+                self._history = await self._reader.prepare(NOTHING, path)
+        return self._history
+
+    def _drop_if_wrong(self, blocks: dict[int, Bytes], number: int) -> None:
+        if not self.digests.startswith(block_digest(blocks[number]), DIGEST_BYTES * number):
+            del blocks[number]
+
+
+def _windows(extents: Wanted, blocks: int) -> Iterator[Wanted]:
+    """Split sorted extents into groups that each touch at most `blocks` blocks."""
+    by_block = groupby(extents.items(), lambda each: (each[1][0], each[1][1] // BLOCK_BYTES))
+    while window := dict(each for _, own in islice(by_block, blocks) for each in own):
+        yield window
+
+
+def _from_patches(history: Replay, extents: Sequence[Extent]) -> Sequence[Bytes | None]:
+    try:
+        return history.make(extents, lambda *_: None)
+    except (ChunkMissingError, ChunkCorruptError):  # retention may delete them
+        return [None] * len(extents)

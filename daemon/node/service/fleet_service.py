@@ -1,0 +1,346 @@
+"""Report this host's state to observers, and answer fleet queries and barriers."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from ....protocol.errors import MessageError
+from ....protocol.gossip.barrier import AwaitedRouters, Quorum, recheck_s, tally
+from ....protocol.gossip.fleet_table import HostState, RouterState, Source
+from ....protocol.gossip.report_tree import LocalHost
+from ....protocol.ids import check_stream_name
+from ....protocol.wire.reports import MAX_GATEWAYS, GatewayReport, Order, Role, StreamReport, gateway_id
+from ...config.schema import Node
+from ...ipc.errors import BarrierTimeoutError, InvalidRequestError, SettingsRefusedError, UnknownStreamError
+from ...ipc.fleet import (
+    BarrierResult,
+    Controllers,
+    FleetStatus,
+    FleetTurns,
+    Registration,
+    RouterRegistration,
+    Tunnels,
+    Turn,
+    Until,
+    Vouches,
+)
+from ...ipc.schemas import HoldInfo
+from ...runtime.threads import within
+from ..net.driver import SwarmDriver
+from ..pki.identity import Identity
+from ..replica.replica import Replica
+from ..telemetry.timeline import Timelines
+from ..tunnel.dialer import LocalGateway
+from .control_rights import ControlRights, controllers
+from .fleet_settings import REFUSED_S, FleetSettings, all_refuse, refusing, summary
+from .fleet_views import fleet_hosts, shortened, timeout_message
+from .gateway_registry import GatewayRegistry
+from .routing import Routing
+from .served_streams import ServedStreams
+from .vouches import Vouching
+
+_FIRST_ROUND_S: Final = 2.0
+"""How long the first query of a stream waits for all hosts to answer."""
+_POLL_S: Final = 0.2
+"""Departures and node records cause no report, so a barrier also checks at this interval."""
+_EXPIRY_S: Final = 2.0
+
+
+class FleetService:
+    """Implements `api.routes.fleet.FleetBackend`. Call its methods on the event loop.
+
+    `owns` returns whether this node publishes a stream.
+    """
+
+    def __init__(
+        self,
+        driver: SwarmDriver,
+        identity: Identity,
+        config: Node,
+        replicas: Mapping[str, Replica],
+        timelines: Timelines,
+        owns: Callable[[str], bool],
+    ) -> None:
+        self._driver = driver
+        self._gossip = driver.view.records
+        self._tree = driver.reports
+        self._replicas = replicas
+        self._timelines = timelines
+        self._owns = owns
+        self._is_head = identity.publisher_key is not None
+        host = config.addresses[0].rpartition(":")[0] if config.addresses else socket.gethostname()
+        self._gateways = GatewayRegistry(host, self._since_commit_ms)
+        self.served = ServedStreams()
+        self.stored_holds: Callable[[str], list[HoldInfo]] = lambda _stream: []
+        self._publishes: dict[str, tuple[Order, int]] = {}
+        self._updated = asyncio.Event()
+        self._subscribed_s = 0.0
+        self._refusals: dict[str, tuple[Order, float]] = {}  # stream -> a version that all hosts refuse, and since when
+        self._awaited_routers = AwaitedRouters()
+        self._rights = ControlRights(driver, identity)
+        self._vouching = Vouching(driver, driver.catalog)
+        self.routing = Routing(driver, self._tunneled if config.tunnel else dict, self.changed)
+        name = config.name or socket.gethostname()
+        self._tree.local = LocalHost(
+            identity.node_key, name, self._describe, self._wake, self.routing.reached, self._gateways.call
+        )
+
+    # -- this host ------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Keep the engines and the delta checks in this node's record current, until cancelled."""
+        while True:
+            await self._vouching.refresh(self._gateways.checks())
+            await asyncio.sleep(_EXPIRY_S)
+            self._driver.set_engines(self._gateways.engines())
+
+    def changed(self, stream: str) -> None:
+        """Send a stream's new state to its observers."""
+        self._tree.changed(stream, time.monotonic())
+        self._driver.flush()
+
+    def published(self, stream: str, version: Order, duration_s: float) -> None:
+        """Record how long a publish on this node took."""
+        self._publishes = {name: each for name, each in self._publishes.items() if name in self._replicas}
+        self._publishes[stream] = version, _ms(duration_s)
+        self.changed(stream)
+
+    def register(self, name: str, registration: Registration | None) -> None:
+        """Register a local gateway, or remove it with None. Raises InvalidRequestError."""
+        before, affected = self.served.latest(), self._gateways.put(name, registration)
+        self.served.put(name, registration)
+        for stream in affected if self.served.latest() == before else {*affected, *self._replicas}:
+            self.changed(stream)
+        self._driver.set_engines(self._gateways.engines())
+        self.routing.wake()
+
+    async def is_running(self, name: str) -> bool:
+        """Return whether a local gateway still runs, which takes a few seconds to tell."""
+        return await self._gateways.is_running(name)
+
+    async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
+        """Register a local router, or remove it with None. Raises InvalidRequestError or UnavailableError."""
+        if router is None:
+            self.routing.remove(name)
+            return Tunnels()
+        self.served.begin()
+        tunnels = await self.routing.put(name, router)
+        signed_key = self._rights.vouch(bytes.fromhex(router.key)) if router.key else b""
+        return msgspec.structs.replace(tunnels, cluster=self._rights.cluster, signed_key=signed_key)
+
+    def controllers(self) -> Controllers:
+        """List the nodes that may control generation."""
+        return self._rights.status()
+
+    async def set_controller(self, node: str, *, granted: bool) -> None:
+        """Grant the right to control generation, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
+        await self._rights.change(node, granted=granted)
+
+    def vouches(self) -> Vouches:
+        """List the results of delta checks for which an issuer vouches."""
+        return self._vouching.status()
+
+    async def set_witness(self, witness: str, *, granted: bool) -> None:
+        """Name a witness of delta checks, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
+        await self._vouching.change(witness, granted=granted)
+
+    def problems(self) -> list[str]:
+        """Return what is wrong with this host's gateways and tunnels."""
+        return [*self._gateways.problems(), *self.routing.problems()]
+
+    def _tunneled(self) -> dict[str, LocalGateway]:
+        return {gateway_id(self._driver.node, url).hex(): each for url, each in self._gateways.local().items()}
+
+    def _describe(self, stream: str) -> StreamReport:
+        local, replica = self._gateways.of(stream), self._replicas.get(stream)
+        gateways = tuple(each for each in local if not each.is_aside)
+        aside = tuple(each for each in local if each.is_aside)
+        if not local and self._expects_gateway(stream):  # training does not wait for a held engine that is down
+            held = {each.version for each in self.stored_holds(stream) if each.version is not None}
+            aside = tuple(GatewayReport("", None, "no gateway", held_at=each) for each in sorted(held)[:MAX_GATEWAYS])
+        if self._owns(stream) or (self._is_head and stream not in self._gossip.streams):
+            role = Role.PUBLISHER
+        elif not (local or self._driver.view.follows(stream)):
+            return StreamReport(stream, Role.NONE)
+        else:
+            role = Role.ROLLOUT if gateways or (not aside and self._expects_gateway(stream)) else Role.WORKER
+        current = replica.newest() if replica else None
+        committed = current.order if current else None
+        failure = replica.failures.last if replica and committed != self._latest(stream) else None
+        problem = shortened(failure.detail if failure else self._gateways.refusal(stream))
+        version, publish_ms = self._publishes.get(stream, (None, None))
+        moments = self._moments(stream, committed)
+        if version == committed or not {"complete", "committed"} <= moments.keys():
+            return StreamReport(
+                stream, role, committed, gateways, problem, publish_ms if version == committed else None, aside=aside
+            )
+        # A version is announced when its publish ends, so the stages add up although the download starts earlier.
+        downloaded = moments["complete"]
+        download_ms = _ms(downloaded - moments.get("announced", min(moments.values())))
+        rebuild_ms = _ms(moments["committed"] - downloaded)
+        return StreamReport(stream, role, committed, gateways, problem, None, download_ms, rebuild_ms, aside)
+
+    def _expects_gateway(self, stream: str) -> bool:
+        """Return whether a gateway for the stream is missing here, or else this host has another job."""
+        if self._gateways.has_worker():
+            return False
+        if self.served.may_return(stream):
+            return True
+        if served := self.served.latest():
+            return stream in served
+        own = self._driver.view.own_record
+        return not (own and own.routing)
+
+    def _moments(self, stream: str, version: Order | None) -> dict[str, float]:
+        return next((each.moments for each in self._timelines.of(stream) if (each.epoch, each.version) == version), {})
+
+    def _since_commit_ms(self, stream: str, version: Order) -> int | None:
+        committed_at = self._moments(stream, version).get("committed")
+        return None if committed_at is None else _ms(time.time() - committed_at)
+
+    # -- the fleet ------------------------------------------------------------------------------------------
+
+    async def status(self, stream: str) -> FleetStatus:
+        """List a stream's hosts. Raises UnknownStreamError."""
+        known, own = self._streams(), self._driver.view.own_record
+        # Before the first publish, a router already needs the gateways, for their other streams.
+        awaiting = self._observe(stream) if stream not in known and own and stream in own.routing else []
+        if stream not in known and not any(each.report.gateways for each in awaiting):
+            raise UnknownStreamError(
+                f"the cluster has no stream {stream[:80]!r}; it has: {', '.join(known) or 'none yet'}",
+                remedy="check the name, or publish its first version",
+            )
+        while self._is_first_round(hosts := self._observe(stream)):
+            await self._next_update(len(hosts), _POLL_S)
+        return self._status(stream, hosts)
+
+    async def barrier(
+        self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float
+    ) -> BarrierResult:
+        """Wait until a quorum has `version` or a later one, in the latest version's epoch.
+
+        None means the latest version. The stream need not exist yet. Raises BarrierTimeoutError, SettingsRefusedError
+        or InvalidRequestError.
+        """
+        try:
+            check_stream_name(stream)
+        except MessageError as error:
+            raise InvalidRequestError(str(error), remedy="") from None
+        deadline_s = time.monotonic() + timeout_s
+        if version is None:
+            version = (self._latest(stream) or (0, 0))[1]
+        while True:
+            hosts, latest = self._observe(stream), self._latest(stream)
+            epoch = latest[0] if latest else self._gossip.next_epoch(stream)
+            routers = self._awaited_routers.of(stream, self._routers(stream), time.monotonic())
+            count = tally(hosts, (epoch, version), quorum, until, routers)
+            if until == "serving" and not count.met and latest and (epoch, version) <= latest:
+                self._tree.await_version(stream, (epoch, version), time.monotonic())
+            left_s = deadline_s - time.monotonic()
+            is_futile = until == "serving" and self._is_refused(stream, hosts, (epoch, version))
+            if count.met or is_futile or (left_s <= 0 and not self._is_first_round(hosts)):
+                break
+            await self._next_update(len(hosts), left_s if 0 < left_s < _POLL_S else _POLL_S)
+        result = BarrierResult(
+            stream=stream,
+            version=version,
+            until=until,
+            required=count.required,
+            reached=len(count.reached),
+            total=len(count.reached) + len(count.stragglers),
+            stragglers=fleet_hosts(count.stragglers, self._published(stream), routers),
+            refused=fleet_hosts(refusing(hosts), self._published(stream)) if until == "serving" else [],
+        )
+        if count.met:
+            return result
+        if is_futile:
+            why = "; ".join([f"no host can serve version {version} of {stream}", *summary(result.refused)])
+            raise SettingsRefusedError(why, **msgspec.to_builtins(result))
+        known = self._streams()
+        others = f"; the cluster has only {', '.join(known)}" if known and result.stream not in known else ""
+        if held := sum(each.online and each.held_at is not None for each in hosts):
+            others += f"; held hosts do not count, and there {'is' if held == 1 else 'are'} {held}"
+        raise BarrierTimeoutError(
+            timeout_message(result, latest[1] if latest else None) + others, **msgspec.to_builtins(result)
+        )
+
+    def _is_refused(self, stream: str, hosts: list[HostState], target: Order) -> bool:
+        """Return whether all hosts have refused the latest version for a while. A barrier comes as many short polls."""
+        before, latest = self._refusals.pop(stream, None), self._latest(stream)
+        if latest is None or not all_refuse(hosts, latest):
+            return False
+        _, since_s = self._refusals[stream] = before if before and before[0] == latest else (latest, time.monotonic())
+        return target <= latest and time.monotonic() >= since_s + REFUSED_S
+
+    def turns(self, stream: str) -> FleetTurns:
+        """List a stream's engines from the node records. Every engine asks, which would be too many observers."""
+        nodes = {
+            node.hex(): [Turn(**msgspec.structs.asdict(each)) for each in record.engines if each.stream == stream]
+            for node, record in self._driver.view.online().items()
+        }
+        nodes = {node: each for node, each in nodes.items() if each}
+        # A barrier makes all engines reload at once, which takes the same right as pausing them.
+        entitled = [node for node, each in controllers(self._gossip).items() if each.controls({stream})]
+        awaited = self._tree.awaited(stream, [self._driver.node, *entitled])
+        return FleetTurns(nodes=nodes, lag_s=self._driver.record_lag_s, awaited=awaited)
+
+    def owned(self) -> list[FleetStatus]:
+        """List the hosts of the streams published here, without waiting.
+
+        Only the publisher exports fleet metrics: a scrape of every host must not make every host an observer.
+        """
+        return [self._status(stream, self._observe(stream)) for stream in self._streams() if self._owns(stream)]
+
+    def _streams(self) -> list[str]:
+        return sorted(stream for stream in self._gossip.streams if not self._gossip.is_deleted(stream))
+
+    def _status(self, stream: str, hosts: list[HostState]) -> FleetStatus:
+        epoch, latest = self._latest(stream) or (None, None)
+        head = self._gossip.head(stream)  # only a node that follows the stream has the latest manifest
+        is_latest = head is not None and (head.epoch, head.version) == (epoch, latest)
+        settings = FleetSettings(hosts, self._driver.view.engine_settings(stream), is_latest=is_latest)
+        listed = fleet_hosts(hosts, self._published(stream), self._routers(stream), settings)
+        return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=listed, warnings=summary(listed))
+
+    def _routers(self, stream: str) -> list[RouterState]:
+        """Return the routers that must reach a gateway: this node's, so that others cannot hold it up, or else all."""
+        routers = self._tree.routers(stream, self._driver.view.online(), time.monotonic())
+        return [each for each in routers if each.node == self._driver.node] or routers
+
+    def _latest(self, stream: str) -> Order | None:
+        header = self._gossip.head_header(stream)
+        return (header.epoch, header.version) if header else max(self._published(stream), default=None)
+
+    def _published(self, stream: str) -> list[Order]:
+        return list(self._gossip.published(stream))
+
+    def _observe(self, stream: str) -> list[HostState]:
+        now_s = time.monotonic()
+        if stream not in self._tree.observed:
+            self._subscribed_s = now_s
+        self._tree.observe(stream, now_s)
+        self._driver.flush()
+        return self._tree.hosts(stream, self._driver.view.online(), now_s)
+
+    def _is_first_round(self, hosts: list[HostState]) -> bool:
+        is_new = time.monotonic() < self._subscribed_s + _FIRST_ROUND_S
+        return is_new and any(host.source is Source.PENDING for host in hosts)
+
+    async def _next_update(self, hosts: int, timeout_s: float) -> None:
+        updated = self._updated
+        await asyncio.sleep(recheck_s(hosts))
+        await within(timeout_s, updated.wait())
+
+    def _wake(self) -> None:
+        self._updated.set()
+        self._updated = asyncio.Event()
+
+
+def _ms(seconds: float) -> int:
+    return max(round(seconds * 1000), 0)

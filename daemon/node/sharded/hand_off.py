@@ -1,0 +1,35 @@
+"""Decide whether a trainer node can stop without taking a version with it, and where to go on if it did."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from ....protocol.swarm.holdings import Holdings, encoded_by
+from ....protocol.wire.manifest import Route
+from ..net.view import View
+
+
+def stranded_version(lasting: Holdings, node: bytes) -> int | None:
+    """Return the first version that `node` encoded and that is lost unless more remains than `lasting`."""
+    safe = lasting.newest_order() or (-1, -1)
+    stranded = [order for order in encoded_by(lasting.gossip, lasting.stream, node) if order > safe]
+    return min(stranded)[1] if stranded else None
+
+
+def step_source(view: View, stream: str, trainers: Collection[bytes]) -> bytes:
+    """On the head, return the manifest digest of the version from which the next step of these `trainers` should lead.
+
+    That is the latest one, unless its trainer, or a destroyed head, has gone with steps that no host took.
+    A step from the version before those spares all hosts a snapshot.
+
+    A node has gone unless it is connected or one of the `trainers`, because a head that has just started takes a
+    killed node for online. A host that is counted wrongly costs only a later snapshot.
+    """
+    latest, present = view.records.head_digest(stream) or b"", {*trainers, *(peer.node for peer in view.connected())}
+    steps = [each for each in view.records.patches_to(stream, latest) if each.kind is Route.STEP]
+    has_metadata = view.transition_to(stream, latest) is not None
+    if has_metadata and all(part.node in present for step in steps for part in step.parts[1:] if part.count):
+        return latest
+    hosts = (node for node, record in view.online().items() if stream not in record.seeding)
+    newest = view.holdings(stream, (*sorted(present), *hosts)).newest()
+    return newest.target if newest else latest

@@ -1,0 +1,60 @@
+"""Export each host's committed and served version to Prometheus."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
+
+from ...ipc.fleet import FleetStatus
+
+
+class FleetCollector(Collector):
+    """Collects the streams that `fleets()` returns. Offline hosts are counted but have no series of their own."""
+
+    def __init__(self, fleets: Callable[[], Iterable[FleetStatus]]) -> None:
+        self._fleets = fleets
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the current values."""
+        labels = ("host", "node", "site")
+        counts = _gauge("hosts", "Rollout hosts: online, offline (departed), committed or serving the latest", "state")
+        committed = _gauge("committed_version", "Version that a host has committed", *labels)
+        serving = _gauge("serving_version", "Oldest version that a host's engines serve", *labels)
+        contact = _gauge("last_contact_seconds", "Time since the last contact with a host", *labels)
+        ready = _gauge("gateway_ready", "1 if a gateway is ready", *labels, "url")
+        held = _gauge("held_version", "Version at which a host is held", *labels)
+        for fleet in self._fleets():
+            hosts = [host for host in fleet.hosts if host.role != "publisher" or host.gateways]
+            online = [host for host in hosts if host.online]
+            if online and all(host.source == "pending" for host in online):
+                continue  # the first scrape only subscribes
+            free = [host for host in online if host.held_at is None]
+            lags = [{each.lag for each in host.gateways if each.held_at is None} for host in free]
+            for state, count in (
+                ("online", len(free)),
+                ("departed", len(hosts) - len(online)),
+                ("committed", sum(host.lag == 0 for host in free)),
+                ("serving", lags.count({0})),
+            ):
+                counts.add_metric([fleet.stream, state], count)
+            for host in online:
+                if host.source == "pending":  # its name is not known yet
+                    continue
+                values = [fleet.stream, host.name, host.node[:10], host.site]
+                for gauge, value in (
+                    (committed, host.committed),
+                    (serving, host.serving) if host.held_at is None else (held, host.held_at),
+                    (contact, host.last_contact_s),
+                ):
+                    if value is not None:
+                        gauge.add_metric(values, value)
+                for url, is_ready in {each.url: each.ready for each in host.gateways}.items():
+                    ready.add_metric([*values, url], is_ready)
+        return counts, committed, serving, contact, ready, held
+
+
+def _gauge(name: str, help_text: str, *labels: str) -> GaugeMetricFamily:
+    return GaugeMetricFamily(f"patchswarm_fleet_{name}", help_text, labels=["stream", *labels])

@@ -1,0 +1,132 @@
+"""Hold the daemon's end of one tensor socket connection: its messages and its shared buffers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import mmap
+import socket
+from typing import Final, TypeVar, cast
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from ....protocol.errors import MessageError
+from ....protocol.sharding.records import View
+from ....storage.limits import affordable_threads
+from ....storage.parallel import in_threads
+from ...ipc.errors import UnavailableError
+from ...ipc.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame_pieces
+from .shared_memory import SharedMemory
+
+M = TypeVar("M", bound=Message)
+
+_DECODER: Final = msgspec.msgpack.Decoder(Request)
+READ_BYTES: Final = 1024 * 1024
+_FAULT_BYTES: Final = 16 * READ_BYTES
+_FAULT_THREADS: Final = 8
+
+
+async def read_body(reader: asyncio.StreamReader, size: int, plain: asyncio.BaseTransport | None = None) -> View:
+    """Read exactly `size` bytes. Unlike `readexactly`, this allocates a large message only once.
+
+    With the reader's `plain` transport, which is a Unix socket, whatever has not arrived yet is read without a copy.
+    """
+    if size <= READ_BYTES:
+        return await reader.readexactly(size)
+    memory = np.empty(size, np.uint8)
+    if plain is not None and size > _FAULT_BYTES:  # a remote sender gets memory only for what it really sends
+        await asyncio.to_thread(_fault_in, memory)
+    body = room = memory.data
+    while room:
+        if not (data := await reader.read(len(room))):
+            raise asyncio.IncompleteReadError(b"", size)
+        room[: len(data)] = data
+        room = room[len(data) :]
+        if room and plain is not None and not plain.is_closing():  # the reader's buffer is empty now
+            await _receive_into(cast("asyncio.ReadTransport", plain), room)
+            break
+    return body
+
+
+def _fault_in(memory: NDArray[np.uint8]) -> None:
+    """Touch each page, in several threads. New pages cost more than the copy into them."""
+    pieces = [memory[at : at + _FAULT_BYTES : mmap.PAGESIZE] for at in range(0, len(memory), _FAULT_BYTES)]
+    in_threads(lambda piece: piece.fill(0), pieces, min(_FAULT_THREADS, affordable_threads()))
+
+
+async def _receive_into(transport: asyncio.ReadTransport, room: memoryview) -> None:
+    transport.pause_reading()
+    with socket.fromfd(transport.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as own:
+        own.setblocking(False)
+        while room:
+            if not (size := await asyncio.get_running_loop().sock_recv_into(own, room)):
+                raise asyncio.IncompleteReadError(b"", len(room))
+            room = room[size:]
+    if not transport.is_closing():
+        transport.resume_reading()
+
+
+class Connection:
+    """Shares `memory`, or else `buffers` new buffers, with the client. Raises OSError if the client has gone."""
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        buffers: int,
+        memory: SharedMemory | None = None,
+    ) -> None:
+        self.timeout_s: float | None = None
+        self._reader = reader
+        self._writer = writer
+        self._frames: asyncio.Queue[View] = asyncio.Queue()
+        self.memory = memory or SharedMemory(buffers)
+        self.buffers = self.memory.buffers
+        with socket.fromfd(writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as raw:
+            self.side, theirs = socket.socketpair()
+            """Carries the sockets on which kernels request blocks, or a trainer node's queue."""
+            with theirs, contextlib.ExitStack() as on_failure:
+                on_failure.enter_context(self.side).setblocking(False)
+                socket.send_fds(raw, [REVISION], [self.memory.descriptor, theirs.fileno()])
+                on_failure.pop_all()
+
+    async def read_until_closed(self, limit_bytes: int = MAX_MESSAGE_BYTES) -> None:
+        """Queue incoming messages until the client disconnects or sends more than the protocol allows."""
+        with self.side, contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while self._frames.qsize() <= len(self.buffers) + 2:
+                size = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES), "little")
+                if size > limit_bytes:
+                    return
+                self._frames.put_nowait(await read_body(self._reader, size, self._writer.transport))
+
+    async def receive(self, kind: type[M]) -> M:
+        """Return the next message. Raises MessageError if it is not of this kind, and UnavailableError on a timeout."""
+        try:
+            async with asyncio.timeout(self.timeout_s):
+                message = _DECODER.decode(await self._frames.get())
+        except TimeoutError:
+            raise UnavailableError(f"the trainer sent nothing for {self.timeout_s} s", remedy="publish again") from None
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise MessageError(f"invalid request: {error}") from None
+        if not isinstance(message, kind):
+            raise MessageError(f"expected {kind.__name__}, not {type(message).__name__}")
+        return message
+
+    def fileno(self) -> int:
+        """Return the socket's descriptor, or -1 if it is closed."""
+        return int(self._writer.get_extra_info("socket").fileno())
+
+    def share(self, descriptor: int) -> bool:
+        """Send a descriptor on the side socket. Return False if the client has closed that, as older releases do."""
+        try:
+            socket.send_fds(self.side, [b"\0"], [descriptor])
+        except OSError:
+            return False
+        return True
+
+    def send(self, message: Message) -> None:
+        """Send a message, unless the client has gone."""
+        if not self._writer.is_closing():
+            self._writer.writelines(frame_pieces(message))

@@ -1,0 +1,261 @@
+"""On the head, authorise and sign the publishes of the nodes that joined with a publish token.
+
+The head takes part as the first trainer node, with no batches. Its part of a patch has only the metadata, so hosts of
+all releases see an ordinary sharded version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import structlog
+from msgspec.structs import replace
+
+from ....protocol.errors import MessageError
+from ....protocol.ids import digest, short
+from ....protocol.sharding.records import Mode, Numbering, PartReport
+from ....protocol.wire.manifest import MAX_CONTROLLERS
+from ...errors import DaemonError
+from ...ipc import messages
+from ...ipc.errors import NotPublisherError, PublishBusyError, UnavailableError
+from ...runtime.threads import finish
+from ..net.copy_query import sync_recipe
+from ..pki import invites
+from ..pki.issuers import invite_key_id
+from ..pki.tls import Streams
+from ..publish.restore_guard import wait_for_evidence
+from ..sharded.hand_off import stranded_version
+from ..sharded.job_order import JobOrder
+from .head_link import Announced, Enter, Entered, HeadLink, until
+from .sharded_session import ShardedSessions, failure_of
+
+_log: Final = structlog.get_logger(__name__)
+
+_ENTER_BYTES: Final = 8192
+_ENTER_S: Final = 10.0
+_LINKS_PER_NODE: Final = 32
+_RECONNECT_S: Final = 120.0
+_RIGHTS_S: Final = 1.0
+
+
+@dataclass(frozen=True)
+class _Publish:
+    """A stream's running publish. Its `deadline` is there for a later job to end it."""
+
+    job: int
+    attempt: str
+    nodes: Sequence[bytes]
+    deadline: asyncio.Timeout
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class RemoteTrainers:
+    """Answers trainer nodes. `folder` holds the invites, and the order of each stream's jobs. `run` is its task."""
+
+    def __init__(self, sessions: ShardedSessions, folder: Path) -> None:
+        self._sessions = sessions
+        self._driver = sessions.context.driver
+        self._gossip = self._driver.view.records
+        self._folder = folder
+        self._orders: dict[str, JobOrder] = {}
+        self._barrier = self._driver.state_barrier
+        self._barrier.reloads.append(self._orders.clear)
+        self._mirrored: dict[str, JobOrder] = {}
+        self._running: dict[str, _Publish] = {}
+        self._layouts: dict[str, tuple[bytes, bytes]] = {}
+        self._links: Counter[bytes] = Counter()
+        self._started_s = time.monotonic()
+
+    async def run(self) -> None:
+        """Let the nodes that may publish a stream also control its generation, until cancelled."""
+        while True:
+            with contextlib.suppress(DaemonError):  # a damaged file, of which the next publish tells
+                self._advertise(await self._entitled())
+            await asyncio.sleep(_RIGHTS_S)
+
+    async def accept(self, node_key: bytes, streams: Streams) -> None:
+        """Answer one call of the member with this key."""
+        node = digest(node_key)
+        self._links += {node: 1}
+        with contextlib.closing(HeadLink(streams)) as link:
+            try:
+                if self._links[node] <= _LINKS_PER_NODE:
+                    link.send(await self._answer(link, node))
+            except Exception as error:  # the trainer raises it, and a bug is also logged
+                link.send(failure_of(error))
+            finally:
+                self._links -= {node: 1}
+
+    async def _answer(self, link: HeadLink, node: bytes) -> messages.Message:
+        async with asyncio.timeout(_ENTER_S):
+            enter = await link.receive(Enter, _ENTER_BYTES)
+        stream = enter.stream
+        await self._barrier.read_for_publish()
+        entitled = await self._require_right(stream, [node])
+        await wait_for_evidence(self._driver.view)  # the jobs' order follows from the signed patches too
+        number = await self._number(enter, [node], publishes=False) if enter.job else 0
+        self._advertise(entitled)
+        root, layout = self._layouts.get(stream, (b"", b""))
+        entered = Entered(self._gossip.head_digest(stream) or b"", root, number)
+        match request := await link.call(entered, messages.Message):
+            case messages.Describe():
+                return await self._sessions.describe(stream, with_rule=request.with_rule)
+            case messages.HandOff():
+                await until(lambda: stream not in self._running or node not in self._running[stream].nodes, _ENTER_S)
+                lasting = self._driver.view.holdings(stream).without_trainers()
+                if (stranded := stranded_version(lasting, node)) is None and (newest := lasting.newest()):
+                    # A head with a copy does not sync that, but relies on its chain from a snapshot.
+                    for recipe in newest, self._driver.view.stored_recipe(stream, newest.target):
+                        await sync_recipe(self._driver.view, self._sessions.context.store, recipe)
+                return messages.Stranded(stranded)
+            case messages.Begin() if request.nodes[:1] == [node]:
+                await self._require_right(stream, request.nodes)
+                async with self._turn(enter, request.nodes) as job:
+                    if request.layout:
+                        self._layouts[stream] = digest(request.layout), request.layout
+                    return await self._publish(link, stream, replace(request, layout=request.layout or layout), job)
+            case _:
+                raise MessageError(f"unexpected {type(request).__name__}")
+
+    async def _publish(self, link: HeadLink, stream: str, begin: messages.Begin, job: int) -> messages.Done:
+        began, sessions = time.perf_counter(), self._sessions
+        async with (
+            sessions.assembling(stream, replace(begin, nodes=[self._driver.node, *begin.nodes])) as (assembly, granted),
+            sessions.trainer.join(granted.grant, granted.records, begin.layout) as part,
+        ):
+            due = granted.snapshot_due or sessions.trainer.lost_chunks(stream, assembly.grant.parent)
+            request = await link.call(replace(granted, snapshot_due=due, job=job), messages.Message)
+            numberings: list[Numbering] = []
+            if isinstance(request, messages.Start):
+                numberings = [Numbering(part.key, 0, 0), *request.numberings[1:]]
+                await assembly.announce(request.mode, numberings)
+                request = await link.call(Announced(), messages.Message)
+            if not isinstance(request, messages.Commit) or not request.parts:
+                raise MessageError("expected the parts to commit")
+            committing, (_, data) = time.perf_counter(), request.parts[0]
+            other = PartReport.decode(data)
+            await part.start(other.mode, numberings)
+            own = await part.seal([0] * (1 + (other.mode is Mode.BOTH)), sessions.node_key, streamed=other.streamed)
+            await self._require_right(stream, begin.nodes)
+            made = await assembly.commit([own, *request.parts], job)
+        return sessions.done(assembly, made, began, committing)
+
+    # -- jobs -----------------------------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, enter: Enter, nodes: Sequence[bytes]) -> AsyncIterator[int]:
+        """Supersede the earlier jobs, and yield this one's number. Raises NotPublisherError once it is superseded."""
+        stream, job = enter.stream, await self._number(enter, nodes, publishes=True)
+
+        def is_current() -> bool:
+            return job == self._order(stream).publishing and not self._order(stream).is_replaced(job, enter.attempt)
+
+        while is_current() and (other := self._running.get(stream)):
+            # A node leads one publish of a job at a time, so it has given up its earlier one.
+            if (
+                other.job == job
+                and other.nodes[0] != nodes[0]
+                and not self._order(stream).is_replaced(job, other.attempt)
+            ):
+                raise PublishBusyError(f"a publish to stream {stream} is in progress", remedy="wait for it to finish")
+            if not other.deadline.expired():
+                other.deadline.reschedule(0)
+            await other.ended.wait()
+        if is_current():
+            own = self._running[stream] = _Publish(job, enter.attempt, nodes, asyncio.timeout(None))
+            try:
+                async with own.deadline:
+                    yield job
+                    return
+            except TimeoutError:
+                if not own.deadline.expired():
+                    raise
+            finally:
+                self._running.pop(stream).ended.set()
+        _log.warning("refused a superseded job", stream=stream, job=enter.job, node=short(nodes[0]))
+        if job == self._order(stream).publishing and self._order(stream).is_replaced(job, enter.attempt):
+            raise NotPublisherError(
+                f"{enter.attempt} of job {enter.job} is superseded: a later one has begun to publish stream {stream}",
+                remedy="stop this one",
+            )
+        raise NotPublisherError(
+            f"job {enter.job or 'of this node'} is superseded: a later job has begun to publish stream {stream}",
+            remedy="stop this one, or start it again with a new name in PATCHSWARM_JOB",
+        )
+
+    async def _number(self, enter: Enter, nodes: Sequence[bytes], *, publishes: bool) -> int:
+        """Return a job's number, once the order is durable."""
+        async with self._barrier.lock:
+            before = self._order(enter.stream)
+            known = before.with_signed(max((each.job for each in self._gossip.routes(enter.stream)), default=0))
+            number = known.number(enter.job, nodes[0], enter.number)
+            order = known.with_job(enter.job, number, nodes, publishes=publishes)
+            if (order := order.with_attempt(number, enter.attempt, publishes=publishes)) != before:
+                await finish(asyncio.to_thread(order.save, self._path(enter.stream)))
+                self._orders[enter.stream] = order
+            if order.publishing != known.publishing:
+                _log.info("a new job publishes", stream=enter.stream, job=enter.job, nodes=len(nodes))
+        if self._mirrored.get(enter.stream) != order:
+            await self._barrier.save("the order of the jobs")
+            self._mirrored[enter.stream] = order
+        return number
+
+    def _order(self, stream: str) -> JobOrder:
+        if stream not in self._orders:
+            self._orders[stream] = JobOrder.load(self._path(stream))
+        return self._orders[stream]
+
+    def _path(self, stream: str) -> Path:
+        return self._folder / f"stream-{stream}.jobs"
+
+    # -- rights ---------------------------------------------------------------------------------------------
+
+    async def _entitled(self) -> dict[bytes, str]:
+        """Return the stream that each member may publish."""
+        entitled, gossip = dict[bytes, str](), self._gossip
+        for stream, invite in await asyncio.to_thread(invites.for_publishing, self._folder):
+            if not gossip.members.is_revoked(invite_key_id(bytes.fromhex(invite.id))):
+                entitled |= {node: stream for node in map(bytes.fromhex, invite.spent_by) if gossip.is_member(node)}
+        return entitled
+
+    async def _require_right(self, stream: str, nodes: Sequence[bytes]) -> dict[bytes, str]:
+        """Return what `_entitled` does. Raises NotPublisherError unless all `nodes` may publish the stream."""
+        gossip = self._gossip
+
+        def unknown() -> list[str]:
+            return [short(each) for each in nodes if each not in gossip.nodes and not gossip.members.is_revoked(each)]
+
+        await until(lambda: not unknown(), _ENTER_S)
+        if unknown() and time.monotonic() < self._started_s + _RECONNECT_S:
+            raise UnavailableError(f"the head has just started, and has not heard of node {', '.join(unknown())} yet")
+        await self._driver.count_invite_uses()  # a restored head learns of the nodes that joined after its backup
+        entitled = await self._entitled()
+        if refused := [short(node) for node in nodes if entitled.get(node) != stream]:
+            raise NotPublisherError(
+                f"node {', '.join(refused)} may not publish stream {stream}: it has no token for that, "
+                "or the token was withdrawn",
+                remedy=f"join with a token from 'patchswarm invite --publish {stream}'",
+            )
+        return entitled
+
+    def _advertise(self, entitled: dict[bytes, str]) -> None:
+        """List the current trainer nodes in this node's record, which lets them control generation.
+
+        A router stays listed while it is down, because the head may be down when it returns.
+        """
+        nodes, online = self._gossip.nodes, self._driver.view.online() if entitled else {}
+        listed = [
+            node
+            for node, stream in entitled.items()
+            if (node in online or (node in nodes and nodes[node].is_router))
+            and (order := self._order(stream)).number("", node) >= order.publishing
+        ]
+        listed.sort(key=lambda node: (node not in online, not nodes[node].is_router, node))
+        self._driver.set_trainers({node: entitled[node] for node in listed[:MAX_CONTROLLERS]})

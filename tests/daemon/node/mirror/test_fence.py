@@ -1,0 +1,415 @@
+"""Several homes of one head never sign one version number twice, and the latest of them goes on."""
+
+import asyncio
+import contextlib
+import math
+import secrets
+import shutil
+import time
+from unittest import mock
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from daemon.node.mirror.mirrored import STREAM, a_member, mirrored_up_to, published, session, whole
+from daemon.nodes import make_head
+from daemon.single import Single
+from local_fleet import free_port
+from msgspec.structs import replace
+from support.storage.mirrors import S3_BUCKET, S3Front, seaweedfs, serving
+from support.timing import MS, PATIENCE_S, until
+
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.config.reload import reload
+from patchswarm.daemon.config.schema import Config, Mirror
+from patchswarm.daemon.errors import NotRisingError, RefusedError, UnreachableError
+from patchswarm.daemon.node.admin import backup
+from patchswarm.daemon.node.fence import claims
+from patchswarm.daemon.node.mirror.bucket import Bucket, BucketError
+from patchswarm.daemon.node.pki import enrollment, rotation
+from patchswarm.daemon.node.pki.identity import Identity
+from patchswarm.daemon.node.pki.term import ReplacedError, Term
+from patchswarm.daemon.node.publish import restore_guard
+from patchswarm.daemon.node.publish.context import signed
+from patchswarm.protocol.gossip.state import Gossip
+from patchswarm.protocol.wire.manifest import Header, Route, StreamRecord, Subject
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.storage.catalog.database import Catalog
+
+
+class Homes:
+    """A head's first home, and more from its backup."""
+
+    def __init__(self, root, url, stack):
+        self.root, self.mirror, self.stack = root, Mirror(url, fence=True), stack
+        self.first = make_head(root / "head").home
+        (root / "backup").write_bytes(backup.create(self.first))
+
+    def restored(self, *, takes_over=True):
+        home, node = Home.at(self.root / secrets.token_hex(3)), {"listen": f"127.0.0.1:{free_port()}"}
+        backup.restore(self.root / "backup", home, {"node": node}, takes_over=takes_over)
+        return home
+
+    def config(self, home):
+        return replace(Config.load(home), mirror=self.mirror)
+
+    def daemon(self, home):
+        return Single(home, self.config(home)).running()
+
+    def fence(self, home):
+        """Return the fence of a new process."""
+        time.sleep(2 * MS)  # terms that begin within a millisecond are in random order
+        own, catalog = Identity.load(home), self.stack.enter_context(contextlib.closing(Catalog(home.catalog)))
+        fence = claims.Fence(self.mirror, own, Term(home.root), Gossip(own.ca_public_key), catalog)
+        fence.open_store = Bucket
+        return fence
+
+
+@pytest.fixture
+def homes(root, place, monkeypatch):
+    monkeypatch.setattr(restore_guard, "STALL_S", math.inf)  # no test may pass by giving up on a parent
+    with contextlib.ExitStack() as stack:
+        yield Homes(root, place.write, stack)
+
+
+async def gets(fence, version, stream="s"):
+    try:
+        await fence.claim(stream, 1, version)
+    except UnreachableError:
+        return False
+    return True
+
+
+async def race(homes):
+    """A head, its disk's clone and two replacements all ask for the same numbers."""
+
+    async def count(fence):
+        return [version for version in range(2, 12) if await gets(fence, version)]
+
+    clone = Home.at(shutil.copytree(homes.first.root, homes.root / "clone"))
+    fences = [homes.fence(home) for home in (homes.first, clone, homes.restored(), homes.restored())]
+    for version in range(5):
+        assert sum(await asyncio.gather(*(gets(each, version, "other") for each in fences[:2]))) == 1
+    won = await asyncio.gather(*map(count, fences))
+    assert sorted(version for each in won for version in each) == list(range(2, 12))
+    (last,) = [each for version, each in enumerate(fences, 17) if await gets(each, version)]
+    assert last in fences[2:]
+    assert last.knows_all
+    assert last.signed_before["other"] == (1, 4)
+
+
+async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(homes, monkeypatch):
+    monkeypatch.setattr(claims, "TIMEOUT_S", PATIENCE_S)
+    await race(homes)
+
+
+@pytest.mark.extended
+async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root, monkeypatch):
+    monkeypatch.setattr(claims, "TIMEOUT_S", PATIENCE_S)  # a new SeaweedFS makes no volume for 10 s
+    monkeypatch.setattr(restore_guard, "WAIT_S", 200 * MS)
+    monkeypatch.setattr(restore_guard, "_SLACK_S", PATIENCE_S)
+    with seaweedfs(root / "weed") as endpoint, serving(front := S3Front(endpoint)) as url:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", url)
+        homes.mirror = Mirror(f"s3://{S3_BUCKET}/fleet", 0.1, fence=True)
+        await race(homes)
+        fence = homes.fence(homes.restored())
+        await fence.confirm()
+        front.lost_answers = 1  # obstore repeats the write, and is told that its condition failed
+        assert await gets(fence, 21)
+        assert not front.lost_answers
+        for steps in 0, 1:
+            async with homes.daemon(homes.restored()) as head:
+                assert await published(head, root, steps) == steps + 1
+                await mirrored_up_to(head, steps + 1)
+        assert not await gets(fence, 22)
+        for front.dropped_header in "if-match", "if-none-match":
+            with pytest.raises(RefusedError, match="ignores the condition"):
+                await homes.fence(homes.restored()).confirm()
+
+
+@pytest.mark.virtual_clock
+async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(homes, monkeypatch):
+    async def lose_answer(*arguments):
+        await swap(*arguments)
+        raise BucketError("the request timed out")
+
+    assert await gets(homes.fence(homes.first), 6)
+    home, swap = homes.restored(), Bucket.swap
+    fence = homes.fence(home)
+    await fence.confirm()
+    with monkeypatch.context() as patched:
+        patched.setattr(Bucket, "swap", lose_answer)
+        assert not await gets(fence, 7)
+    await (restarted := homes.fence(home)).confirm()
+    assert [await gets(restarted, version) for version in (6, 7, 7)] == [False, True, True]
+    assert not await gets(homes.fence(homes.restored()), 7)
+
+
+@pytest.mark.virtual_clock
+async def test_a_backup_from_between_a_claim_and_its_signature_does_not_reopen_the_number(homes, root):
+    assert await gets(homes.fence(homes.first), 6)
+    (root / "backup").write_bytes(backup.create(homes.first))
+    assert not await gets(homes.fence(homes.restored()), 6)
+
+
+@pytest.mark.virtual_clock
+async def test_a_backup_from_before_the_fence_inherits_it_until_it_is_turned_off(homes, place):
+    assert await gets(homes.fence(homes.first), 1)
+    homes.mirror = Mirror(place.write)
+    for version in 2, 3:
+        await homes.fence(home := homes.restored()).check()
+        restarted = homes.fence(home)
+        assert [await gets(restarted, each) for each in (version - 1, version)] == [False, True]
+    restarted.reconfigure(Mirror(place.write, fence=False))
+    await restarted.check(may_write=True)
+    await (last := homes.fence(homes.restored())).check()
+    assert (restarted.is_on, last.is_on) == (False, False)
+
+
+@pytest.mark.virtual_clock
+async def test_a_head_that_crashed_in_its_takeover_does_not_displace_its_successor(homes):
+    homes.fence(crashed := homes.restored())
+    assert await gets(successor := homes.fence(homes.restored()), 1)
+    assert not await gets(homes.fence(crashed), 2)
+    assert await gets(successor, 2)
+
+
+@pytest.mark.virtual_clock
+async def test_a_head_whose_clock_was_ahead_can_be_replaced(homes):
+    Term(homes.first.root).store(term=int(time.time() + 3600) * 10**6)
+    assert await gets(old := homes.fence(homes.first), 1)
+    assert await gets(homes.fence(homes.restored()), 2)
+    assert not await gets(old, 3)
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "age_s", "goes_on"), [(5, 1, False), (5, 9, True), (100, 200, True), (100, 50, False)]
+)
+def test_a_replacement_whose_clock_is_set_after_its_start_yields_only_to_a_successor(homes, silent_s, age_s, goes_on):
+    home, now_s = homes.restored(), 2 * 10**9
+    with mock.patch("patchswarm.daemon.node.pki.term.time") as clock:
+        clock.time.return_value, clock.monotonic.return_value = now_s - 3600, 0
+        term, other = Term(home.root), (now_s - age_s) * 10**6
+        clock.time.return_value, clock.monotonic.return_value = now_s, silent_s
+        term.see(other)
+    assert (term.number > other, term.replaced.is_set()) == (goes_on, not goes_on)
+
+
+@pytest.mark.virtual_clock
+async def test_a_replacement_that_was_briefly_cut_off_does_not_displace_its_successor(homes):
+    cut_off = homes.fence(homes.restored())
+    assert await gets(successor := homes.fence(homes.restored()), 1)
+    assert [await gets(each, 2) for each in (cut_off, successor)] == [False, True]
+
+
+@pytest.mark.parametrize("ahead_s", [-60, 3600])
+def test_one_of_two_replacements_that_keep_meeting_yields(homes, ahead_s):
+    first, second = (Term(homes.restored().root) for _ in range(2))
+    first.see(int(time.time() + ahead_s) * 10**6)
+    for _ in range(10):
+        second.see(first.number)
+        first.see(second.number)
+    assert first.replaced.is_set() != second.replaced.is_set()
+
+
+@pytest.mark.virtual_clock
+async def test_an_adopted_stream_casts_no_doubt_on_the_mirror(homes):
+    await homes.fence(homes.first).confirm()
+    own, other = Identity.load(home := homes.restored()), Ed25519PrivateKey.generate()
+    records = (
+        (ObjectKind.STREAM, StreamRecord(STREAM, 1, other.public_key().public_bytes_raw()), own.ca_key),
+        (ObjectKind.HEADER, Header(Subject.MANIFEST, STREAM, 1, 5, bytes(32)), other),
+    )
+    with contextlib.closing(Catalog(home.catalog)) as catalog:
+        catalog.put_objects([signed(*each) for each in records])
+    rotation.adopt(home, own, own.ca_key, STREAM)
+    async with homes.daemon(home) as head:
+        await until(lambda: not head.driver.swarm.unconfirmed())
+        assert head.driver.swarm.gossip.head_header(STREAM).version == 5
+        assert (head.driver.fence.knows_all, head.driver.state_barrier.doubt) == (True, "")
+
+
+@pytest.mark.parametrize("spoil", [lambda path: path.unlink(), lambda path: path.write_bytes(b"x")])
+@pytest.mark.virtual_clock
+async def test_the_loss_of_the_head_object_lets_no_old_head_in_and_proves_nothing(homes, place, spoil):
+    old, new = homes.fence(homes.first), homes.fence(homes.restored())
+    assert await gets(old, 1)
+    assert await gets(new, 2)
+    (path,) = place.folder.glob("heads/" + "?" * 32)
+    spoil(path)
+    assert not await gets(old, 2)
+    assert await gets(new, 3)
+    spoil(path)
+    await (third := homes.fence(homes.restored())).confirm()
+    assert not third.knows_all
+
+
+@pytest.mark.virtual_clock
+async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(homes, place):
+    class Slow(Bucket):
+        async def swap(self, *arguments):
+            await homes.fence(homes.restored()).put(Bucket(self.url), "index", b"new")
+            return await super().swap(*arguments)
+
+    with pytest.raises(BucketError, match="replaced"):
+        await homes.fence(homes.first).put(Slow(place.write), "index", b"old")
+    assert (place.folder / "index").read_bytes() == b"new"
+
+
+@pytest.mark.virtual_clock
+async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, root):
+    (root / "moved").mkdir()
+    moved = replace(homes.mirror, url=f"file://{root}/moved")
+    async with homes.daemon(homes.first) as head:
+        await published(head, root, 0)
+        head.node.reconfigure(replace(head.config, mirror=moved))
+        await until(lambda: head.driver.term.stored.fenced_at == (moved.url,))
+    fence = homes.fence(homes.restored())
+    with pytest.raises(RefusedError, match=f"moved to {moved.url}"):
+        await fence.confirm()
+    fence.reconfigure(moved)
+    assert [await gets(fence, version, STREAM) for version in (1, 2)] == [False, True]
+
+
+@pytest.mark.virtual_clock
+async def test_only_a_fenced_head_waits_for_its_store(homes, root, place):
+    place.folder.rmdir()
+    async with homes.daemon(homes.first) as head:
+        with pytest.raises(UnreachableError, match="no such directory"):
+            await published(head, root, 0)
+        assert head.driver.swarm.gossip.head(STREAM) is None
+        assert "mirror.fence keeps this head" in head.node._problems()[0]
+        head.node.reconfigure(replace(head.config, mirror=Mirror(place.write)))
+        assert await published(head, root, 0) == 1
+        place.folder.mkdir()
+        head.node.reconfigure(reload(Config.load(head.home), head.config).config)
+        assert await published(head, root, 1) == 2
+        assert head.driver.fence.summary() == f"on, at {place.write}"
+    assert not await gets(homes.fence(homes.restored()), 2, STREAM)
+
+
+@pytest.mark.virtual_clock
+async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(homes, root, monkeypatch):
+    async with homes.daemon(homes.first) as head:
+        await mirrored_up_to(head, await published(head, root, 0))
+        with monkeypatch.context() as patched:
+            patched.setattr(Bucket, "swap", lambda *_: asyncio.Event().wait())
+            with pytest.raises(UnreachableError, match="no answer"):
+                await published(head, root, 1)
+        assert whole(root, 0, await head.committed(STREAM, 1))
+        assert await published(head, root, 2) == 2
+        assert head.driver.swarm.gossip.routes(STREAM)[-1].kind is Route.STEP
+
+
+@pytest.mark.parametrize("lost", ["claimed", "announced", "backed up"])
+@pytest.mark.virtual_clock
+async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_have(homes, root, place, lost):
+    async with homes.daemon(homes.first) as old:
+        await mirrored_up_to(old, await published(old, root, 0))
+        start = old.driver.swarm.gossip.head_digest(STREAM)
+        if lost == "claimed":
+            await old.driver.fence.claim(STREAM, 1, 2)
+        else:
+            session(old).writer._places[STREAM].contents.put = lambda *_: asyncio.Event().wait()
+            await published(old, root, 1)
+        if lost == "backed up":
+            (root / "backup").write_bytes(backup.create(homes.first))
+        heard = [(kind, data) for kind, _, data in old.driver.swarm.gossip.durable()]
+    home = homes.restored()
+    async with homes.daemon(home) as new, Single(*a_member(root, home, new.config, place)).running() as host:
+        for each in new, host:
+            each.driver.learn(heard)
+        async with asyncio.timeout(PATIENCE_S):
+            with pytest.raises(NotRisingError):
+                await new.publish(STREAM, root / "trainer" / "0", version=2)
+            assert await published(new, root, 2) == 3
+        assert [each.source for each in new.driver.swarm.gossip.routes(STREAM) if each.version == 3] == [start]
+        assert whole(root, 2, await host.committed(STREAM, 3))
+        await mirrored_up_to(new, 3)
+
+
+@pytest.mark.parametrize("told_by", ["the mirror", "a peer", "a peer that knows no terms"])
+@pytest.mark.virtual_clock
+async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, place, told_by):
+    async def start_old_head():
+        config = homes.config(homes.first)
+        if told_by != "the mirror":
+            config = replace(config, mirror=Mirror(), node=replace(config.node, seeds=(listen,)))
+        async with Single(homes.first, config).running() as returned:
+            await until(returned._task.done)
+
+    async with homes.daemon(homes.first) as old:
+        await mirrored_up_to(old, await published(old, root, 0))
+    home, listen = homes.restored(), f"127.0.0.1:{free_port()}"
+    member, config = a_member(root, home, homes.config(home), place)
+    host = Single(member, replace(config, node=replace(config.node, listen=listen)))
+    if "no terms" in told_by:
+        host.driver.swarm.gossip._is_newer = lambda record, current: record.serial > current.serial
+    async with homes.daemon(home) as new, host.running():
+        await host.committed(STREAM, await published(new, root, 1))
+        for _ in range(2):
+            with pytest.raises(ReplacedError, match="was replaced"):
+                await start_old_head()
+        assert await published(new, root, 2) == 3
+        assert whole(root, 2, await host.committed(STREAM, 3))
+        await until(lambda: host.driver.swarm.gossip.nodes[new.driver.node].term == new.driver.term.number)
+    assert any(path.is_file() for path in homes.first.chunks.rglob("*"))
+
+
+@pytest.mark.virtual_clock
+async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place):
+    for steps in 0, 1:
+        shutil.copytree(place.folder, older := root / f"copy{steps}")
+        async with homes.daemon(homes.first) as old:
+            await mirrored_up_to(old, await published(old, root, steps))
+            heard = [(kind, data) for kind, _, data in old.driver.swarm.gossip.durable()]
+    shutil.rmtree(place.folder)
+    older.rename(place.folder)
+    async with homes.daemon(homes.restored()) as new:
+        await mirrored_up_to(new, await published(new, root, 2))
+        assert not new.driver.state_barrier.doubt
+        new.driver.learn(heard)
+        await until(lambda: "is older than version 2" in new.driver.state_barrier.doubt)
+
+
+@pytest.mark.virtual_clock
+async def test_an_old_head_deletes_nothing_after_a_takeover(homes, root, place):
+    async def sweep():
+        async with homes.daemon(homes.first) as old:
+            await mirrored_up_to(old, await published(old, root, 0))
+            contents, chunks = session(old).writer._places[STREAM].contents, place.chunks
+            await homes.fence(homes.restored()).confirm()
+            with contextlib.suppress(BucketError):
+                await contents.delete(list(contents.sizes))
+            kept.append(place.chunks == chunks)
+            await until(old._task.done)
+
+    kept = []
+    with pytest.raises(ReplacedError):
+        await sweep()
+    assert kept == [True]
+
+
+@pytest.mark.virtual_clock
+async def test_an_old_head_enrolls_nobody_after_a_takeover(homes, root):
+    async def enroll():
+        async with homes.daemon(homes.first) as old:
+            token = enrollment.invite(old.home, old.identity, old.config, ttl_s=60, uses=5)
+            await mirrored_up_to(old, await published(old, root, 0))
+            await homes.fence(homes.restored()).confirm()
+            with contextlib.suppress(UnreachableError):
+                await enrollment.join(token, new, site="b", listen="")
+            await until(old._task.done)
+
+    new = Home.at(root / "new")
+    with pytest.raises(ReplacedError) as ended:
+        await enroll()
+    assert ended.value.exit == 8
+    assert not new.keys.exists()
+
+
+@pytest.mark.virtual_clock
+async def test_a_plain_restore_without_a_fence_replaces_nobody(homes, place):
+    homes.mirror = Mirror(place.write)
+    for home in homes.restored(takes_over=False), homes.first:
+        await homes.fence(home).check(may_write=True)
+    assert not place.files

@@ -1,0 +1,45 @@
+"""How `Peers` passes uploads on to the core, and which chunks get low priority."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.node.net.peers import Peers
+from patchswarm.storage.chunk_store import ChunkStore
+
+
+@pytest.fixture
+def done():
+    """The calls into the core, and the points at which its effects were run."""
+    return []
+
+
+@pytest.fixture
+def connected(tmp_path, done):
+    core = SimpleNamespace(chunk_served=lambda number, name, _: done.append((number, name)))
+    return Peers(core, Config(), ChunkStore(tmp_path), lambda: done.append("carried out"), None, lambda _: None, None)
+
+
+async def test_a_waiting_peer_is_served_as_soon_as_another_copy_has_been_sent(connected, done):
+    connected.chunk_left(SimpleNamespace(number=3), b"chunk")
+    assert done == [(3, b"chunk")], "deferred, since the caller may be running an effect"
+    await asyncio.sleep(0)
+    assert done == [(3, b"chunk"), "carried out"]
+
+
+@pytest.mark.parametrize(
+    ("source", "held", "gives_way"),
+    [(b"", (), True), (b"", ("other",), True), (b"", ("qwen",), False), (b"parent", (), False)],
+    ids=["newcomer", "newcomer to this stream", "who has a version", "step"],
+)
+def test_a_snapshot_for_a_newcomer_has_low_priority(connected, source, held, gives_way):
+    core, peer = connected._swarm, SimpleNamespace(number=3)
+    core.peers = {3: SimpleNamespace(node=b"node")}
+    core.gossip = SimpleNamespace(
+        nodes={b"node": SimpleNamespace(all_heads=[SimpleNamespace(stream=stream) for stream in held])}
+    )
+    patch = SimpleNamespace(source=source, stream="qwen")
+    core.downloader = SimpleNamespace(inventory=SimpleNamespace(places=lambda _: [(patch, 0)]))
+    assert connected.gives_way(peer, b"chunk") == gives_way

@@ -1,0 +1,75 @@
+"""Rollbacks go on working when the directory of `publish --base` is deleted or saved over."""
+
+import asyncio
+import os
+import shutil
+
+import pytest
+from daemon.single import EACH_STEP
+from support.daemons.homes import STREAM, Cluster
+from support.streams import model, write_tree
+from support.timing import MS, until
+
+from patchswarm.daemon.ipc.errors import UnknownVersionError
+from patchswarm.daemon.node.publish import snapshots
+from patchswarm.storage.patch.replay import Replay
+
+
+@pytest.fixture
+async def cluster(root, request, monkeypatch):
+    monkeypatch.setattr(snapshots, "_BASE_CHECK_S", 50 * MS)
+    async with Cluster(root, storage=getattr(request, "param", {})) as running:
+        await asyncio.to_thread(running.client().publish, write_tree(root / "base", model(1)), stream=STREAM, base=True)
+        yield running
+
+
+async def rolled_back(cluster, version):
+    return await cluster.served("head", (await asyncio.to_thread(cluster.client().rollback, STREAM, version)).version)
+
+
+@pytest.mark.extended_after(1)
+@pytest.mark.parametrize("cluster", [{}, EACH_STEP], indirect=True)
+@pytest.mark.parametrize("lose", [shutil.rmtree, lambda base: write_tree(base, model(2))], ids=["deleted", "replaced"])
+async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
+    lose(root / "base")
+    for step in (1, 2):
+        await cluster.publish(model(1, step))
+    await until(lambda: cluster.head.snapshots() == [1])
+    assert await rolled_back(cluster, 2) == model(1, 1)
+    assert await rolled_back(cluster, 1) == model(1)
+    assert cluster.problems() == ""
+
+
+async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, root, monkeypatch):
+    for step in (1, 2):
+        await cluster.publish(model(1, step))
+    (root / "base").rename(root / "moved")
+    await until(lambda: cluster.head.snapshots() == [3])
+    assert str(root / "base") in cluster.problems()
+    await cluster.publish(model(1, 3))
+    assert await rolled_back(cluster, 3) == model(1, 2)
+    with monkeypatch.context() as patch:  # as with several bands, which so small a step never has
+        patch.setattr(Replay, "make", lambda _, extents, *__: [None] * len(extents))
+        with pytest.raises(UnknownVersionError):
+            await rolled_back(cluster, 2)
+    assert await rolled_back(cluster, 2) == model(1, 1), "a step with one band applies backwards"
+    monkeypatch.delattr(Replay, "make")
+
+    (root / "moved").rename(root / "base")
+    await until(lambda: cluster.problems() == "")
+    assert await rolled_back(cluster, 2) == model(1, 1)
+
+
+async def test_a_base_that_was_only_touched_needs_no_snapshot(cluster, root):
+    os.utime(root / "base" / "config.json", (1, 1))
+    await cluster.publish(model(1, 1))
+    assert await rolled_back(cluster, 1) == model(1)
+    assert cluster.head.snapshots() == []
+
+
+async def test_a_rollback_starts_from_a_pin_if_the_base_is_gone(cluster, root):
+    await asyncio.to_thread(cluster.client().pin, STREAM, 1)
+    for step in (1, 2):
+        await cluster.publish(model(1, step))
+    shutil.rmtree(root / "base")
+    assert await rolled_back(cluster, 2) == model(1, 1)

@@ -1,0 +1,44 @@
+"""What a host writes while nobody reads its files, and when."""
+
+import bisect
+from types import SimpleNamespace
+
+import pytest
+from daemon.single import STREAM
+from support.timing import until
+
+from patchswarm.daemon.node.replica import policy
+from patchswarm.daemon.node.replica.building import builder
+from patchswarm.storage.slots.disk.undo import UndoLog
+
+
+def test_hosts_rebuild_at_different_steps_unless_a_share_is_set():
+    base = SimpleNamespace(manifest=bytes(32), layout=SimpleNamespace(size=10**12))
+
+    def due(host, step_share, share=None):
+        step = SimpleNamespace(parts=[SimpleNamespace(size=step_share * base.layout.size)])
+        states = [policy.State(bytes([host]) * 32, base, (step,) * count, pending_share=share) for count in range(513)]
+        return bisect.bisect(states, 0, key=lambda state: bool(policy.why_long(state)))
+
+    for step_share in 0.0012, 0.0065:  # the patches of steps that change 0.15% and 1%
+        steps = [due(host, step_share) for host in range(200)]
+        assert max(map(steps.count, steps)) <= 15
+        assert step_share + 1 / min(steps) < 0.015
+    assert {due(host, 0.0012, 0.05) for host in range(20)} == {42}
+    assert due(0, 0.0012, 0.5) == 417
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+async def test_a_long_chain_writes_no_undo_journal_if_a_second_copy_fits(pair, monkeypatch, has_room):
+    monkeypatch.setattr(policy, "AUTO_STEPS", 3)
+    for name in "MAX_STEPS", "_MAX_OPEN_LOGS", "_JOURNAL_SHARE":
+        monkeypatch.setattr(builder, name, 0)
+    saved, save = [], UndoLog.save
+    monkeypatch.setattr(UndoLog, "save", lambda log, *rest: (saved.append(log.durable), save(log, *rest)))
+    await pair.step(3)
+    if not has_room:
+        monkeypatch.setattr(pair.replica.slots._space, "free_bytes", lambda _: 0)
+    await pair.step()
+    await until(lambda: not pair.replica.pending.steps)
+    assert pair.service.status(STREAM).files.rebuild_reason == "3 steps were pending"
+    assert (await pair.read(), any(saved), len(pair.replica.slots.slots())) == (4, not has_room, 1)
