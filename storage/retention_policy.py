@@ -1,4 +1,4 @@
-"""Select the entries that exceed a count, size or age limit. `daemon.replica.upkeep.retention` deletes their chunks.
+"""Select the entries that exceed a count, size or age limit. The daemon's `replica.upkeep` deletes their chunks.
 
 Pinned entries are never selected, but count towards the limits.
 """

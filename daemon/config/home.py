@@ -6,7 +6,7 @@ keys/  0700         node.key node.crt ca.crt membership; on the head also ca.key
 invites/  0700      the invites that this node knows, and their uses
 token*              bearer tokens of the local TCP API (0600): token, token-publish, token-admin
 
-`daemon.admin.inventory` lists the state that is added later.
+`daemon.node.admin.inventory` lists the state that is added later.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from . import errors
 _SENT_AS: Final = {
     f"patchswarm.daemon.{current}": f"patchswarm.daemon.{released}"
     for current, released in {
+        "ipc.actual_settings": "client.actual_settings",
         "ipc.engine_settings": "client.engine_settings",
         "ipc.errors": "client.errors",
         "ipc.fleet": "client.fleet",

@@ -10,8 +10,9 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from support.released import SIXTH, modules_of
 
-from patchswarm.daemon.compat.aliases import ALIASES, DOCUMENTED
+from patchswarm.daemon.compat.aliases import ALIASES, DOCUMENTED, alias_of
 from patchswarm.protocol.gossip import state
 from patchswarm.storage.slots.writer import SlotWriter
 
@@ -36,6 +37,29 @@ def test_an_alias_gives_the_very_objects_of_its_targets(path):
     for old, new in ALIASES[path].renamed.items():
         assert getattr(alias, old) is next(vars(each)[new] for each in targets if new in vars(each))
     assert not hasattr(alias, "no_such_name")
+
+
+def test_every_module_of_the_daemon_that_has_moved_since_0_5_0_gives_the_very_objects_of_its_successor():
+    moved = [name for name in modules_of(SIXTH) if not importlib.util.find_spec(name).origin]
+    assert len(moved) > 200
+    for name in moved:
+        alias, (path,) = importlib.import_module(name), alias_of(name).modules
+        successor = importlib.import_module(f"patchswarm.{path}")
+        assert successor.__file__
+        defined = {key: each for key, each in vars(successor).items() if getattr(each, "__module__", "").endswith(path)}
+        assert all(getattr(alias, key) is each for key, each in defined.items()), name
+
+
+def test_a_moved_package_has_only_its_modules_and_leaves_the_new_package_as_it_is():
+    from patchswarm.daemon.net import peer as old
+    from patchswarm.daemon.node import net
+
+    assert net.peer.__name__ == "patchswarm.daemon.node.net.peer"
+    with mock.patch("patchswarm.daemon.net.peer.MAX_QUEUED_BYTES", 3):
+        assert net.peer.MAX_QUEUED_BYTES == 3
+    assert net.peer.MAX_QUEUED_BYTES == old.MAX_QUEUED_BYTES > 3
+    with pytest.raises(ModuleNotFoundError, match=r"patchswarm\.daemon\.net\.nothing"):
+        importlib.import_module("patchswarm.daemon.net.nothing")
 
 
 def test_patching_through_an_old_path_reaches_the_code_and_is_undone():
@@ -77,8 +101,11 @@ def test_the_probe_runs_under_its_released_path():
     [
         ("import patchswarm.daemon.units", "daemon.config.units"),
         ("from patchswarm.daemon import units", "daemon.config.units"),
-        ("from patchswarm.daemon.local.errors import LocalError", "daemon.client.errors"),
+        ("from patchswarm.daemon.local.errors import LocalError", "daemon.ipc.errors"),
         ("importlib.import_module('patchswarm.daemon.exits')", "daemon.errors"),
+        ("from patchswarm.daemon.net.data.stats import TransferStats", "daemon.node.net.data.stats"),
+        ("from patchswarm.daemon.replica import Replica", "daemon.node.replica.replica.Replica"),
+        ("from patchswarm.daemon.telemetry import metrics", "daemon.node.telemetry.metrics"),
         ("from patchswarm.protocol.chance import Chance", "protocol.rng.Rng"),
         ("from patchswarm.daemon.config import Config", "daemon.config.schema.Config"),
     ],
@@ -104,16 +131,20 @@ def test_a_package_that_was_a_module_is_silent_about_its_own_modules():
     python("-Werror", "-c", "from patchswarm.daemon.config import units; from patchswarm.storage.slots import table")
 
 
+def is_deprecated(name):
+    alias = alias_of(name) if name.removeprefix("patchswarm.") not in DOCUMENTED else None
+    return alias and alias.modules and not importlib.util.find_spec(name).origin
+
+
 def test_our_own_code_names_no_deprecated_path():
     """This covers the scripts and the programs in strings, whose warnings pytest does not see."""
     root = Path(__file__).parents[2]
-    moved = [path for path in ALIASES.keys() - DOCUMENTED if ALIASES[path].modules]
-    gone = {f"patchswarm.{path}" for path in moved if not importlib.util.find_spec(f"patchswarm.{path}").origin}
-    found = []
+    named = {}
     for file in (file for folder in ("daemon", "scripts", "tests") for file in (root / folder).rglob("*")):
         if file.is_file() and file.suffix in (".py", ".sh", ".yaml", "") and file.parent.name != "compat":
             text = file.read_text(errors="replace").replace(" import ", ".")
             for name in re.findall(r"patchswarm(?:\.\w+)+", text):
-                found += [(file, name) for depth in range(3) if name.rsplit(".", depth)[0] in gone]
-    assert gone
-    assert not found
+                named |= {name.rsplit(".", depth)[0]: file for depth in range(3)}
+    assert is_deprecated("patchswarm.daemon.units")
+    assert is_deprecated("patchswarm.daemon.net.peer")
+    assert not {name: file for name, file in named.items() if is_deprecated(name)}

@@ -12,8 +12,8 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
-from patchswarm.daemon.service.tensors import head_link
-from patchswarm.daemon.trainer.transport import messages as tensor_socket
+from patchswarm.daemon.ipc import messages as tensor_socket
+from patchswarm.daemon.node.tensor_socket import head_link
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire import enrollment

@@ -14,14 +14,15 @@ SOUND = {
     "protocol/codec/bits.py": "from ..ids import digest\n",
     "storage/files.py": "import os\nfrom ..protocol.codec import bits\n",
     "daemon/node/__init__.py": "",
-    "daemon/node/node.py": "from ..net import peer\nfrom ..client import api\nfrom ..publisher import publish\n",
-    "daemon/compat/old.py": "from ..net import peer\nfrom ..client import api\n",
+    "daemon/node/node.py": "from .net import peer\nfrom ..gateway import main\nfrom .publisher import publish\n",
+    "daemon/compat/old.py": "from ..node.net import peer\nfrom ..client import api\n",
+    "daemon/gateway/main.py": "from ..client import api\n",
     "daemon/cli.py": "def main():\n    from .node.node import Node\n",
-    "daemon/publisher.py": "from ..storage.files import write\nfrom .net.peer import Peer\n",
+    "daemon/node/publisher.py": "from ...storage.files import write\nfrom .net.peer import Peer\n",
     "daemon/node/net/__init__.py": "driver.swarm.tick()\n",
-    "daemon/node/net/peer.py": "import asyncio\nfrom ...protocol.ids import digest\n",
+    "daemon/node/net/peer.py": "import asyncio\nfrom ....protocol.ids import digest\n",
     "daemon/client/__init__.py": "",
-    "daemon/client/api.py": "from ..publisher import publish\n",
+    "daemon/client/api.py": "from ...protocol import ids\n",
 }
 
 
@@ -49,7 +50,7 @@ def test_a_sound_house_passes(tmp_path):
             "protocol/ids.py:2: imports upward: storage.files",
         ),
         ("storage/files.py", "import patchswarm.daemon.node\n", "storage/files.py:1: imports upward: daemon.node"),
-        ("daemon/publisher.py", "self._driver.swarm.gossip\n", "daemon/publisher.py:1: uses .swarm"),
+        ("daemon/node/publisher.py", "self._driver.swarm.gossip\n", "daemon/node/publisher.py:1: uses .swarm"),
         ("protocol/ids.py", "import os.path\n", "protocol/ids.py:1: .*imports os"),
         ("protocol/ids.py", "from time import time\n", "protocol/ids.py:1: .*imports time"),
         ("protocol/ids.py", "\nopen('f')\n", "protocol/ids.py:2: .*calls open"),
@@ -66,20 +67,21 @@ def test_a_sound_house_passes(tmp_path):
             "protocol/ids.py:2: .*numpy.random",
         ),
         (
-            "daemon/publisher.py",
-            "from .node.node import Node\n",
-            "daemon/publisher.py:1: imports daemon.node.node",
+            "daemon/node/publisher.py",
+            "from .node import Node\n",
+            "daemon/node/publisher.py:1: imports daemon.node.node",
         ),
         (
             "daemon/node/net/peer.py",
-            "from ..compat import old\n",
+            "from ...compat import old\n",
             "daemon/node/net/peer.py:1: .*only for released names",
         ),
         (
             "daemon/client/api.py",
-            "from ..net.peer import Peer\n",
+            "from ..node.net.peer import Peer\n",
             "daemon/client/api.py:1: .*peer side.*host side",
         ),
+        ("daemon/node/publisher.py", "from ..client import api\n", "daemon/node/publisher.py:1: imports the library"),
     ],
 )
 def test_a_breach_is_named_with_its_place(tmp_path, path, text, complaint):
@@ -121,7 +123,7 @@ def test_packages_that_import_each_other_are_named_although_no_module_is_in_a_cy
 def test_a_package_cycle_may_run_through_a_lone_module(tmp_path):
     returncode, (line,) = check(tmp_path, {"daemon/node/net/late.py": "from ..publisher import publish\n"})
     assert returncode == 1
-    assert "daemon.net.late imports daemon.publisher" in line
+    assert "daemon.node.net.late imports daemon.node.publisher" in line
 
 
 def test_the_swarm_core_counts_as_one_package(tmp_path):

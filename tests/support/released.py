@@ -4,11 +4,12 @@
 """
 
 import contextlib
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 
 import pytest
-from local_fleet.releases import UnknownCommitError, python_of
+from local_fleet.releases import ROOT, UnknownCommitError, python_of
 
 RELEASES = ("b788435", "907d539", "636e4a4", "4759acf", "73d1808", "94a9ab88")
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES
@@ -26,6 +27,20 @@ def released_python(release):
 def released_command(release=FIRST):
     """Return the arguments that run a released `patchswarm`, for `Node.use`."""
     return (*released_python(release), "-m", "patchswarm.daemon")
+
+
+def modules_of(release):
+    """Return the names of a release's modules and packages in daemon/."""
+    listed = subprocess.run(
+        ["git", "-C", ROOT, "ls-tree", "-r", "--name-only", release, "daemon"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if listed.returncode:
+        pytest.skip(f"needs commit {release} in the git history")
+    files = [each for each in listed.stdout.split() if each.endswith(".py") and "/public/" not in each]
+    return [f"patchswarm.{each[:-3].removesuffix('/__init__').replace('/', '.')}" for each in files]
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Order a head's decisions on tokens, rights, jobs and pins with their copy in the mirror.
 
 A restored head reads that copy before it decides, and with `mirror.fence`, it confirms a change only once the copy has
-it. `daemon.mirror.state` does the reading and writing. On any other node, nothing waits.
+it. `daemon.node.mirror.state` does the reading and writing. On any other node, nothing waits.
 """
 
 from __future__ import annotations

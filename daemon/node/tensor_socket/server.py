@@ -1,4 +1,4 @@
-"""Accept trainers on the tensor socket and dispatch their requests. See `trainer.transport.messages`."""
+"""Accept trainers on the tensor socket and dispatch their requests. See `ipc.messages`."""
 
 from __future__ import annotations
 

@@ -48,21 +48,21 @@ from .world import World
 
 MARGIN_BYTES: Final = 16 << 10
 """Replaces the 16 MiB that a daemon leaves free."""
-_PACKAGES: Final = "admin api cli.cluster client mirror net node pki publish replica service sharded trainer.sharded"
+_PACKAGES: Final = "cli.cluster client ipc node trainer.sharded"
 _IDLE_POLLS_S: Final = {
-    "daemon.api.server.SOCKET_CHECK_S": 3600.0,
-    "daemon.net.connection_pool.LOOK_S": 10.0,
-    "daemon.pki.renewal.TURN_S": 30.0,
-    "daemon.replica.upkeep.maintenance.LEASE_CHECK_S": 5.0,
+    "daemon.node.api.server.SOCKET_CHECK_S": 3600.0,
+    "daemon.node.net.connection_pool.LOOK_S": 10.0,
+    "daemon.node.pki.renewal.TURN_S": 30.0,
+    "daemon.node.replica.upkeep.maintenance.LEASE_CHECK_S": 5.0,
     "daemon.runtime.home_holder._TOUCH_S": 600.0,
     "daemon.runtime.home_holder._DEAD_S": 0.0,
     "daemon.serve.daemon._POLL_S": 4.0,
     "daemon.serve.train._POLL_S": 0.5,
-    "daemon.service.fleet_service._EXPIRY_S": 30.0,
+    "daemon.node.service.fleet_service._EXPIRY_S": 30.0,
     "protocol.gossip.report_tree.MIN_ROUND_S": 5.0,
-    "daemon.service.routing._POLL_S": 30.0,
-    "daemon.service.tensors.remote_trainers._RIGHTS_S": 30.0,
-    "daemon.service.stream_lifecycle.CHECK_S": 5.0,
+    "daemon.node.service.routing._POLL_S": 30.0,
+    "daemon.node.tensor_socket.remote_trainers._RIGHTS_S": 30.0,
+    "daemon.node.service.stream_lifecycle.CHECK_S": 5.0,
 }
 """These polls would take most of the CPU time, and decide nothing about copies."""
 
@@ -112,7 +112,7 @@ def install_clock(scheduler: Scheduler, network: Network, work_s: float) -> None
         {
             "daemon.node.node.KernelLoader": lambda *_, **__: loader,
             "daemon.node.node.all_variants": list,
-            "daemon.service.tensors.memory_source._RECV": receive,
+            "daemon.node.tensor_socket.memory_source._RECV": receive,
             "storage.shares.in_place._RECV": receive,
         }
     )
@@ -159,12 +159,12 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
 
     scheduler = world.scheduler
     return {
-        "daemon.admin.decommission._stop_daemon": stop_daemon,
-        "daemon.admin.relocation.address_here": lambda _: scheduler.process.host.address,
-        "daemon.client.job._THIS_PROCESS": "process=trainer",
+        "daemon.node.admin.decommission._stop_daemon": stop_daemon,
+        "daemon.node.admin.relocation.address_here": lambda _: scheduler.process.host.address,
+        "daemon.ipc.job._THIS_PROCESS": "process=trainer",
         "daemon.client.train_notes._PLACES": (),
         "daemon.config.sizing.is_on_volume": lambda _: False,
-        "daemon.mirror.bucket.Bucket": lambda _: store,
+        "daemon.node.mirror.bucket.Bucket": lambda _: store,
         "daemon.node.node.Budget": SimpleNamespace(of_this_process=_nothing),
         "daemon.runtime.allocator.keep_loaded": _nothing,
         "daemon.runtime.home_holder._boot": lambda: boot_id().hex(),
@@ -194,20 +194,22 @@ def _thresholds(scenario: Scenario) -> dict[str, object]:
         "storage.space.Space.__init__.__defaults__": (None, MARGIN_BYTES),
     }
     if scenario.has_small_chunks:
-        values["daemon.publish.chunk_sizing.MIN_CHUNK_BYTES"] = values["storage.shares.encoder._MIN_CHUNK_BYTES"] = 2048
+        values["daemon.node.publish.chunk_sizing.MIN_CHUNK_BYTES"] = values[
+            "storage.shares.encoder._MIN_CHUNK_BYTES"
+        ] = 2048
     if window := scenario.window:
         values |= {
             "protocol.gossip.state.WINDOW": window,
             "protocol.chain.snapshot_policy._FAR": window * 3 // 4,
-            "daemon.replica.policy.AUTO_STEPS": window // 3,
-            "daemon.replica.policy.MIN_PENDING_BYTES": 0,
-            "daemon.replica.catch_up.MAX_PENDING_STEPS": window // 2,
+            "daemon.node.replica.policy.AUTO_STEPS": window // 3,
+            "daemon.node.replica.policy.MIN_PENDING_BYTES": 0,
+            "daemon.node.replica.catch_up.MAX_PENDING_STEPS": window // 2,
         }
     if window or scenario.retain_versions:
         values |= {
-            "daemon.replica.upkeep.maintenance.RETENTION_S": 3.0,
-            "daemon.replica.upkeep.retention.SWEEP_S": 10.0,
-            "daemon.mirror.writer.GRACE_S": 5.0,
+            "daemon.node.replica.upkeep.maintenance.RETENTION_S": 3.0,
+            "daemon.node.replica.upkeep.retention.SWEEP_S": 10.0,
+            "daemon.node.mirror.writer.GRACE_S": 5.0,
         }
     return values
 

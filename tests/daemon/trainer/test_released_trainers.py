@@ -1,15 +1,19 @@
 """Trainers of 0.2.0 share a job with current ones, and the streams that they began go on after an upgrade."""
 
+import importlib
+import pkgutil
 import subprocess
 import sys
 
 import pytest
 from support.daemons.trainer_head import tensors_of
-from support.released import FIFTH, THIRD, released_python
+from support.released import FIFTH, SIXTH, THIRD, released_python
 from support.trainers.hf_models import load, save_base, torch
 
 from patchswarm import Publisher
-from patchswarm.daemon.ipc.messages import Welcome
+from patchswarm.daemon import ipc
+from patchswarm.daemon.ipc.messages import Described, Welcome
+from patchswarm.daemon.ipc.scale_rule import NoRule, Rule
 from patchswarm.daemon.trainer import pickling
 from patchswarm.daemon.trainer.errors import OutOfStepError
 from patchswarm.daemon.trainer.sharded.assignment import Piece
@@ -59,9 +63,10 @@ publisher.publish_model(load_file(plain), dtype="bf16", fp8_block=16, layout_cha
 """
 
 
+@pytest.mark.parametrize("release", [THIRD, SIXTH])
 @pytest.mark.parametrize("released_rank", [0, 1])
-def test_ranks_of_both_releases_publish_together(head, run_ranks, released_rank):
-    pythons = [released_python(THIRD) if rank == released_rank else (sys.executable, "-P") for rank in (0, 1)]
+def test_ranks_of_both_releases_publish_together(head, run_ranks, released_rank, release):
+    pythons = [released_python(release) if rank == released_rank else (sys.executable, "-P") for rank in (0, 1)]
     run_ranks(RANK, pythons=pythons)
     assert tensors_of(head.path()).keys() == {"half0", "half1"}
 
@@ -83,12 +88,26 @@ def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
         assert type(received[1].rounds[0].tasks[0].pieces[0]) is Piece
 
 
-@pytest.mark.parametrize(("release", "by_token"), [(THIRD, False), (FIFTH, True)])
+@pytest.mark.parametrize(("release", "by_token"), [(THIRD, False), (FIFTH, True), (SIXTH, True)])
 def test_a_released_rank_learns_of_the_other_ranks_daemons(release, by_token):
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
     data = pickling.dumps(Welcome(b"node", True, b"layout", 2, by_token, can_keep=by_token))
     back = subprocess.run([*released_python(release), "-c", echo], input=data, capture_output=True, check=True).stdout
     assert pickling.loads(back) == Welcome(b"node", True, b"layout", 2, by_token)
+
+
+def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
+    modules = [importlib.import_module(each.name) for each in pkgutil.iter_modules(ipc.__path__, f"{ipc.__name__}.")]
+    classes = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
+    classes = [each for each in classes if each.__module__.startswith(ipc.__name__)]
+    classes = [each for each in classes if each.__name__ not in ("Accepted", "ObjectRequest")]  # no rank has these
+    sent = [*classes, Rule.SERVED, NoRule.NEW, Described({}, Rule.FRESH)]
+    echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    line = [*released_python(SIXTH), "-c", echo]
+    back = subprocess.run(line, input=(data := pickling.dumps(sent)), capture_output=True, check=True).stdout
+    assert b"daemon.ipc" not in data
+    assert len(classes) > 100
+    assert repr(pickling.loads(back)) == repr(pickling.loads(data)) == repr(sent)
 
 
 def test_a_released_rank_gets_a_new_error_as_its_base_class():

@@ -63,7 +63,7 @@ def test_the_chunk_count_follows_the_patch_size(size, share, chunks):
 @pytest.mark.parametrize(
     ("limit", "message"),
     [
-        ("daemon.publish.version_encoder.MAX_SNAPSHOT_BYTES", "--base"),
+        ("daemon.node.publish.version_encoder.MAX_SNAPSHOT_BYTES", "--base"),
         ("storage.patch.encoder.MAX_CHUNKS", "more than 2 chunks"),
     ],
 )

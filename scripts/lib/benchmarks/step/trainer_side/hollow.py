@@ -77,8 +77,8 @@ if __name__ == "__main__":
     with contextlib.ExitStack() as stack:
         for target, new in {
             "daemon.config.schema.Limits.threads_of": lambda *_, **__: CORES,
-            "daemon.service.tensors.sharded_session._SETTLE_S": 0.0,
-            "daemon.sharded.assembly.Assembly._check_nodes": lambda _: None,
+            "daemon.node.tensor_socket.sharded_session._SETTLE_S": 0.0,
+            "daemon.node.sharded.assembly.Assembly._check_nodes": lambda _: None,
             "storage.parallel.for_each": hollow.for_each,
             "storage.shares.encoder.ShareEncoder.serve": lambda encoder, *rest: hollow.serve(encoder, *rest),  # noqa: PLW0108
         }.items():
