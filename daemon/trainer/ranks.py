@@ -7,6 +7,7 @@ does not name one step.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -19,7 +20,7 @@ from typing import Any, Final
 from ...storage.files import Files
 from .calls import Call, common_call
 from .errors import BadTensorError, OutOfStepError, RankMissingError, StagingError
-from .staging import rank_path, reporting
+from .staging import rank_folder, rank_path, ranks_folder, remove_older_ranks, reporting
 from .tensors.arrays import Spec
 from .tensors.shard_writer import DISK, Written, write_small
 
@@ -62,6 +63,30 @@ def begin_turn(folder: Path, stream: str, rank: int, label: str) -> Turn:
     turn.is_reused |= turn.is_staged and not (own / DONE_NAME).exists()
     turn.number, turn.is_staged = turn.number + 1, False
     return turn
+
+
+@contextlib.contextmanager
+def staging_part(root: Path, stream: str, label: str, attempt: str | None, rank: int) -> Iterator[tuple[Path, Turn]]:
+    """Yield an empty folder for a rank's files, and its turn. The folder is removed if the block fails."""
+    folder = ranks_folder(root, stream, label, default_attempt() if attempt is None else attempt)
+    turn = begin_turn(folder, stream, rank, label)
+    mine = rank_folder(folder, rank)
+    try:
+        yield mine, turn
+    except BaseException:
+        shutil.rmtree(mine, ignore_errors=True)
+        raise
+
+
+@contextlib.contextmanager
+def committing(root: Path, stream: str, label: str, attempt: str | None) -> Iterator[Path]:
+    """Yield the folder that the ranks share, and remove it afterwards. Older ones are removed first."""
+    folder = ranks_folder(root, stream, label, default_attempt() if attempt is None else attempt)
+    remove_older_ranks(root, stream, folder)
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def mark_done(
