@@ -19,6 +19,7 @@ from patchswarm.daemon.client.errors import ConnectionLostError, LocalError
 from patchswarm.daemon.service.tensors.memory_source import MemorySource
 from patchswarm.daemon.trainer import collective, host_copy, outage
 from patchswarm.daemon.trainer.errors import BadTensorError
+from patchswarm.daemon.trainer.pipeline.sender import CheckpointSender
 from patchswarm.daemon.trainer.publisher import suits_background
 from patchswarm.daemon.trainer.transport.channel import Channel
 
@@ -33,7 +34,7 @@ def run(head, root, monkeypatch):
     """Counts the directories that the daemon read, and the blocks that it asked the trainer for."""
     client = Client(head.config.local.socket)
     run = SimpleNamespace(free_bytes=1 << 40, directories=0, blocks=0, client=client, may_send=threading.Event())
-    publish, serve, send = client.publish, Channel.serve, Publisher._send
+    publish, serve, send = client.publish, Channel.serve, CheckpointSender._repeat
 
     def count(name, call):
         return lambda *given, **named: setattr(run, name, getattr(run, name) + 1) or call(*given, **named)
@@ -54,24 +55,31 @@ def run(head, root, monkeypatch):
             run.may_send.set()
         assert run.publisher.flush() == staged.flush()
         assert files("s") == files("staged")
-        assert staged._copy.held_bytes() == 0
+        assert staged._dispatcher._copy.held_bytes() == 0
 
     monkeypatch.setattr(host_copy, "free_memory_bytes", lambda: run.free_bytes)
     monkeypatch.setattr(client, "publish", count("directories", publish))
     monkeypatch.setattr(Channel, "serve", lambda own, ask, fill, *more: serve(own, ask, count("blocks", fill), *more))
-    monkeypatch.setattr(Publisher, "_send", lambda *given: run.may_send.wait() and send(*given))
+    monkeypatch.setattr(CheckpointSender, "_repeat", lambda *given: run.may_send.wait() and send(*given))
     (root / "base").mkdir()
     (root / "base/config.json").write_text("{}")
     options = {"shard_bytes": 150_000, "side_files": root / "base"}
     staged = Publisher("staged", client=Client(client.socket), staging=root / "staging", **options)
     run.publisher = Publisher("s", client=client, retry_s=60, **options)
-    run.copy, run.step = run.publisher._copy, lambda *given, **named: asyncio.to_thread(step, *given, **named)
+    run.copy, run.step = (
+        run.publisher._dispatcher._copy,
+        lambda *given, **named: asyncio.to_thread(step, *given, **named),
+    )
     run.may_send.set()
     return run
 
 
+def staging_root(run):
+    return run.publisher._cache.staging_root(run.publisher._current_target())
+
+
 def staged_bytes(run):
-    return sum(each.stat().st_size for each in run.publisher._staging().rglob("*") if each.is_file())
+    return sum(each.stat().st_size for each in staging_root(run).rglob("*") if each.is_file())
 
 
 def pairs(tensors):
@@ -128,7 +136,7 @@ async def test_the_copy_outlasts_a_full_disk_a_lost_folder_and_a_broken_connecti
         with pytest.raises(OSError, match="full"):
             run.copy.spill()
         assert staged_bytes(run) == 0
-        shutil.rmtree(run.publisher._staging())
+        shutil.rmtree(staging_root(run))
 
     serve = Channel.serve
     monkeypatch.setattr(outage, "PAUSE_S", 0)
@@ -200,14 +208,14 @@ async def test_a_copy_that_is_freed_under_the_daemon_makes_no_version(run, monke
 async def test_a_refused_call_leaves_nothing_and_a_forked_child_frees_nothing(run):
     with pytest.raises(BadTensorError, match="comes twice"):
         await asyncio.to_thread(run.publisher.publish_async, [("a", np.ones(99_000))] * 2)
-    assert not list(run.publisher._staging().glob("s.*"))
+    assert not list(staging_root(run).glob("s.*"))
     await run.step(state(), meanwhile=lambda: [host_copy._free(os.dup(x.fd), 0) for x in run.copy._files.values()])
 
 
 async def test_hooks_keep_blocking_where_a_copy_could_not_spill(run, root):
     await asyncio.to_thread(run.publisher.publish, state())
     assert suits_background(run.publisher)
-    run.publisher._root = root / "not mounted here/.staging"
+    run.publisher._cache._root = root / "not mounted here/.staging"
     assert not suits_background(run.publisher)
 
 
@@ -222,7 +230,7 @@ async def test_an_unsharded_model_needs_all_its_room_on_one_machine(run, monkeyp
 async def test_a_dropped_publisher_frees_its_copy(run):
     def publish():
         (publisher := Publisher("s", client=run.client)).publish_async(state()).result()
-        return publisher._copy._unused[0].free
+        return publisher._dispatcher._copy._unused[0].free
 
     gc.disable()
     try:

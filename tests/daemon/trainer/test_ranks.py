@@ -209,12 +209,12 @@ def test_a_rank_that_runs_ahead_without_a_label_is_refused(ranks, head, staging)
 
 
 def test_a_rank_cannot_replace_its_part_during_the_commit(ranks, head, staging, monkeypatch):
-    def stage_next_step():
+    def stage_next_step(_):
         stage_half(head, staging, 1, 2, "")
 
     for rank in (0, 1):
         stage_half(head, staging, rank, 1, "")
-    monkeypatch.setattr(ranks[0], "_known", stage_next_step)  # called once the markers have been read
+    monkeypatch.setattr(ranks[0]._cache, "latest", stage_next_step)  # called once the markers have been read
     ranks[0].commit(world=2, label="")
     assert {data for _, _, data in tensors_of(head.path()).values()} == {np.full(2, 1).tobytes()}
 

@@ -1,0 +1,52 @@
+"""The values that every stage of a publish gets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from ...client.client import Client
+from ...client.schemas import PublishProgress, PublishResult
+from ...client.text import check_label
+from ...errors import BadInputError
+from ..layout_check import Known
+
+RANKS_TIMEOUT_S: Final = 600.0
+
+
+@dataclass(frozen=True)
+class Target:
+    """A publisher's settings and previous result. Take it after a background publish has ended, which sets `last`."""
+
+    stream: str
+    client: Client
+    side_files: Path | None
+    shard_bytes: int
+    last: PublishResult | None
+
+
+@dataclass(frozen=True)
+class Request:
+    """The arguments of one publish. `latest` holds the tensors of the stream's latest version, if there is one."""
+
+    target: Target
+    label: str
+    latest: Known | None
+    dtype: Any = None
+    layout_change: bool = False
+    allow_incomplete: bool = False
+    progress: Callable[[PublishProgress], None] | None = None
+    base: bool = False
+    timeout_s: float = RANKS_TIMEOUT_S
+
+    def __post_init__(self) -> None:
+        require_label(self.label)
+
+
+def require_label(label: object) -> None:
+    """Raise BadInputError unless `label` is text that a version can carry."""
+    if not isinstance(label, str):
+        raise BadInputError(f"label={label!r} is not a string: pass text, such as label=str(step)")
+    check_label(label)
