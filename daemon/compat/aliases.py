@@ -112,6 +112,8 @@ class _AliasModule(ModuleType):
             if (current != name or vars(self).keys() & {"__file__", "__path__"}) and _is_deprecated(self.__name__):
                 _warn(f"{self.__name__}.{name}", f"{module.__name__}.{current}")
             return getattr(module, current)
+        if "__file__" not in vars(self) and alias_of(child := f"{self.__name__}.{name}"):
+            return import_module(child)  # its neighbors used to import it as a side effect
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
     def __setattr__(self, name: str, value: Any) -> None:

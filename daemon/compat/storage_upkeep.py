@@ -1,4 +1,4 @@
-"""Keep the released functions for scrubbing and retention. The daemon uses `daemon.replica` for both."""
+"""Keep the released functions for scrubbing and retention. The daemon uses `node.replica` for both."""
 
 from __future__ import annotations
 

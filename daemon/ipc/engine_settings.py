@@ -7,12 +7,14 @@ it decodes a declaration, so no text of a publisher reaches an engine's command 
 from __future__ import annotations
 
 import json
+import pkgutil
 import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
+from operator import methodcaller
 from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 
 import msgspec
@@ -28,6 +30,19 @@ _NOT_CARRIED: Final = (
     "the engine settings were not declared, because this node's daemon or the head runs 0.4.0 or older: "
     "upgrade it, or give each host's engine the flags yourself"
 )
+
+
+class _PublicClass:
+    """Stands for a class in a pickle, by the name that every release knows. Ray sends settings to older workers."""
+
+    def __init__(self, name: str) -> None:
+        self._path = f"patchswarm:{name}"
+
+    def __call__(self, *arguments: object) -> object:
+        return pkgutil.resolve_name(self._path)(*arguments)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return pkgutil.resolve_name, (self._path,)
 
 
 class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -60,6 +75,9 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         for name, value in self.given().items():
             if problem := problem_with(name, value):
                 raise BadInputError(problem)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return methodcaller("of", self.given()), (_PublicClass("EngineSettings"),)
 
     @classmethod
     def of(cls, settings: EngineSettings | Mapping[str, Any]) -> EngineSettings:
@@ -309,6 +327,9 @@ class Declaration:
     """`serve` applies the settings, and a host that contradicts them serves nothing. Otherwise it is only reported."""
     unknown: tuple[str, ...] = ()
     """The settings whose names or values this release does not know."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _PublicClass("Declaration"), (self.settings, self.binding, self.unknown)
 
     def encode(self) -> str:
         """Return the form in which it is signed, which is empty if it declares nothing."""

@@ -1,4 +1,4 @@
-"""Keep a router's record of the trainer's pause, and bring every gateway to it. See `gateway.proxy.pause_state`.
+"""Keep a router's record of the trainer's pause, and bring every gateway to it. See `gateway.control.pause_state`.
 
 A gateway of an earlier release cannot read the record, and others may be unable to check it. These get the trainer's
 call again.

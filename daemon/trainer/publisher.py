@@ -29,14 +29,11 @@ from .export.precision import is_auto
 from .file_filter import DEFAULT_EXCLUDES
 from .metrics import TrainerMetrics
 from .outage import Patience
-from .pipeline.cache import StreamCache
-from .pipeline.checker import Checker
-from .pipeline.dispatcher import Dispatcher, Finish
-from .pipeline.distributed import DistributedPipeline, counting
-from .pipeline.planner import LiveModel, Name, Planner, Tensors
+from .pipeline.dispatcher import Finish
+from .pipeline.distributed import counting
+from .pipeline.planner import LiveModel, Name, Tensors
 from .pipeline.request import RANKS_TIMEOUT_S, Request, Target, require_label
-from .pipeline.sender import CheckpointSender
-from .pipeline.stager import Stager
+from .pipeline.stages import Stages
 from .tensors.arrays import PIECE_BYTES, Reader
 from .tensors.description import gathered, untied
 from .tensors.shard_writer import SHARD_BYTES
@@ -108,15 +105,8 @@ class Publisher:
         self._metrics = TrainerMetrics(self._declarer.fleet)
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
-        self._cache = cache = StreamCache(self._patience, None if staging is None else Path(staging))
-        checker = Checker(self._exporter)
-        self._planner = Planner(self._exporter, cache, self._patience)
-        self._stager = Stager(checker, cache, self._reader)
-        self._sender = CheckpointSender(cache, self._reader, self._patience, self._declarer)
-        self._dispatcher = Dispatcher(checker, self._stager, self._sender, cache)
-        self._distributed = DistributedPipeline(
-            self._planner, checker, self._dispatcher, cache, self._reader, self._patience, self._declarer
-        )
+        staging = None if staging is None else Path(staging)
+        self._publish_stages = Stages(self._exporter, self._reader, self._patience, self._declarer, staging)
         self._pending: Future[int] | None = None
         if engine_settings is not None:
             self.declare(engine_settings)
@@ -188,14 +178,23 @@ class Publisher:
             LocalError: The daemon refused or could not be reached; see `Client.publish`.
         """
         self.flush()
-        target = self._current_target()
-        self._planner.follow_stream(target, quantize_like, power_of_two=fp8_power_of_two)
+        stages, target = self._publish_stages, self._current_target()
+        stages.planner.follow_stream(target, quantize_like, power_of_two=fp8_power_of_two)
         measure = self._metrics.recorder(base=base)
         needs_latest = not isinstance(source, str | os.PathLike) or is_auto(dtype)
-        latest = self._cache.latest(target) if needs_latest else None
-        request = Request(target, label, latest, dtype, layout_change, allow_incomplete, progress, base)
-        plan = self._planner.plan(source, request, exclude, keep, quantize_like)
-        return self._record(self._dispatcher.publish(plan, request), measure)
+        latest = stages.cache.latest(target) if needs_latest else None
+        request = Request(
+            target,
+            label,
+            latest,
+            dtype,
+            layout_change=layout_change,
+            allow_incomplete=allow_incomplete,
+            progress=progress,
+            base=base,
+        )
+        plan = stages.planner.plan(source, request, exclude, keep, quantize_like)
+        return self._record(stages.dispatcher.publish(plan, request), measure)
 
     @naming_limits()
     @_timed
@@ -239,16 +238,16 @@ class Publisher:
                 label,
                 None,
                 dtype,
-                layout_change,
-                allow_incomplete,
-                progress,
+                layout_change=layout_change,
+                allow_incomplete=allow_incomplete,
+                progress=progress,
                 timeout_s=timeout_s,
             )
             if collective.world_size() > 1:
                 return self._record(self._begin_distributed(live, request, gather=gather)())
-        request = self._flushed(request)
-        plan = self._planner.plan_model(live, request)
-        return self._record(self._dispatcher.publish(plan, request))
+        stages, request = self._publish_stages, self._flushed(request)
+        plan = stages.planner.plan_model(live, request)
+        return self._record(stages.dispatcher.publish(plan, request))
 
     @naming_limits()
     @_timed
@@ -271,11 +270,18 @@ class Publisher:
         waits for this one and raises its error. See `publish` for the arguments.
         """
         self.flush()
-        target = self._current_target()
-        self._planner.follow_stream(target, quantize_like, power_of_two=fp8_power_of_two)
-        request = Request(target, label, self._cache.latest(target), dtype, layout_change, allow_incomplete)
-        plan = self._planner.plan(source, request, exclude, keep, quantize_like)
-        return self._start(self._dispatcher.snapshot(plan, request), label)
+        stages, target = self._publish_stages, self._current_target()
+        stages.planner.follow_stream(target, quantize_like, power_of_two=fp8_power_of_two)
+        request = Request(
+            target,
+            label,
+            stages.cache.latest(target),
+            dtype,
+            layout_change=layout_change,
+            allow_incomplete=allow_incomplete,
+        )
+        plan = stages.planner.plan(source, request, exclude, keep, quantize_like)
+        return self._start(stages.dispatcher.snapshot(plan, request), label)
 
     @naming_limits()
     @_timed
@@ -303,14 +309,20 @@ class Publisher:
         with counting(self.stream, model, label):
             _check_timeout(timeout_s)
             request = Request(
-                self._current_target(), label, None, dtype, layout_change, allow_incomplete, timeout_s=timeout_s
+                self._current_target(),
+                label,
+                None,
+                dtype,
+                layout_change=layout_change,
+                allow_incomplete=allow_incomplete,
+                timeout_s=timeout_s,
             )
             if collective.world_size() > 1:
                 future = self._start(self._begin_distributed(live, request, background=True), label)
                 return None if collective.distributed().get_rank() else future
-        request = self._flushed(request)
-        plan = self._planner.plan_model(live, request)
-        return self._start(self._dispatcher.snapshot(plan, request), label)
+        stages, request = self._publish_stages, self._flushed(request)
+        plan = stages.planner.plan_model(live, request)
+        return self._start(stages.dispatcher.snapshot(plan, request), label)
 
     def flush(self) -> int | None:
         """Wait for a background publish and raise its error. Return the last version that this object published."""
@@ -369,12 +381,12 @@ class Publisher:
         _check_rank(rank, world)
         wait([self._pending] if self._pending else [])  # a background publish of shards uses the reader
         require_label(label)
-        target = self._current_target()
-        with ranks.staging_part(self._cache.staging_root(target), self.stream, label, attempt, rank) as (folder, turn):
-            latest = self._cache.latest(target) if is_auto(dtype) and self._side_files is None else None
+        stages, target = self._publish_stages, self._current_target()
+        with ranks.staging_part(stages.cache.staging_root(target), self.stream, label, attempt, rank) as (folder, turn):
+            latest = stages.cache.latest(target) if is_auto(dtype) and self._side_files is None else None
             request = Request(target, label, latest, dtype)
-            plan = self._planner.plan_part(tensors, request, keep)
-            written = self._stager.write(plan, request, folder)
+            plan = stages.planner.plan_part(tensors, request, keep)
+            written = stages.stager.write(plan, request, folder)
             ranks.mark_done(folder, world, written, turn, is_auto=is_auto(dtype))
 
     @_timed
@@ -397,14 +409,19 @@ class Publisher:
         """
         require_label(label)
         self.flush()
-        target = self._current_target()
-        with ranks.committing(self._cache.staging_root(target), self.stream, label, attempt) as folder:
+        stages, target = self._publish_stages, self._current_target()
+        with ranks.committing(stages.cache.staging_root(target), self.stream, label, attempt) as folder:
             written, was_auto = ranks.take_parts(folder, world, timeout_s)
             request = Request(
-                target, label, self._cache.latest(target), None, layout_change, allow_incomplete, progress
+                target,
+                label,
+                stages.cache.latest(target),
+                layout_change=layout_change,
+                allow_incomplete=allow_incomplete,
+                progress=progress,
             )
-            staged = self._stager.join(written, folder, request, was_auto=was_auto)
-            return self._record(self._sender.send_staged(staged, request))
+            staged = stages.stager.join(written, folder, request, was_auto=was_auto)
+            return self._record(stages.sender.send_staged(staged, request))
 
     def _current_target(self) -> Target:
         return Target(self.stream, self.client, self._side_files, self._shard_bytes, self.last)
@@ -413,7 +430,7 @@ class Publisher:
         """Call `flush`, and return the request for the stream as it is afterwards."""
         self.flush()
         target = self._current_target()
-        return replace(request, target=target, latest=self._cache.latest(target))
+        return replace(request, target=target, latest=self._publish_stages.cache.latest(target))
 
     def _begin_distributed(
         self, live: LiveModel, request: Request, *, background: bool = False, gather: bool = False
@@ -423,7 +440,7 @@ class Publisher:
             if collective.distributed().get_rank():  # rank 0 has the same error, unless its caller has seen it
                 self._pending = None
         request = replace(request, target=self._current_target())
-        return self._distributed.begin(live, request, self.flush, background=background, gather=gather)
+        return self._publish_stages.distributed.begin(live, request, self.flush, background=background, gather=gather)
 
     def _start(self, publish: Finish, label: str) -> Future[int]:
         measure = self._metrics.recorder()
@@ -475,7 +492,7 @@ def suits_background(publisher: Publisher) -> bool:
         return False
     machines = collective.from_all_ranks(machine := os.uname().nodename)
     is_plain = getattr(publisher.publish_model, "__func__", None) is Publisher.publish_model  # an override must run
-    dispatcher, target = publisher._dispatcher, publisher._current_target()  # noqa: SLF001
+    dispatcher, target = publisher._publish_stages.dispatcher, publisher._current_target()  # noqa: SLF001
     suits = is_plain and dispatcher.has_room_for_copy(target, machines.count(machine), len(machines))
     return all(collective.from_all_ranks(suits))
 

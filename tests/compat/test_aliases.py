@@ -58,6 +58,7 @@ def test_a_moved_package_has_only_its_modules_and_leaves_the_new_package_as_it_i
     with mock.patch("patchswarm.daemon.net.peer.MAX_QUEUED_BYTES", 3):
         assert net.peer.MAX_QUEUED_BYTES == 3
     assert net.peer.MAX_QUEUED_BYTES == old.MAX_QUEUED_BYTES > 3
+    assert run("import patchswarm.daemon.net.driver; print(patchswarm.daemon.net.bans.BanList.__name__)") == "BanList"
     with pytest.raises(ModuleNotFoundError, match=r"patchswarm\.daemon\.net\.nothing"):
         importlib.import_module("patchswarm.daemon.net.nothing")
 

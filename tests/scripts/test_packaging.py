@@ -81,7 +81,7 @@ def test_the_wheel_holds_every_module_and_nothing_outside_its_own_name(wheel):
         f"patchswarm-{wheel.name.split('-')[1]}.dist-info",
     }
     assert {f"patchswarm/{floor}/py.typed" for floor in FLOORS} | {"patchswarm/py.typed"} <= names
-    assert "patchswarm/daemon/api/page.html" in names
+    assert "patchswarm/daemon/node/api/page.html" in names
     assert any(name.endswith("licenses/LICENSE") for name in names)
 
 

@@ -49,7 +49,7 @@ class DistributedPipeline:
     ) -> None:
         self._planner, self._checker, self._dispatcher, self._cache = planner, checker, dispatcher, cache
         self._reader, self._patience, self._declarer = reader, patience, declarer
-        self._sharded: ShardedPublisher | None = None
+        self._sharded: dict[str, ShardedPublisher] = {}  # by stream, because copies of a publisher share its stages
 
     def begin(
         self, live: LiveModel, request: Request, flush: Callable[[], object], *, background: bool, gather: bool
@@ -72,9 +72,10 @@ class DistributedPipeline:
             return self._dispatcher.snapshot(export, replace(request, latest=latest))
 
         target = request.target
-        self._sharded = self._sharded or ShardedPublisher(
-            target.stream, target.client.socket, self._reader, target.shard_bytes, self._patience
-        )
+        if target.stream not in self._sharded:
+            self._sharded[target.stream] = ShardedPublisher(
+                target.stream, target.client.socket, self._reader, target.shard_bytes, self._patience
+            )
         scale_rule = partial(self._planner.scale_rule, target, live.quantize_like, is_rank=True)
         job = Job(
             request.label,
@@ -91,4 +92,4 @@ class DistributedPipeline:
             last=target.last,
             engine_settings=self._declarer.encoded,
         )
-        return self._sharded.begin(job)
+        return self._sharded[target.stream].begin(job)

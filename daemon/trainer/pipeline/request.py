@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,6 +35,7 @@ class Request:
     label: str
     latest: Known | None
     dtype: Any = None
+    _: KW_ONLY
     layout_change: bool = False
     allow_incomplete: bool = False
     progress: Callable[[PublishProgress], None] | None = None

@@ -1,6 +1,8 @@
 """Trainers of 0.2.0 share a job with current ones, and the streams that they began go on after an upgrade."""
 
+import copy
 import importlib
+import pickle
 import pkgutil
 import subprocess
 import sys
@@ -10,7 +12,7 @@ from support.daemons.trainer_head import tensors_of
 from support.released import FIFTH, SIXTH, THIRD, released_python
 from support.trainers.hf_models import load, save_base, torch
 
-from patchswarm import Publisher
+from patchswarm import Declaration, EngineSettings, Publisher
 from patchswarm.daemon import ipc
 from patchswarm.daemon.ipc.messages import Described, Welcome
 from patchswarm.daemon.ipc.scale_rule import NoRule, Rule
@@ -108,6 +110,16 @@ def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
     assert b"daemon.ipc" not in data
     assert len(classes) > 100
     assert repr(pickling.loads(back)) == repr(pickling.loads(data)) == repr(sent)
+
+
+def test_a_declaration_that_ray_pickles_reaches_a_worker_of_0_5_0():
+    sent = Declaration(EngineSettings(fp32_head=True, rope_factor=2.0), binding=True, unknown=("later",))
+    line = [*released_python(SIXTH), "-c", "import pickle, sys; print(pickle.load(sys.stdin.buffer))"]
+    assert (
+        subprocess.run(line, input=pickle.dumps(sent), capture_output=True, check=True).stdout.decode() == f"{sent}\n"
+    )
+    assert sent == copy.copy(sent) == copy.deepcopy(sent) == pickling.loads(pickling.dumps(sent))
+    assert copy.copy(sent.settings) == sent.settings
 
 
 def test_a_released_rank_gets_a_new_error_as_its_base_class():

@@ -52,7 +52,7 @@ async def test_one_process_publishes_through_a_ring_that_is_registered_once(pret
         for _ in range(2):
             state["w"][::9, ::7] += 1
             publisher.publish(state, dtype="bfloat16")
-            rings.update(publisher._sender._mappings.values())
+            rings.update(publisher._publish_stages.sender._mappings.values())
         assert [ring.takes_downloads for ring in rings] == [True]
         with client.lease("s") as lease:
             found = load_file(lease.path / "model.safetensors")

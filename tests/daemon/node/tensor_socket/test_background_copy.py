@@ -67,7 +67,7 @@ def run(head, root, monkeypatch):
     staged = Publisher("staged", client=Client(client.socket), staging=root / "staging", **options)
     run.publisher = Publisher("s", client=client, retry_s=60, **options)
     run.copy, run.step = (
-        run.publisher._dispatcher._copy,
+        run.publisher._publish_stages.dispatcher._copy,
         lambda *given, **named: asyncio.to_thread(step, *given, **named),
     )
     run.may_send.set()
@@ -75,7 +75,7 @@ def run(head, root, monkeypatch):
 
 
 def staging_root(run):
-    return run.publisher._cache.staging_root(run.publisher._current_target())
+    return run.publisher._publish_stages.cache.staging_root(run.publisher._current_target())
 
 
 def staged_bytes(run):
@@ -215,7 +215,7 @@ async def test_a_refused_call_leaves_nothing_and_a_forked_child_frees_nothing(ru
 async def test_hooks_keep_blocking_where_a_copy_could_not_spill(run, root):
     await asyncio.to_thread(run.publisher.publish, state())
     assert suits_background(run.publisher)
-    run.publisher._cache._root = root / "not mounted here/.staging"
+    run.publisher._publish_stages.cache._root = root / "not mounted here/.staging"
     assert not suits_background(run.publisher)
 
 
@@ -230,7 +230,7 @@ async def test_an_unsharded_model_needs_all_its_room_on_one_machine(run, monkeyp
 async def test_a_dropped_publisher_frees_its_copy(run):
     def publish():
         (publisher := Publisher("s", client=run.client)).publish_async(state()).result()
-        return publisher._dispatcher._copy._unused[0].free
+        return publisher._publish_stages.dispatcher._copy._unused[0].free
 
     gc.disable()
     try:

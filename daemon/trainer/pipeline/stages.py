@@ -1,0 +1,34 @@
+"""Connect the stages of one publisher."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ..declarer import Declarer
+from ..export.model_export import ModelExporter
+from ..outage import Patience
+from ..tensors.arrays import Reader
+from .cache import StreamCache
+from .checker import Checker
+from .dispatcher import Dispatcher
+from .distributed import DistributedPipeline
+from .planner import Planner
+from .sender import CheckpointSender
+from .stager import Stager
+
+
+class Stages:
+    """The stages, with what they keep from one publish to the next."""
+
+    def __init__(
+        self, exporter: ModelExporter, reader: Reader, patience: Patience, declarer: Declarer, staging: Path | None
+    ) -> None:
+        self.cache = cache = StreamCache(patience, staging)
+        checker = Checker(exporter)
+        self.planner = Planner(exporter, cache, patience)
+        self.stager = Stager(checker, cache, reader)
+        self.sender = CheckpointSender(cache, reader, patience, declarer)
+        self.dispatcher = Dispatcher(checker, self.stager, self.sender, cache)
+        self.distributed = DistributedPipeline(
+            self.planner, checker, self.dispatcher, cache, reader, patience, declarer
+        )
