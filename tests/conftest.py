@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import zlib
-from collections import Counter
 from multiprocessing import forkserver
 
 import numpy as np
@@ -18,15 +17,17 @@ import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import HealthCheck, settings
 from support.logs import logging_restored
-from support.running import forking, jitter, no_sync, virtual_clock
+from support.running import forking, jitter, no_sync, tiers, virtual_clock
 from support.running.patient_peers import apply as allow_late_chunks
 from support.timing import MS
 
 from patchswarm.storage.catalog.database import Catalog
 
 LONG_FIRST = (
+    "simulation/test_daemon",
     "scripts/test_bench_runs.py",
     "daemon/node/sharded/",
+    "daemon/serve/",
     "chaos/",
     "simulation/",
     "storage/slots/test_crash_points.py",
@@ -35,7 +36,6 @@ LONG_FIRST = (
     "docs/",
     "scripts/",
     "property/",
-    "daemon/serve/",
 )
 SHORT_LAST = "protocol/"
 
@@ -55,6 +55,7 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
+    config.pluginmanager.register(tiers)
     config.pluginmanager.register(virtual_clock)
     if config.option.timeout is None and "PYTEST_TIMEOUT" not in os.environ:
         config.option.timeout = float(config.getini("timeout")) * 1000 * MS
@@ -138,15 +139,10 @@ def pytest_collection():
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Mark the further cases of tests as `extended`, stretch their own time limits, and order the files."""
-    cases = Counter()
+    """Stretch the tests' own time limits, and order the files."""
     for item in items:
         if marker := item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(marker.args[0] * 1000 * MS, **marker.kwargs), append=False)
-        if marker := item.get_closest_marker("extended_after"):
-            cases[item.parent, item.originalname] += 1
-            if cases[item.parent, item.originalname] > marker.args[0]:
-                item.add_marker("extended")
     if hasattr(config, "workerinput"):
         items.sort(key=_place)
 

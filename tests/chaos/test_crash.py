@@ -14,6 +14,7 @@ from patchswarm.daemon.config.schema import Storage
 pytestmark = [pytest.mark.extended, pytest.mark.real_sync]
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mode", ["--slots=1 --verify=on_read --bands=1 --reader=deltas", "--slots=2 --bands=4"])
 @pytest.mark.parametrize("kills", ["4", pytest.param("10", marks=pytest.mark.slow)])
@@ -25,6 +26,7 @@ def test_a_daemon_that_is_killed_repeatedly_serves_only_the_trainers_bytes(tmp_p
     assert not report["mismatches"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_an_on_demand_host_survives_kills_of_its_daemon_and_engine_in_deltas_and_rebuilds(tmp_path):
     pytest.importorskip("torch")
@@ -73,6 +75,7 @@ def test_every_mode_means_every_verify_value_and_each_combination():
     assert chaos_crash.modes({"slots": 1, "bands": None}, every=False) == [chaos_crash.Mode(slots=1)]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small tmpfs takes root")
 def test_a_daemon_on_a_small_tmpfs_that_others_fill_goes_on_when_there_is_room(tmp_path):

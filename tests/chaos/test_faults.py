@@ -6,7 +6,7 @@ from wanlab.plan import MBIT, Host, Plan, Site
 
 from .world import world_of
 
-pytestmark = pytest.mark.timeout(300)  # seven daemons on whatever machine this is
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]  # seven daemons on whatever machine this is
 
 SEED = 7
 WAN = 100 * MBIT
@@ -90,7 +90,7 @@ def test_a_slow_host_holds_up_nobody(world):
     world.settle()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_wall_clocks_may_jump(world):
     world.set_clock("head", 3600.0)
     world.set_clock("b1", -86400.0)

@@ -10,7 +10,7 @@ from wanlab.hostile import MOST_MEMORY_MIB, Way, siege_of
 MIB = 2**20
 MEMORY = Path("/dev/shm")
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]  # seven daemons on whatever machine this is
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]  # seven daemons on whatever machine this is
 
 
 @pytest.fixture

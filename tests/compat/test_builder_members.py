@@ -10,6 +10,7 @@ from patchswarm.storage.checkpoint.base import BaseSource
 from patchswarm.storage.files import Files
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("in_one_pass", [False, True])
 async def test_a_builder_names_the_last_patch_or_the_one_that_did_not_fit(root, monkeypatch, in_one_pass):
     monkeypatch.setattr(VersionBuilder, "_is_cached", lambda *_: not in_one_pass)

@@ -32,7 +32,7 @@ def write_step(folder, version):
     return xxhash.xxh3_64(torch.cat(list(tensors.values())).view(torch.uint8).numpy()).hexdigest()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [None, FOURTH])
 def test_an_engine_takes_them_as_relative_deltas(root, release):
     with Fleet(root) as fleet, contextlib.ExitStack() as stack:

@@ -38,6 +38,7 @@ def events_of(kind: Kind, before: np.ndarray, after: np.ndarray) -> list[RegionE
     return [event for chunk in chunks for event in chunk_events(chunk.data, slot.resolve)]
 
 
+@pytest.mark.extended
 @given(
     st.sampled_from(KINDS),
     st.lists(st.sampled_from([0.0, 0.01, 0.3, 1.0]), min_size=1, max_size=4),

@@ -70,7 +70,7 @@ def one_record(kind, old, new, bands=4):
     return reader.record(tables), *tables
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @kinds
 @pytest.mark.parametrize("bands", [1, 4])
 def test_a_sparse_record_is_decoded_into_pieces(kind, bands):
@@ -86,7 +86,7 @@ def test_a_sparse_record_is_decoded_into_pieces(kind, bands):
     assert all(map(np.array_equal, copies, new))
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @kinds
 @pytest.mark.parametrize("bands", [1, 4])
 def test_scanning_and_arranging_lead_to_the_payload_of_the_encoder(kind, bands):

@@ -15,7 +15,7 @@ from daemon.gateway import host
 from patchswarm.daemon.gateway.access import Access
 
 pytestmark = [
-    pytest.mark.extended,
+    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy"),
 ]

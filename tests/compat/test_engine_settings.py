@@ -8,7 +8,7 @@ from support.released import FIFTH, released_command
 
 from patchswarm import Publisher
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def test_a_released_head_publishes_without_the_declaration(root, caplog):

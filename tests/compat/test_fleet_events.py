@@ -12,7 +12,7 @@ from support.released import FIFTH, FOURTH, RELEASES, SIXTH, released_command
 from workloads.sharded_trainer import ShardedTrainer, flip_bit
 
 pytestmark = [
-    pytest.mark.extended,
+    pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not find_spec("torch"), reason="needs torch"),
 ]

@@ -10,7 +10,10 @@ from patchswarm.daemon.ipc.errors import BarrierTimeoutError
 from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 from patchswarm.daemon.trainer.outage import Patience
 
+pytestmark = pytest.mark.extended
 
+
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("patient_peers")
 def test_a_released_host_counts_until_it_is_killed(fleet, tmp_path):
@@ -32,7 +35,6 @@ def test_a_released_host_counts_until_it_is_killed(fleet, tmp_path):
         client.wait_fleet("qwen", 3, until="committed", timeout_s=0)
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.usefixtures("patient_peers")
@@ -53,7 +55,6 @@ def test_a_release_relays_the_records_in_which_newer_hosts_name_theirs(fleet, tm
         assert {each.release for each in fleet.head.client.fleet("qwen").hosts} == {None}
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [THIRD, FOURTH])
 def test_a_host_that_serves_another_stream_holds_up_no_barrier(fleet, tmp_path, release):
@@ -77,7 +78,6 @@ def test_a_host_that_serves_another_stream_holds_up_no_barrier(fleet, tmp_path, 
     assert downgraded.client.wait("qwen", 1, PATIENCE_S)
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [THIRD, FIFTH])
 def test_a_released_head_neither_awaits_a_held_host_nor_lists_it_for_its_router(fleet, tmp_path, release):

@@ -13,7 +13,7 @@ from patchswarm.daemon.config.home import Home
 from patchswarm.protocol.gossip.anti_entropy import AntiEntropy
 from patchswarm.protocol.wire.messages import Buckets, Inventory, Pull, Summary
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("is_head_new", [True, False])

@@ -11,7 +11,7 @@ from support.released import FIFTH, released_command
 from support.storage.mirrors import set_mirror
 from support.timing import wait_until
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("is_early", [True, False], ids=["early backup and an upgrade", "later backup"])

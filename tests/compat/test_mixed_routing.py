@@ -23,6 +23,7 @@ async def both_serve_b(router, *gateways):
     return await answers(router, "b") == {(each.url, "1") for each in gateways}
 
 
+@pytest.mark.slow
 async def test_a_response_is_found_behind_a_released_gateway(fleet, site, head):  # noqa: F811
     engine = await site.enter(StoringEngine())
     options = ("--engine", "vllm", "--engine-url", engine.url, "--stream", "qwen", "--home", head.home_for_releases())
@@ -36,6 +37,7 @@ async def test_a_response_is_found_behind_a_released_gateway(fleet, site, head):
         assert last["host"] == engine.port
 
 
+@pytest.mark.slow
 async def test_a_released_router_keeps_a_host_whose_other_adapter_fails(fleet, site, head):  # noqa: F811
     troubled, sound = [await fleet.join(**ADAPTERS) for _ in range(2)]
     await troubled.until(lambda status: status.ready)
@@ -78,6 +80,7 @@ async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, 
         await asyncio.to_thread(service.stop)
 
 
+@pytest.mark.slow
 async def test_a_released_router_avoids_a_contradicting_engine_and_a_released_gateway_serves(fleet, site, head, root):  # noqa: F811
     unchecked, refused = await site.enter(RecordedVllm()), await site.enter(RecordedVllm())
     where = ("--stream", "qwen", "--home", head.home_for_releases())

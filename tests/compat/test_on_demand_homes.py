@@ -10,6 +10,7 @@ from support.released import FOURTH, RELEASES, THIRD, released_command
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
+@pytest.mark.slow
 def test_a_release_without_that_mode_opens_a_home_with_pending_steps_and_never_goes_backwards(fleet, tmp_path):
     fleet.add_head()
     host, run = add_host(fleet, "host"), Run(fleet, "qwen", tmp_path)
@@ -25,6 +26,7 @@ def test_a_release_without_that_mode_opens_a_home_with_pending_steps_and_never_g
     run.check(host, 4)
 
 
+@pytest.mark.slow
 def test_pending_steps_and_element_sums_of_a_release_survive_an_upgrade_and_the_way_back(fleet, tmp_path):
     released = released_command(FOURTH)
     (head := add(fleet, "head", released)).start()

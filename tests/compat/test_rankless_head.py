@@ -11,7 +11,7 @@ from support.released import RELEASES, released_command
 from patchswarm import Declaration
 from patchswarm.protocol.sharding.records import Mode
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_released_hosts_follow_a_head_without_a_rank(fleet, root, tmp_path):

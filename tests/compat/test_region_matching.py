@@ -8,7 +8,7 @@ from support.storage.weight_formats import write_gguf, write_one, write_ranks, w
 
 from patchswarm.daemon.ipc.errors import LoadInFullError
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 FORMATS = {"ranks": write_ranks, "gguf": write_gguf, "torch": write_torch}
 
 
@@ -41,7 +41,6 @@ def test_a_released_host_applies_patches_between_keyed_layouts(fleet, tmp_path):
     assert {each.dtype for each in old.client.tensor_list("begun-later", 1).tensors} == {"F16"}
 
 
-@pytest.mark.slow
 def test_streams_that_the_released_head_stored_continue_and_reach_new_hosts(fleet, tmp_path):
     (head := add(fleet, "head", released_command())).start()
     for stream, write in FORMATS.items():

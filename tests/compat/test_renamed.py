@@ -92,6 +92,7 @@ def test_a_plan_takes_its_released_constructor_and_keeps_its_fields():
         assert getattr(DownloadPlan(**{"dealing": None, "seeds": frozenset(), name: marker}), name) is marker
 
 
+@pytest.mark.extended
 def test_every_old_member_leads_to_a_name_that_its_class_has_and_hides_none():
     for owner, old in renamed_classes():
         source = inspect.getsource(owner)
@@ -149,6 +150,7 @@ async def test_released_instance_attributes_follow_the_current_state(head):
     part.queue.close()
 
 
+@pytest.mark.extended
 def test_every_lent_member_exists_and_hides_none():
     for owner, old in renamed_classes():
         if old.extras:

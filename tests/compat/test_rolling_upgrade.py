@@ -69,6 +69,7 @@ def test_every_node_serves_every_version_throughout_a_rolling_upgrade(fleet, tmp
     assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient_peers")
 def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
     steps = checkpoints(tmp_path)
@@ -138,10 +139,10 @@ def test_a_backup_of_the_release_is_restored_and_leads_its_hosts(fleet, root, tm
 
 
 @pytest.mark.parametrize(
-    ("writer", "reader"), [*((each, None) for each in RELEASES), *((None, each) for each in RELEASES[1:])]
+    ("release", "writes"), [*((each, True) for each in RELEASES), *((each, False) for each in RELEASES[1:])]
 )
-async def test_a_mirror_of_one_release_is_read_by_another_without_any_peer(fleet, tmp_path, writer, reader):
-    writer, reader = (released_command(each) if each else CURRENT for each in (writer, reader))
+async def test_a_mirror_of_one_release_is_read_by_another_without_any_peer(fleet, tmp_path, release, writes):
+    writer, reader = (released_command(release), CURRENT) if writes else (CURRENT, released_command(release))
     mirror, steps = tmp_path / "mirror", checkpoints(tmp_path)
     mirror.mkdir()
     head = add(fleet, "head", writer)

@@ -14,7 +14,7 @@ from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.ipc.fleet import RouterRegistration
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.timeout(600)

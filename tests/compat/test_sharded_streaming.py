@@ -7,7 +7,7 @@ from support.ranks.socket_ranks import Ranks, steps
 from support.released import RELEASES, released_command
 from support.timing import wait_until
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def chunks(node):

@@ -60,6 +60,7 @@ def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(f
     check(late, version, folder)
 
 
+@pytest.mark.slow
 def test_a_share_is_made_again_beside_a_released_node_and_under_a_released_library(fleet, tmp_path):
     released, steps = released_command(FOURTH), checkpoints(tmp_path)
     for name, program in {"head": CURRENT, "trainer": released, "host": released}.items():

@@ -15,6 +15,7 @@ from patchswarm.storage.verify import block_digests
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
+@pytest.mark.extended
 def test_a_released_table_leases_verifies_repairs_and_drops(tmp_path):
     stream = Stream(tmp_path)
     stream.add(1, model(1))
@@ -71,6 +72,7 @@ def test_a_method_that_moved_to_a_part_can_be_overridden_and_patched(tmp_path):
     assert table.leases.count() == 0
 
 
+@pytest.mark.extended
 async def test_a_released_replica_leases_withdraws_and_reports(head, tmp_path):
     await head.publish("qwen", write_tree(tmp_path / "model", model(1)))
     slot, replica = await head.committed("qwen", 1), head.node.replicas["qwen"]

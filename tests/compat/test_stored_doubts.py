@@ -3,6 +3,7 @@
 import subprocess
 from contextlib import closing
 
+import pytest
 from support.released import FOURTH, released_python
 
 from patchswarm.storage.catalog.database import Catalog
@@ -17,6 +18,7 @@ catalog.close()
 """
 
 
+@pytest.mark.slow
 def test_a_release_keeps_our_doubts_and_its_own_may_be_anywhere(tmp_path):
     with closing(Catalog(path := tmp_path / "catalog")) as catalog:
         DoubtLog("s", catalog).add((0, 0), (1, 3), "first", Damage(("w",), ()))

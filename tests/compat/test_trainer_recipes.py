@@ -14,12 +14,12 @@ from support.timing import until
 from daemon.gateway import host
 from patchswarm import AsyncClient
 
-pytestmark = pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")
+pytestmark = [pytest.mark.extended, pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")]
 MIXED = ((THIRD, None), (FOURTH, None), (None, FOURTH))
 
 
 @pytest.mark.parametrize(
-    ("router", "gateway"), [(None, None), *(pytest.param(*each, marks=pytest.mark.extended) for each in MIXED)]
+    ("router", "gateway"), [(None, None), *(pytest.param(*each, marks=pytest.mark.slow) for each in MIXED)]
 )
 async def test_only_a_client_that_asks_gets_a_partial_result(site, root, router, gateway):
     head = await site.enter(head_of(root))

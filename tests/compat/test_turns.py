@@ -9,7 +9,7 @@ from support.timing import PATIENCE_S, until
 from daemon.gateway import reloads
 from patchswarm import AsyncClient
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.usefixtures("patient_peers")

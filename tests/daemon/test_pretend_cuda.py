@@ -112,7 +112,7 @@ WAYS = {
 }
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("way", WAYS)
 async def test_a_publish_makes_as_many_transfers_for_many_tensors_as_for_few(client, cuda, root, way):
     def transfers(count):
@@ -150,6 +150,7 @@ async def test_so_does_a_model_that_is_converted_and_quantized(client, cuda, roo
     assert 0 < await asyncio.to_thread(transfers, 3) <= await asyncio.to_thread(transfers, 1)
 
 
+@pytest.mark.extended
 def test_a_rank_of_a_sharded_publish_makes_one_transfer_for_each_batch(cuda):
     state = {f"w{number}": torch.randn(4, 8) for number in range(50)}
 
@@ -218,6 +219,7 @@ class Rank:
         return self.send(command)
 
 
+@pytest.mark.extended
 async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(client, cuda, root):
     def update():
         rank, versions = Rank(Model(1, checkpoint(9)).cuda(1), client, root, "s"), [checkpoint(n) for n in range(3)]
@@ -233,6 +235,7 @@ async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(clien
     await asyncio.to_thread(update)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("layout", ["halves swapped", "nibbles of words", "exponents"])
 def test_a_repacked_layout_is_learned_written_and_verified_on_the_device(cuda, layout):
     dtype, convert = repacking.MOVES[layout]
@@ -247,7 +250,7 @@ def test_a_repacked_layout_is_learned_written_and_verified_on_the_device(cuda, l
     assert weights.verify(new).mismatched == ()
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 async def test_a_pause_takes_as_many_transfers_and_python_calls_for_many_tensors_as_for_few(client, cuda, root, device):
     def costs(count):

@@ -30,6 +30,7 @@ async def engine():
     await engine.stop()
 
 
+@pytest.mark.extended
 async def test_the_page_leads_to_an_answer_that_says_which_weights_made_it(root, engine):
     gateway, ask = TO_RUN
     checkpoint = root / "checkpoint"

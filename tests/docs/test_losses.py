@@ -71,7 +71,7 @@ class Tale:
         return Client(self._machines[name].home / "patchswarm.sock").version("qwen").epoch
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_fleet_comes_back_from_what_the_page_says_it_comes_back_from(root):
     tale = Tale(root)
     try:

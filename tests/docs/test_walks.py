@@ -9,6 +9,7 @@ from safetensors.numpy import load_file
 from .walks import paste, script_of
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 async def test_the_quick_start_sends_small_patches_and_ends_with_the_published_weights(root):
     printed = await paste(script_of("README.md"), root)

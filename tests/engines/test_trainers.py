@@ -112,6 +112,7 @@ async def slime_update(trainer, checkpoint, number, pause=None):
 class TestSlimeAndMiles:
     SETUPS = ("sglang-dense",)
 
+    @pytest.mark.extended
     async def test_slime_624b824_from_start_up_to_a_restart(self, trainer, rig):
         assert (await trainer.call("/server_info")).json()["tp_size"] == 1
         await trainer.call("/workers", {"url": trainer.router.url, "worker_type": "regular"})
@@ -144,6 +145,7 @@ class TestSlimeAndMiles:
         assert (meta["weight_version"], meta["weight_version_start"]) == ("0", 4)
         assert not await trainer.serves_final()
 
+    @pytest.mark.extended
     async def test_miles_31f1ca9_retracts_a_running_request_across_an_update(self, trainer):
         await trainer.call("/health_generate")
         info = (await trainer.call("/get_server_info")).json()
@@ -186,6 +188,7 @@ class TestSlimeAndMiles:
 class TestPrimeRl:
     SETUPS = ("vllm-dense",)
 
+    @pytest.mark.extended
     async def test_prime_rl_559b447_never_gets_old_weights_after_its_pause(self, trainer):
         assert (await trainer.call("/v1/models")).json()["data"][0]["id"] == "model"
         assert re.search(rb'engine="\w+/0"', (await trainer.call("/metrics")).body)

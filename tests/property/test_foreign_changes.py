@@ -22,6 +22,8 @@ from patchswarm.daemon.node.replica import monitor, schedule
 from patchswarm.daemon.node.replica.upkeep import maintenance, scrubber
 from patchswarm.storage.errors import LeaseGoneError
 
+pytestmark = pytest.mark.extended
+
 STREAM = "qwen"
 ELEMENTS = 2000
 
@@ -141,7 +143,6 @@ async def history_of(slots, seed):
             yield history
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("name", ["head", "host"])
 async def test_a_file_replaced_under_a_lease_does_not_come_back_in_later_versions(name, slots):
@@ -156,7 +157,7 @@ async def test_a_file_replaced_under_a_lease_does_not_come_back_in_later_version
         )
 
 
-@pytest.mark.extended
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
 async def test_every_version_is_the_published_tree(slots, seed):

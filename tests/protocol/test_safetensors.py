@@ -24,6 +24,7 @@ EMPTY = '{"dtype":"U8","shape":[0],"data_offsets":[0,0]}'
 NAMES = st.text(st.one_of(st.characters(codec="utf-8"), st.sampled_from('%:"\\\n'))).filter("__metadata__".__ne__)
 
 
+@pytest.mark.extended
 @given(st.dictionaries(NAMES, st.lists(st.integers(0, 9), max_size=3)), st.dictionaries(NAMES, NAMES))
 def test_a_written_header_is_compact_json_and_parses_again(shapes, metadata):
     tensors, entries, end = {}, "", 0

@@ -76,16 +76,19 @@ def test_a_name_starts_a_module_that_has_a_tiny_run(name, module):
     assert f'"{module}' in tests or f'script("{name}"' in tests
 
 
+@pytest.mark.slow
 def test_end_to_end_streaming(run):
     found = run("benchmarks.end_to_end.command", "--only streaming --size 8MiB --rounds 1")
     assert list(values(found)) == ["streamed over not streamed"]
 
 
+@pytest.mark.slow
 def test_end_to_end_on_local_links(run):
     found = run("benchmarks.end_to_end.command", "--only local --size 8MiB --rounds 1 --hosts 1")["figures"]
     assert 0 < found["patchswarm, MB"] < found["delta folder, MB"]
 
 
+@pytest.mark.slow
 @needs_lab
 def test_end_to_end_in_the_wan_lab(run, monkeypatch):
     monkeypatch.setattr("benchmarks.end_to_end.wan.case", tiny_case)
@@ -93,6 +96,7 @@ def test_end_to_end_in_the_wan_lab(run, monkeypatch):
     assert list(values(found)) == ["T1: faster than deltas over HTTP"]
 
 
+@pytest.mark.slow
 @needs_lab
 def test_wan_lab(run, monkeypatch):
     monkeypatch.setattr("wanlab.command.case", tiny_case)
@@ -100,6 +104,7 @@ def test_wan_lab(run, monkeypatch):
     assert run("wanlab.command", "run T1")["identical"] == {"b1": True}
 
 
+@pytest.mark.slow
 @needs_lab
 def test_hostile_member(run, monkeypatch):
     plan = only(hostile.plan_of(1), "head", "b1", hostile.HOSTILE)
@@ -109,6 +114,7 @@ def test_hostile_member(run, monkeypatch):
     assert found["honest hosts left out"] == found["honest hosts that sent wrong bytes"] == 0
 
 
+@pytest.mark.slow
 def test_codec_on_synthetic_weights(run, monkeypatch):
     synthetic = codec_data.synthetic
     monkeypatch.setattr(codec_data, "synthetic", lambda _, *rest, **named: synthetic(1 << 17, *rest, **named))
@@ -116,11 +122,13 @@ def test_codec_on_synthetic_weights(run, monkeypatch):
     assert 0 < found["bands 4"]["bytes"] < found["total"]
 
 
+@pytest.mark.slow
 def test_engine_as_a_client(run, monkeypatch):
     monkeypatch.setattr("benchmarks.engine.LEASES", 3)
     assert len(run("benchmarks.engine", "--mib 16 --rounds 1")["targets"]) == 6
 
 
+@pytest.mark.slow
 @forks_torch
 @pytest.mark.parametrize("part", ["many", "large"])
 def test_inside_an_engine(run, monkeypatch, part):
@@ -129,6 +137,7 @@ def test_inside_an_engine(run, monkeypatch, part):
     assert {"pause at 1.0%, ms", "relative pause at 1.0%, ms"} <= found.keys()
 
 
+@pytest.mark.slow
 @forks_torch
 def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(run, monkeypatch):
     monkeypatch.setattr("benchmarks.models.command.isolate", lambda: None)  # its process group opens no socket
@@ -136,18 +145,21 @@ def test_the_publish_plans_of_a_large_model_cover_its_checkpoint(run, monkeypatc
     assert found["fsdp2"]["planned_gb"] == found["megatron"]["planned_gb"] == found["gb"]
 
 
+@pytest.mark.slow
 def test_history(run):
     rows = run("benchmarks.history", "--versions 20")["rows"]
     assert [row["version"] for row in rows] == list(range(1, 21))
     assert rows[-1]["head, files"] > rows[0]["head, files"]
 
 
+@pytest.mark.slow
 @needs_haproxy
 def test_router(run, monkeypatch):
     monkeypatch.setattr("benchmarks.route.LARGE_REQUESTS", 2)
     assert run("benchmarks.route", "--requests 4 --streams 2")["failed"] == 0
 
 
+@pytest.mark.slow
 @needs_haproxy
 def test_soak(run):
     """These rounds hit both engines, a gateway, the head's daemon, HAProxy, the trainer and two links."""
@@ -157,6 +169,7 @@ def test_soak(run):
     assert list(found["recovery_s"]) == ["1", "2"]
 
 
+@pytest.mark.slow
 @needs_lab
 @pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")
 @pytest.mark.parametrize("only", ["--only rollback", pytest.param("", marks=pytest.mark.slow)])
@@ -176,6 +189,7 @@ def test_the_schedule_of_a_week_has_every_event_and_depends_only_on_its_seed():
     assert sum(gap + max((week.EVENTS[name].steps for name in names), default=0) for gap, names in episodes) == 2000
 
 
+@pytest.mark.slow
 def test_metadata_of_deleted_versions_does_not_pile_up(start):
     found = start("benchmarks.scale.command", "--quick")
     assert found["metadata"]["history_growth"] < 1.02
@@ -207,6 +221,7 @@ def test_every_row_of_the_step_benchmark_has_a_run():
     assert sorted(",".join(STEP_RUNS).split(",")) == sorted(step.ROWS)
 
 
+@pytest.mark.slow
 @pytest.mark.real_sync
 @pytest.mark.parametrize("rows", STEP_RUNS)
 def test_step(run, monkeypatch, rank_server, rows):

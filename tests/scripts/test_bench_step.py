@@ -23,6 +23,7 @@ from patchswarm.storage.verify import block_digest
 GIB = 1 << 30
 
 
+@pytest.mark.extended
 def test_a_delta_must_hold_exactly_what_the_step_changed(tmp_path, monkeypatch):
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-8)
     made = model.Model(tmp_path, 2 * model.TENSOR_BYTES, 0.001)
@@ -40,6 +41,7 @@ def test_a_delta_must_hold_exactly_what_the_step_changed(tmp_path, monkeypatch):
         made.check(dict.fromkeys(delta, delta[name]))
 
 
+@pytest.mark.extended
 def test_a_relative_delta_and_the_rebuilt_tensors_must_be_the_generators(monkeypatch):
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-8)
     made, name = model.Generator(model.TENSOR_BYTES, 0.001), model.name_of(0)
@@ -80,6 +82,7 @@ def test_the_synthetic_steps_are_those_that_the_encoder_makes_from_real_bytes(tm
     assert synthetic.zero_digests(tmp_path / "zeros", layout) == b"".join(map(block_digest, files))
 
 
+@pytest.mark.extended
 def test_the_footprint_counts_cached_pages_and_deleted_files_that_are_open(tmp_path):
     with (tmp_path / "deleted").open("wb", buffering=0) as deleted, (tmp_path / "sparse").open("wb") as sparse:
         sparse.truncate(GIB)

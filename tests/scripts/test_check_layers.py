@@ -104,6 +104,7 @@ def test_an_import_for_type_checkers_closes_a_cycle_but_touches_nothing(tmp_path
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("folder", ["daemon", "daemon/trainer", "storage", "protocol", "scripts/lib"])
 def test_packages_that_import_each_other_are_named_although_no_module_is_in_a_cycle(tmp_path, folder):
     files = {
@@ -126,6 +127,7 @@ def test_a_package_cycle_may_run_through_a_lone_module(tmp_path):
     assert "daemon.node.net.late imports daemon.node.publisher" in line
 
 
+@pytest.mark.extended
 def test_the_swarm_core_counts_as_one_package(tmp_path):
     core = {
         "protocol/swarm/core.py": "from ..scheduler import picker\n",
@@ -138,6 +140,7 @@ def test_the_swarm_core_counts_as_one_package(tmp_path):
     assert "protocol.codec.late imports protocol.scheduler.picker" in line
 
 
+@pytest.mark.extended
 def test_scripts_may_import_every_layer_but_not_each_other_in_a_cycle(tmp_path):
     scripts = {
         "scripts/lib/demo.py": "from patchswarm.daemon import node\nfrom simulator.world import World\n",

@@ -60,7 +60,7 @@ def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(
     assert not list(short_folder.iterdir())
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 def test_an_interrupted_demo_stops_its_daemons(checkpoint, short_folder, number):
@@ -136,6 +136,7 @@ def test_bf16_keeps_nan_and_infinity():
     assert [*map(hex, to_bf16(bits.view(np.float32)))] == ["0x7f80", "0xff80", "0x7fc0", "0xffff"]
 
 
+@pytest.mark.extended
 def test_a_step_changes_few_served_values_and_nothing_else(checkpoint, tmp_path):
     trainer = Trainer(checkpoint)
     for number in (1, 2):

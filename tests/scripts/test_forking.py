@@ -35,6 +35,7 @@ def daemon(root):
             process.kill()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("arguments", [["--version"], ["status"], ["no-such-command"], ["join", "-", "--site", "a"]])
 def test_output_and_exit_code_are_those_of_the_real_program(root, arguments):
     def outcome(popen):
@@ -46,6 +47,7 @@ def test_output_and_exit_code_are_those_of_the_real_program(root, arguments):
     assert outcome(forking.Popen) == outcome(forking.RealPopen)
 
 
+@pytest.mark.extended
 def test_a_forked_daemon_is_a_child_that_signals_stop_and_kill(daemon):
     process = daemon()
     assert is_forked(process.pid)
@@ -58,6 +60,7 @@ def test_a_forked_daemon_is_a_child_that_signals_stop_and_kill(daemon):
     assert process.wait() == 0
 
 
+@pytest.mark.extended
 def test_a_forked_daemon_inherits_from_the_test_and_not_from_the_server(daemon, root):
     before = resource.getrlimit(resource.RLIMIT_MSGQUEUE)
     resource.setrlimit(resource.RLIMIT_MSGQUEUE, (0, before[1]))
@@ -75,6 +78,7 @@ def test_forked_commands_draw_different_keys(root):
     assert made[0].split()[1] != made[1].split()[1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"env": os.environ | {"PYTHONUTF8": "0"}}, {"start_new_session": True}])
 def test_what_a_fork_cannot_do_starts_the_real_program(root, options):
     line = [COMMAND, "join", "-", "--site", "a", "--home", root]

@@ -177,7 +177,7 @@ def service(manager):
     return service
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
 def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
@@ -215,7 +215,7 @@ def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
     assert len(re.findall("(?<!still )compiling kernels", service.log)) == 1, "what was compiled is kept"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
 def test_an_upgrade_and_the_way_back_keep_what_is_served(service, staged):
@@ -243,9 +243,9 @@ def test_an_upgrade_and_the_way_back_keep_what_is_served(service, staged):
         assert {path.name: path.stat().st_ino for path in served.iterdir()} == inodes, "nothing was made anew"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
-@pytest.mark.extended
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="HAProxy is not installed")
 def test_a_manager_runs_a_rollout_host_and_its_router(service, staged):
     manager, endpoint = service.manager, f"127.0.0.1:{free_port()}"

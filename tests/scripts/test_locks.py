@@ -60,6 +60,7 @@ def test_locks_hold_what_the_project_asks_for_and_what_builds_it():
     assert not locked("run").keys() & {"pytest", "ruff", "torch"}
 
 
+@pytest.mark.extended
 def test_a_file_with_another_hash_is_refused(tmp_path):
     """What scripts/lib/environment.sh relies on: pip compares before it installs."""
     wheel = tmp_path / "thing-1.0-py3-none-any.whl"

@@ -43,6 +43,7 @@ async def test_rules_and_panels_ask_for_what_the_daemon_says(head):
     assert json.loads((MONITORING / "dashboard.json").read_text())["panels"]
 
 
+@pytest.mark.extended
 @needs_prometheus
 def test_the_rules_fire_when_they_should_and_not_before():
     subprocess.run(["promtool", "check", "rules", MONITORING / "alerts.yml"], check=True)

@@ -73,6 +73,7 @@ def test_extras_are_those_that_the_docs_name():
     assert set(PROJECT["project"]["optional-dependencies"]) == {"torch", "quantize", "mirror", "plot", "dev"}
 
 
+@pytest.mark.extended
 def test_the_wheel_holds_every_module_and_nothing_outside_its_own_name(wheel):
     names = set(zipfile.ZipFile(wheel).namelist())
     assert {name for name in names if name.endswith(".py")} == modules()
@@ -108,6 +109,7 @@ def installed(wheel, tmp_path):
     return tmp_path / "env/bin/python"
 
 
+@pytest.mark.extended
 def test_the_installed_hooks_are_files_that_give_the_same_objects(installed):
     program = (
         "import patchswarm.daemon.integrations.slime as code, patchswarm.integrations.slime as public\n"

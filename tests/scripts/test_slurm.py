@@ -9,7 +9,7 @@ from local_fleet import COMMAND
 from support.daemons.serving import command_of, descendants
 from support.system.slurm_site import REQUEST, site_in
 
-pytestmark = [pytest.mark.extended, pytest.mark.real_start]
+pytestmark = [pytest.mark.slow, pytest.mark.real_start]
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from local_fleet import COMMAND, Node
 from support.system import slurm as cluster
 from support.system.hosts import head_on, hosts_of
 
-pytestmark = [pytest.mark.extended, pytest.mark.real_start, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.real_start, pytest.mark.timeout(900)]
 
 PAGE = Path(__file__).parents[2] / "docs/scheduled-trainers.md"
 TRAINER = """

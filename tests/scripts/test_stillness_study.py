@@ -124,6 +124,7 @@ def runs(monkeypatch):
     return [study.run(name, rate, (1, 2, 4)) for rate in (1e-6, 1e-4) for name in study.OPTIMIZERS]
 
 
+@pytest.mark.extended
 def test_the_steps_asked_for_are_looked_at(runs):
     for run in runs:
         assert [step.number for step in run.steps] == [1, 2, 4]
@@ -134,6 +135,7 @@ def test_the_steps_asked_for_are_looked_at(runs):
         assert run.matched["BF16"] < run.share("BF16")  # matched is at a fifth of the rate, these moved by all of it
 
 
+@pytest.mark.extended
 def test_every_run_has_a_row_in_every_table(runs, capsys):
     study.report(runs)
     printed = capsys.readouterr().out

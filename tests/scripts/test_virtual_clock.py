@@ -27,7 +27,7 @@ def test_sound(): time.sleep(3000)
 """
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_every_fault_is_reported(tmp_path):
     cases = (f"def test_{number}(request): {fault}" for number, fault in enumerate(FAULTS))
     (tmp_path / "test_faults.py").write_text(TESTS.format("\n".join(cases)))

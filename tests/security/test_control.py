@@ -56,7 +56,7 @@ def has_right(observer, node):
     return node.identity.node_id in controllers(observer.driver.swarm.gossip)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @needs_haproxy
 @pytest.mark.parametrize("direct", [False, True], ids=["tunnel", "direct"])
 async def test_a_members_router_controls_generation_only_while_the_head_grants_it(head, site, direct):
@@ -134,6 +134,7 @@ async def test_a_tunnel_is_not_local_and_loses_its_open_connections_with_the_rig
     await until(lambda: dialer.tunnels.get(name) is not tunnel)
 
 
+@pytest.mark.extended
 @needs_haproxy
 async def test_a_router_without_the_right_ends_only_its_own_requests_when_it_stops(site):
     theirs, syncer = await site.router(site.rented, direct=False)
@@ -150,6 +151,7 @@ async def test_a_router_without_the_right_ends_only_its_own_requests_when_it_sto
     assert (await other).json()["meta_info"]["finish_reason"]["type"] == "length"
 
 
+@pytest.mark.extended
 async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_revocation(head):
     first, second = await head.add("first"), await head.add("second")
     name = second.identity.node_id
@@ -191,6 +193,7 @@ async def test_a_node_that_adopts_a_stream_has_the_right_for_that_stream(head, r
         assert (found.controls({"own"}), found.controls({host.STREAM})) == (True, False)
 
 
+@pytest.mark.extended
 @needs_haproxy
 async def test_the_heads_router_lends_its_right_only_to_the_networks_that_it_is_given(head, site):
     router, _ = await site.router(head, direct=False, control_from=("127.0.0.2", "2001:db8::/32"))
@@ -208,6 +211,7 @@ def test_a_malformed_network_is_refused(network):
         RouterConfig(listen=("127.0.0.1", 1), control_from=(network,))
 
 
+@pytest.mark.extended
 @needs_haproxy
 async def test_a_host_cannot_redirect_the_trainers_client():
     paths, liar = [], web.Application()

@@ -17,7 +17,7 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("meet", ["through a member", "face to face"])
 async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so(head, root, checkpoints, meet):
     await head.publish("qwen", next(checkpoints))
@@ -49,6 +49,7 @@ def test_a_copy_waits_for_the_daemon_that_serves_and_not_for_another_that_stands
     assert copy.stands_by == stands_by
 
 
+@pytest.mark.extended
 async def test_a_home_from_a_backup_is_told_and_goes_on(head, root, monkeypatch):
     member = await head.add()
     await until(lambda: list(head.driver.swarm.connected()))

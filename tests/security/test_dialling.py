@@ -103,6 +103,7 @@ async def test_hosts_that_are_counted_are_bounded(monkeypatch):
     assert len(reach._dialled) == 4
 
 
+@pytest.mark.extended
 async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head):
     """A whole daemon: what a compromised member says of itself reaches the dialler, and stops there."""
     knocks = []

@@ -38,6 +38,7 @@ def test_the_weight_files_are_split_at_their_tensors_before_they_are_damaged(tmp
         assert [sum("weight" in each.name for each in file.regions) for file in source.layout.files] == [2, 2, 2]
 
 
+@pytest.mark.extended
 def test_bent_requests_meet_no_error_of_the_daemons_own():
     outcome = fuzz_http(PATIENCE_S, seed=5, most=CASES)
     assert outcome.finding == ""

@@ -62,6 +62,7 @@ def test_beacon_of_a_key_that_was_rotated_away_counts_no_more(gossip):
     assert gossip.learn(*beacon(NOW, epoch=2)) is not None
 
 
+@pytest.mark.extended
 async def test_frozen_head_is_seen_by_its_age(head, member, monkeypatch):
     Heartbeat(head.node.publisher, head.driver, head.identity.publisher_key).say(int(time.time()))
     await until(lambda: member.node.service.status("qwen").head_age_s is not None)
@@ -74,6 +75,7 @@ async def test_frozen_head_is_seen_by_its_age(head, member, monkeypatch):
     assert re.search(r"publisher.*last heard", member.problems())
 
 
+@pytest.mark.extended
 async def test_version_that_is_held_back_is_missed(head, member):
     member.driver.publish(*beacon(int(time.time()) + 5, key=head.identity.publisher_key, version=7))
     assert re.search(r"version 7.*manifest", member.problems())
@@ -105,6 +107,7 @@ def test_alarms(headers, said):
     assert all(re.match(start, each) for each, start in zip(found, said, strict=True))
 
 
+@pytest.mark.extended
 async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equivocation_by_all(head, member):
     key = head.identity.publisher_key
     member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 1, NAME), key))
@@ -120,6 +123,7 @@ async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equ
 # -- rollback ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, checkpoints):
     for _ in range(2):
         await head.publish("qwen", next(checkpoints))
@@ -141,6 +145,7 @@ async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, checkpoi
         assert again.catalog.mark("qwen").version == 2
 
 
+@pytest.mark.extended
 async def test_a_catalog_that_cannot_be_read_ends_no_daemon(head, checkpoints, monkeypatch):
     await head.publish("qwen", next(checkpoints))
 

@@ -201,6 +201,7 @@ async def test_headers_of_streams_that_do_not_exist_fill_a_bounded_room(head, ho
     assert len(head.driver.swarm.gossip._early) == 50
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_who_broke_a_rule_comes_back_only_after_a_while(head, hostile, checkpoints):
     await hostile.greet()
@@ -243,6 +244,7 @@ def test_each_offence_is_longer_remembered_and_the_last_forgiven():
 # -- floods --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_request_flood_is_answered_and_bounded(head, hostile, checkpoints):
     """What fits the allowance is answered at once, the rest as the allowance fills up: it costs a bounded time."""
     await hostile.greet()
@@ -258,6 +260,7 @@ async def test_request_flood_is_answered_and_bounded(head, hostile, checkpoints)
     assert await lives_on(head, checkpoints)
 
 
+@pytest.mark.extended
 async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, root, checkpoints, monkeypatch):
     keep_little(monkeypatch)
     monkeypatch.setattr(message_limit, "PING", 0.0)
@@ -341,6 +344,7 @@ async def test_certificates_that_are_none_end_nothing(head, hostile, checkpoints
     assert await lives_on(head, checkpoints)
 
 
+@pytest.mark.extended
 async def test_a_mistake_in_a_piece_of_work_costs_that_piece_alone(head, checkpoints):
     async def mistaken():
         raise OverflowError("int too large to convert to float")
@@ -349,6 +353,7 @@ async def test_a_mistake_in_a_piece_of_work_costs_that_piece_alone(head, checkpo
     assert await lives_on(head, checkpoints)
 
 
+@pytest.mark.extended
 async def test_false_have_and_rejects_without_end_only_delay(head, hostile, checkpoints):
     """It offers every chunk of the version and brings none: the honest member gets it from the head."""
     await hostile.greet()

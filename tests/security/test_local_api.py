@@ -91,6 +91,7 @@ async def test_a_refusal_names_the_remedy_for_its_transport(tmp_path, root, monk
     assert re.search(r"'admin'.*local\.socket_rights", json.loads(unix)["remedy"])
 
 
+@pytest.mark.extended
 async def test_the_own_user_may_do_everything_on_the_socket(tmp_path, root):
     async with api(tmp_path, root, others=Right.NONE) as running:
         for method, path, _ in RAISES:

@@ -73,6 +73,7 @@ async def test_with_the_ca_away_nodes_are_enrolled_renewed_and_revoked(made, roo
             await until(lambda: not list(member.driver.swarm.connected()))
 
 
+@pytest.mark.extended
 async def test_the_ca_begins_a_stream_and_may_leave_again(made, root, checkpoints):
     epoch = rotation.adopt(made.home, made.identity, made.identity.authority_key(root / "stick"), "qwen")
     assert epoch == 1

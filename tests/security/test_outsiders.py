@@ -81,6 +81,7 @@ async def test_certificate_with_an_expired_membership_is_no_way_in_either(head, 
     await until(lambda: unchanged(head))
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize(
     "said",
@@ -183,6 +184,7 @@ async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
             task.cancel()
 
 
+@pytest.mark.extended
 async def test_strangers_that_join_for_ever_keep_nobody_out(head, root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.node.net.control_connection.MAX_JOINERS", 2)
     context = tls.joiner_context(None)

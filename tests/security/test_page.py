@@ -29,6 +29,7 @@ def _tests_in(folder):
     return found
 
 
+@pytest.mark.extended
 def test_every_test_that_the_page_names_exists_where_it_says():
     found = _tests_in(ROOT / "tests")
     here = set().union(*(names for path, names in found.items() if path.startswith("tests/security/")))

@@ -47,6 +47,7 @@ async def test_nobody_publishes_under_anothers_stream(head, checkpoints, member)
         head.driver.publish(ObjectKind.STREAM, own)
 
 
+@pytest.mark.extended
 async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, root, checkpoints):
     first, second = next(checkpoints), next(checkpoints)
     await head.publish("qwen", first)
@@ -69,6 +70,7 @@ async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, 
         assert same_files(slot, second)
 
 
+@pytest.mark.extended
 async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_published_the_last_number(
     head, checkpoints
 ):
@@ -119,6 +121,7 @@ def _newest(node, stream="qwen"):
     return header.epoch, header.version
 
 
+@pytest.mark.extended
 async def test_a_lost_ca_is_replaced_by_a_new_cluster_and_nothing_is_transferred(head, root, checkpoints):
     """As docs/reference/security.md says: a new `init`, `publish --base`, and new homes that name their old slots."""
     directory = next(checkpoints)

@@ -33,6 +33,7 @@ async def revoke(head, node, ca_dir=None):
     return await asyncio.to_thread(local.spread, head.config.local.socket, "revocation", data)
 
 
+@pytest.mark.extended
 async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, checkpoints):
     thief, honest = await head.add("thief"), await head.add("honest")
     await head.publish("qwen", next(checkpoints))

@@ -4,6 +4,7 @@ import base64
 import stat
 from pathlib import Path
 
+import pytest
 from daemon.nodes import make_head
 from local_fleet import LocalFleet, Node
 from support.checkpoints import model, write
@@ -57,6 +58,7 @@ def test_what_holds_keys_does_not_print_them(root):
         assert not any(form in said.encode() for form in forms(key.private_bytes_raw()))
 
 
+@pytest.mark.extended
 def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_path):
     with LocalFleet(root) as fleet:
         for name in ("head", "member"):

@@ -29,6 +29,7 @@ async def report(node, result, head):
     await until(lambda: result in getattr(head.driver.swarm.gossip.nodes.get(node.driver.node), "checks", ()))
 
 
+@pytest.mark.extended
 async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(head, monkeypatch):
     token = (await head.command("invite", "--uses", "5")).stdout.strip()
     invite = decode_token(token).invite.hex()
@@ -62,7 +63,7 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
         assert again.node.service.hosts.vouches().revocations == 1
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("publishes", [False, True])
 async def test_a_renewal_keeps_the_invite_unless_that_could_give_the_right_to_publish(head, monkeypatch, publishes):
     token = (await head.command("invite", "--uses", "5", *["--publish=s"] * publishes)).stdout.strip()

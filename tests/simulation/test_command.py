@@ -31,6 +31,7 @@ def test_a_patch_that_is_cut_into_the_largest_chunks_arrives():
     assert main(["--sites", "2", "--nodes", "2", "--patch", "300MB"]) == 0
 
 
+@pytest.mark.extended
 def test_the_labs_first_case_comes_near_the_links(tmp_path):
     assert main(["--lab", "T1", "--json", str(tmp_path / "found.json")]) == 0
     found = json.loads((tmp_path / "found.json").read_text())
@@ -39,6 +40,7 @@ def test_the_labs_first_case_comes_near_the_links(tmp_path):
     assert found["copies_in"]["max"] < 1.05
 
 
+@pytest.mark.extended
 def test_the_labs_case_with_loss_is_predicted(tmp_path):
     """The lab takes 6.8 s on average."""
     assert main(["--lab", "T2", "--json", str(tmp_path / "found.json")]) == 0

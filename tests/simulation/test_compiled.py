@@ -30,6 +30,7 @@ def test_all_that_is_to_be_compiled_is_there():
     assert [name for name, path in compiled.sources().items() if not path.is_file()] == []
 
 
+@pytest.mark.extended
 def test_without_a_compiler_it_goes_on_as_it_is(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
@@ -37,6 +38,7 @@ def test_without_a_compiler_it_goes_on_as_it_is(monkeypatch, tmp_path, capsys):
     assert "with a C compiler" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 def test_what_cannot_be_compiled_says_so_and_goes_on(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr(compiled, "sources", lambda: {"nowhere.py": Path(__file__)})

@@ -15,7 +15,6 @@ from simulation.daemon_drills.bugs import BUGS
 simulator = worker.fixture(__file__)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", DRILLS)
 def test_drill(simulator, name):
     assert not simulator(name)

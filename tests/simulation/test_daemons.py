@@ -85,6 +85,7 @@ def test_runs_outlive_their_heads(tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_in_another_process_and_after_another_seed(tmp_path, quick, monkeypatch):
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path))  # the SIGBUS handler must be compiled, as in a fresh clone
     alone, counts = simulate(tmp_path, 126)

@@ -164,7 +164,7 @@ def search(put_back):
 simulator = worker.fixture(__file__)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("put_back", BUGS)
 @pytest.mark.timeout(900)
 def test_a_seed_fails_with_the_bug_and_passes_without_it(simulator, put_back):

@@ -38,6 +38,7 @@ def outcomes(disk, look):
     return found
 
 
+@pytest.mark.extended
 def test_only_synced_chunks_are_sure_to_survive(disk):
     store = ChunkStore(disk.root / "chunks")
     *synced, forgotten = (store.add(bytes([number]) * 100) for number in range(12))
@@ -83,6 +84,7 @@ def test_a_kill_keeps_contents_and_fingerprints_but_syncs_nothing(disk):
     assert path.read_text() == ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("versions", [1, 300])
 def test_the_catalog_falls_back_no_further_than_its_last_durable_write(disk, versions):
     catalog = Catalog(disk.root / "catalog.sqlite")
@@ -131,6 +133,7 @@ def test_a_trigger_lands_before_each_operation_of_a_write(disk):
     assert [what for what, _ in seen] == ["create f.new", "write", "truncate", "sync f.new", "rename to f", "sync disk"]
 
 
+@pytest.mark.extended
 def test_a_capture_shows_one_moment_while_another_thread_writes(disk, monkeypatch):
     first, second, save = disk.root / "a", disk.root / "b", disk.save
 

@@ -75,6 +75,7 @@ def test_no_rule_breaks_if_the_samples_of_the_delta_check_fail(monkeypatch):
     assert any({"delta check on a sample", "rebuild on demand"} <= set(each.reached) for each in outcomes)
 
 
+@pytest.mark.extended
 def test_the_report_lists_the_first_five_seeds_of_each_area(monkeypatch, tmp_path):
     outcome = run_seed(0)
     monkeypatch.setattr(
@@ -85,6 +86,7 @@ def test_the_report_lists_the_first_five_seeds_of_each_area(monkeypatch, tmp_pat
     assert examples == {"common": [1, 2, 3, 5, 6], "rare": [0, 4, 8]}
 
 
+@pytest.mark.extended
 def test_a_seed_replays_exactly_in_another_process():
     scenarios = {seed: World(seed).scenario for seed in range(200)}
     seed = max(scenarios, key=lambda each: (scenarios[each].nodes, len(scenarios[each].troubles)))

@@ -1,23 +1,26 @@
 """The released commits as programs that tests can run beside the current one.
 
-`python -m support.released` prepares them ahead of the tests.
+`python -m support.released` prepares them ahead of the tests, and with `--latest` only the last.
 """
 
 import contextlib
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
 
 import pytest
 from local_fleet.releases import ROOT, UnknownCommitError, python_of
 
 RELEASES = ("b788435", "907d539", "636e4a4", "4759acf", "73d1808", "94a9ab88")
 FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH = RELEASES
+REFUSED = ()
+"""The releases that the running test may not use."""
 
 
-@cache
 def released_python(release):
     """Return the arguments that run a Python in which `patchswarm` is that release."""
+    if release in REFUSED:
+        pytest.fail(f"mark this test `slow`: it runs {release}, which is not the latest release")
     try:
         return python_of(release)
     except UnknownCommitError as error:
@@ -45,4 +48,4 @@ def modules_of(release):
 
 if __name__ == "__main__":
     with ThreadPoolExecutor() as pool, contextlib.suppress(UnknownCommitError):  # the tests then say what they skip
-        list(pool.map(python_of, RELEASES))
+        list(pool.map(python_of, RELEASES[-1:] if "--latest" in sys.argv else RELEASES))

@@ -14,7 +14,10 @@ from support.timing import wait_until
 torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import save  # noqa: E402
 
-pytestmark = [pytest.mark.timeout(900), pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")]
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker"),
+]
 KEY = "sk-very-secret"
 
 
@@ -67,7 +70,6 @@ def check(tmp_path):
     return Check(tmp_path)
 
 
-@pytest.mark.extended
 def test_a_correct_engine_passes_after_two_starts_on_the_default_path_of_serve(check):
     code, report = check.report("none")
     assert (code, report["verdict"], report["starts"], report["notes"]) == (0, "passed", 2, [])
@@ -80,7 +82,7 @@ def test_a_correct_engine_passes_after_two_starts_on_the_default_path_of_serve(c
         assert found["effect"] > 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_an_engine_that_repeats_neither_its_logprobs_nor_its_buffers_passes_and_its_reloads_are_named(check):
     code, output, errors = check.run("--", "--fault", "noise")
     assert code == 0
@@ -95,7 +97,7 @@ def test_an_engine_that_repeats_neither_its_logprobs_nor_its_buffers_passes_and_
     assert "to see whether its starts differ" in errors
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_an_engine_without_the_plugin_is_judged_by_its_logprobs_and_said_to_reload(check):
     code, output, _ = check.run("--", "--fault", "no-plugin")
     assert code == 0
@@ -104,6 +106,7 @@ def test_an_engine_without_the_plugin_is_judged_by_its_logprobs_and_said_to_relo
 
 
 @pytest.mark.extended
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("fault", "problem"),
     [
@@ -129,7 +132,7 @@ def test_an_engine_that_does_not_start_gives_its_error_and_leaves_the_log(check)
     assert (KEY in log.read_text(), log.stat().st_mode & 0o777) == (True, 0o600)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.real_start), signal.SIGKILL])
 def test_a_signal_leaves_no_process_and_at_most_a_folder_that_the_next_check_deletes(check, number):
     with check.start() as process:
@@ -144,6 +147,7 @@ def test_a_signal_leaves_no_process_and_at_most_a_folder_that_the_next_check_del
     assert check.run()[0] == 3
 
 
+@pytest.mark.extended
 def test_bad_input_is_named_before_anything_starts(check):
     def error(*arguments):
         code, output, errors = check.run(*arguments)

@@ -214,6 +214,7 @@ def test_pull_says_what_came_and_where_it_is(run, fake, tmp_path):
     assert told["version"]["manifest"] == "ab" * 32
 
 
+@pytest.mark.extended
 def test_verify_shows_what_the_daemon_says_of_its_progress_to_whoever_looks_on(run, fake, monkeypatch):
     shown, asked = [], threading.Event()
 
@@ -426,6 +427,7 @@ def process(*arguments, **environment):
     )
 
 
+@pytest.mark.extended
 def test_help_does_not_import_what_only_commands_need():
     code = (
         "import sys; from patchswarm.daemon import cli\n"
@@ -442,6 +444,7 @@ def test_the_module_runs_as_a_program():
     assert done.stdout.startswith("patchswarm, version ")
 
 
+@pytest.mark.extended
 def test_a_reader_that_leaves_early_does_no_harm(head):
     done = subprocess.run(
         f"{sys.executable} -m patchswarm.daemon invite --home {head.home.root} --list | true",
@@ -469,6 +472,7 @@ def test_a_deferred_ctrl_c_lets_a_callback_of_the_event_loop_finish(wrapper, out
     assert (done.stdout, done.stderr.split()[-1]) == (output, "KeyboardInterrupt")
 
 
+@pytest.mark.extended
 def test_ctrl_c_ends_a_waiting_command_quietly(head):
     """A join whose head accepts the connection and says nothing is interrupted, as a person would."""
     token = head.invite(ttl_s=60)

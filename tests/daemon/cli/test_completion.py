@@ -137,6 +137,7 @@ def test_an_error_of_the_daemon_is_no_word_in_the_line(fake, at_home, capfd):
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.extended
 def test_a_daemon_that_takes_its_time_is_not_waited_for(tmp_path, capfd):
     path = tmp_path / "s"
     with socket.socket(socket.AF_UNIX) as silent:
@@ -162,6 +163,7 @@ def test_each_shell_gets_its_script(run, shell):
         subprocess.run([shell, "-n"], input=script, text=True, check=True, timeout=60)
 
 
+@pytest.mark.extended
 async def test_a_real_bash_completes_with_what_a_real_daemon_has(tmp_path):
     with short_path() as root:
         async with head_of(root) as head:

@@ -76,6 +76,7 @@ def test_elsewhere_nothing_is_shown(capsys):
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.extended
 def test_rates_and_the_time_that_is_left_are_shown():
     code = """
 import time
@@ -94,6 +95,7 @@ print("done")
     assert re.search(r"(?<!\d)00:0\d", shown), "minutes and seconds that are left"
 
 
+@pytest.mark.extended
 def test_steps_that_cannot_be_measured_are_named_on_a_terminal():
     code = """
 from patchswarm.daemon.cli import console

@@ -126,7 +126,7 @@ def test_options_that_do_not_go_together_are_a_wrong_command_line(arguments, mes
 # -- pictures --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("suffix", "begin"), [("png", b"\x89PNG"), ("svg", b"<?xml"), ("pdf", b"%PDF")])
 def test_a_picture_is_drawn(steps, tmp_path, suffix, begin):
     picture = tmp_path / f"still.{suffix}"
@@ -134,6 +134,7 @@ def test_a_picture_is_drawn(steps, tmp_path, suffix, begin):
     assert picture.read_bytes().startswith(begin)
 
 
+@pytest.mark.extended
 def test_a_picture_of_several_versions_shows_them_over_time(steps, tmp_path, monkeypatch):
     from matplotlib.figure import Figure
 

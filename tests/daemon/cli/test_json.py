@@ -137,6 +137,7 @@ async def daemons(root):
         yield head, member
 
 
+@pytest.mark.extended
 async def test_commands_that_need_a_fleet_speak_json(daemons, root, tmp_path):
     head, member = daemons
     await head.publish("qwen", write(tmp_path / "model", model(layers=1, width=16)))

@@ -21,6 +21,8 @@ from patchswarm.daemon.node.pki import invites
 from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.daemon.serve.engine_command import EngineCommand
 
+pytestmark = pytest.mark.extended
+
 SERVE = "serve", "--stream=qwen", "--engine=vllm", "--gateway-listen=127.0.0.1:0"
 
 

@@ -29,6 +29,7 @@ async def expire(cluster, name):
     return issued[1]
 
 
+@pytest.mark.extended
 async def test_an_expired_host_rejoins_even_after_a_crash_between_its_two_files(root, monkeypatch):
     monkeypatch.setattr(EngineCommand, "of", lambda *_, **__: Mock(placement=Mock(count=1)))
     monkeypatch.setattr("patchswarm.daemon.telemetry.logs.configure", Mock())
@@ -50,6 +51,7 @@ async def test_an_expired_host_rejoins_even_after_a_crash_between_its_two_files(
         assert await cluster.served("host", (await cluster.publish(model(1, 1))).version) == model(1, 1)
 
 
+@pytest.mark.extended
 async def test_a_refused_rejoin_changes_neither_the_home_nor_the_token(root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.telemetry.logs.configure", Mock())
     async with Cluster(root) as cluster:

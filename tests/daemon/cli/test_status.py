@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import pytest
 from click.testing import CliRunner
 from daemon.single import head_of, member_of
 from local_fleet import Node
@@ -34,6 +35,7 @@ def test_the_live_screen_says_how_far_the_files_are_behind_and_why_they_were_reb
     )
 
 
+@pytest.mark.extended
 async def test_control_characters_and_markup_are_shown_literally(root):
     async def output(line):
         arguments = [*line.split(), f"--home={head.home.root}"]

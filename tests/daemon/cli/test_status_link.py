@@ -16,6 +16,7 @@ from patchswarm.daemon.node.pki import enrollment
 INIT = "init", "--site", "a", "--listen", "127.0.0.1:7340"
 
 
+@pytest.mark.extended
 def test_the_link_opens_the_page_of_a_new_head(run, root):
     head, port = Node(root, "head", "a"), free_port()
     said = run("init", "--site", "a", "--listen", head.address, "--status-page", f":{port}", home=head.home).output

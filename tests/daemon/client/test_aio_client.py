@@ -211,6 +211,7 @@ async def test_a_cancelled_pull_leaves_nothing(api, client, tmp_path):
     assert not list((tmp_path / "out").iterdir())
 
 
+@pytest.mark.extended
 async def test_it_lists_the_streams_of_the_cluster_and_frees_only_unfollowed_ones(head):
     async with AsyncClient(head.config.local.socket) as client:
         await head.publish_step(0)

@@ -17,6 +17,7 @@ with Client(sys.argv[1]).lease("qwen", ttl_s=3600, attached=True):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.preload("patchswarm.daemon")
 async def test_a_killed_reader_loses_its_lease_and_a_living_one_keeps_it(head, tmp_path):
     await head.publish("qwen", checkpoint(tmp_path / "1", 1))

@@ -34,6 +34,7 @@ def test_another_question_is_refused(root, arguments):
     assert "healthz|readyz" in done.stderr
 
 
+@pytest.mark.extended
 async def test_a_daemon_that_serves_is_healthy_and_ready(head):
     await head.publish_step(0)
     for question in probe.QUESTIONS:

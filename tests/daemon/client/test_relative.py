@@ -147,6 +147,7 @@ FEW = ["BF16", "a.qweight", "C64", "F4"]
 RAW = relative_bytes(*({name: each[name] for name in FEW} for each in (OLD, NEW)))
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(300), deadline=None)
 @given(st.integers(0, len(RAW) - 1), st.integers(1, 255))
 def test_a_damaged_delta_is_refused_or_gives_the_right_values(at, flip):

@@ -48,7 +48,7 @@ def held(home, how):
         yield process
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("locks", ["shared locks", "local locks"])
 def test_every_command_names_the_other_machine_and_the_remedy(home, locks):
     with held(home, locks) as other:
@@ -107,6 +107,7 @@ def test_a_holder_that_was_taken_for_dead_ends(home):
     assert home_holder.other_machine(home.root) == "gpu-18"
 
 
+@pytest.mark.extended
 async def test_serve_waits_without_a_limit_only_for_a_daemon_on_its_own_machine(home, monkeypatch):
     monkeypatch.setattr(daemon, "_POLL_S", 10 * MS)
     monkeypatch.setattr(daemon, "_HUNG_S", 0.0)

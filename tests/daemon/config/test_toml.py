@@ -96,6 +96,7 @@ def test_text_that_is_taken_literally_gets_a_warning(tmp_path, key, value, warni
     assert warning in found
 
 
+@pytest.mark.extended
 def test_a_daemon_reads_utf8_under_an_ascii_locale(root):
     enter = "env", "LC_ALL=C", "PYTHONCOERCECLOCALE=0", "PYTHONUTF8=0"
     head = Node(root, "head", "Zürich", enter=enter)

@@ -135,6 +135,7 @@ def test_a_version_that_no_slot_has_room_for_is_not_even_fetched(own_fleet, stre
         node.stop()
 
 
+@pytest.mark.slow
 def test_steps_on_a_slow_disk_gather_and_are_applied_in_one_go(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
     node = fleet.add("node", "eu-west/b", config={"storage": {"min_interval_s": 8000 * MS}})

@@ -11,7 +11,7 @@ from support.checkpoints import files_of, weights
 from support.daemons.on_demand import Run, add_host
 from support.timing import wait_until
 
-pytestmark = pytest.mark.real_sync  # only flushed pages can leave memory
+pytestmark = [pytest.mark.extended, pytest.mark.real_sync]  # only flushed pages can leave memory
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,6 @@ def own_run(own_fleet, stream, tmp_path):
     return Run(own_fleet, stream, tmp_path)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("name", ["one", "two"])
 def test_steps_are_committed_without_the_files_until_they_are_read(run, name, tmp_path):
     host = run.fleet.nodes[name]
@@ -101,7 +100,6 @@ def test_the_slot_leaves_memory_after_a_lease_and_after_a_verification(run):
     wait_until(lambda: not cached_bytes())
 
 
-@pytest.mark.extended
 def test_pending_steps_survive_a_kill_and_a_change_of_the_setting_without_the_network(own_run):
     run, host = own_run, add_host(own_run.fleet, "host", rebuild="each_step", slots=2)
     run.step(host, count=2)
@@ -135,7 +133,6 @@ def test_lost_pending_chunks_are_fetched_again(own_run):
     run.check(host, 3)
 
 
-@pytest.mark.extended
 def test_a_joiner_copies_an_old_slot_and_its_pending_steps_without_a_rebuild(own_run):
     run, fleet = own_run, own_run.fleet
     host = add_host(fleet, "host")

@@ -11,6 +11,8 @@ from support.logs import said
 from support.storage.mirrors import set_mirror
 from support.timing import wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def run(own_fleet, tmp_path):
@@ -33,7 +35,6 @@ def take_over(run, host):
     nodes["head"] = nodes.pop(host.name)
 
 
-@pytest.mark.extended
 def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp_path):
     head, url = run.fleet.head, f"file://{tmp_path}/mirror"
     (tmp_path / "mirror").mkdir()
@@ -64,7 +65,6 @@ def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp
     assert not any(peer.connected for peer in host.client.peers())
 
 
-@pytest.mark.extended
 def test_a_head_from_an_old_backup_recovers_from_pending_steps_and_rolls_back(run, tmp_path):
     head, host = run.fleet.head, add_host(run.fleet, "host")
     run.step(host, count=3)
@@ -97,7 +97,6 @@ def test_a_host_takes_over_from_its_pending_steps_and_the_others_follow(run):
     assert not said(heir, "update postponed")
 
 
-@pytest.mark.extended
 def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_head(run, tmp_path):
     head, heir = run.fleet.head, add_host(run.fleet, "heir")
     run.step(heir, count=4)
@@ -111,7 +110,6 @@ def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_
     assert heir.client.publish(tmp_path / "trainer/3", stream=run.stream).changed_fraction < 0.01
 
 
-@pytest.mark.extended
 def test_pending_steps_count_as_a_copy_and_the_last_one_is_guarded(run, tmp_path):
     first, last = add_host(run.fleet, "first"), add_host(run.fleet, "last")
     run.step(first, last, count=4)

@@ -50,6 +50,7 @@ def as_trainer(*arguments, **environment):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_private_and_hidden_checkpoints_are_published():
     if os.geteuid() != 0 or as_trainer("import patchswarm").returncode:

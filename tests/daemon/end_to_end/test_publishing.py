@@ -13,12 +13,13 @@ from patchswarm.daemon.ipc.errors import BadSourceError, VersionNotReadyError
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.integrations.slime import publish_weights, wait_for_weights
 
+pytestmark = pytest.mark.extended
+
 
 def small(folder, seed=0, **options):
     return write(folder, model(seed=seed, layers=1, width=16), **options)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("shards", "lost", "says"),
     [
@@ -77,7 +78,6 @@ def test_a_live_model_follows_its_base_folder_as_a_small_step(fleet, stream, tmp
     assert 0 < publisher.last.patch_bytes < publisher.last.full_bytes / 50
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("steps", [1, 3])
 def test_engines_wait_for_the_bytes_of_a_restarted_slime_run(fleet, stream, tmp_path, monkeypatch, steps):
     args = Namespace(patchswarm_stream=stream, patchswarm_socket=fleet.head.home / "patchswarm.sock")

@@ -18,6 +18,8 @@ from patchswarm.daemon.errors import RefusedError
 from patchswarm.daemon.ipc.errors import UnknownVersionError
 from patchswarm.daemon.node.admin import decommission
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Version:
@@ -214,13 +216,11 @@ async def play(root, seed, rounds):
         await run.check()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", seeds(2))
 async def test_commands_in_any_order_keep_the_fleet_on_the_latest_version(root, seed):
     await play(root, seed, rounds=1)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("seed", seeds(8))
 async def test_many_commands_in_any_order(root, seed):

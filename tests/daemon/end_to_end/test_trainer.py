@@ -74,6 +74,7 @@ def test_a_state_dict_is_on_every_host_under_the_version_that_publish_returned(f
         publisher.publish({**state, "new": np.ones(3)})
 
 
+@pytest.mark.extended
 def test_ranks_write_one_version_side_by_side(fleet, stream, publisher, random, tmp_path):
     state = {f"layers.{number}.up": random.normal(size=(64, 32)).astype(np.float32) for number in range(12)}
     ranks = [Publisher(stream, client=fleet.head.client, staging=tmp_path / "staging") for _ in range(4)]
@@ -93,6 +94,7 @@ def test_ranks_write_one_version_side_by_side(fleet, stream, publisher, random, 
     assert [path.name for path in (tmp_path / "staging").iterdir()] == [".lock"]
 
 
+@pytest.mark.extended
 def test_an_adapter_is_a_stream_like_any_other(fleet, stream, tmp_path, random):
     def adapter(number, rank, tensors, **config):
         folder = tmp_path / f"adapter-{number}"
@@ -127,6 +129,7 @@ def test_an_adapter_is_a_stream_like_any_other(fleet, stream, tmp_path, random):
             assert lease.path.name == "v4", "an engine loads the same path on every host"
 
 
+@pytest.mark.extended
 def test_watched_folders_are_published_once_each_across_restarts_and_kills(fleet, stream, tmp_path, random):
     out = tmp_path / "out"
     out.mkdir()
@@ -163,6 +166,7 @@ def test_watched_folders_are_published_once_each_across_restarts_and_kills(fleet
     assert [version.label for version in fleet.head.client.versions(stream)] == ["step_4", "step_3", "step_2", "step_1"]
 
 
+@pytest.mark.extended
 def test_a_watch_of_nothing_or_by_a_node_that_may_not_publish_ends_with_a_word(fleet, stream, tmp_path):
     fleet.head.command("watch", tmp_path / "none", "--stream", stream, expect=Exit.BAD_INPUT)
     write(tmp_path / "out" / "step_1", model(layers=1, width=32))
@@ -171,6 +175,7 @@ def test_a_watch_of_nothing_or_by_a_node_that_may_not_publish_ends_with_a_word(f
     assert "publish on the head" in done.stderr
 
 
+@pytest.mark.extended
 def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, random):
     """The trainer writes deltas as before. One host pulls those, another what its own daemon writes: the same bytes."""
     tensors = model(layers=2, width=64)
@@ -202,6 +207,7 @@ def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, ra
     assert "publish it with --slime-delta" in refused.stderr
 
 
+@pytest.mark.extended
 def test_every_dtype_leaves_a_state_dict_as_it_was(fleet, stream, publisher, random):
     state = {f"{dtype}.x": tensor(dtype, (8, 16), random) for dtype in ("BF16", "F8_E4M3", "F4", "F8_E8M0", "BOOL")}
     raw = {name: Raw(each.dtype, each.shape, each.data) for name, each in state.items()}

@@ -117,6 +117,7 @@ def test_a_home_of_a_later_format_is_refused_by_every_command(home, command):
     assert re.search(rf"^{home.root}: home format 2.*format 1.*newer", refused(home, *command))
 
 
+@pytest.mark.extended
 def test_a_catalog_of_a_later_format_is_refused_and_not_taken_for_a_damaged_one(home):
     database = sqlite3.connect(home.catalog)
     database.execute("PRAGMA user_version = 99")
@@ -127,6 +128,7 @@ def test_a_catalog_of_a_later_format_is_refused_and_not_taken_for_a_damaged_one(
     assert "upgrade" in line
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("catalog", ["beside it", "lost"])
 def test_a_signed_log_of_a_later_format_is_refused_and_not_taken_for_a_damaged_one(home, catalog):
     if catalog == "lost":
@@ -139,6 +141,7 @@ def test_a_signed_log_of_a_later_format_is_refused_and_not_taken_for_a_damaged_o
     assert "later format: upgrade patchswarm" in refused(home, "daemon")
 
 
+@pytest.mark.extended
 def test_a_key_of_a_later_version_is_named_and_a_later_meaning_of_keys_is_refused(home, later):
     text = home.config.read_text()
     home.config.write_text(text.replace("[log]", "[log]\ncolour = true"))
@@ -147,6 +150,7 @@ def test_a_key_of_a_later_version_is_named_and_a_later_meaning_of_keys_is_refuse
     assert re.search(r"config_version 2.*reads 1.*upgrade", refused(home, "daemon"))
 
 
+@pytest.mark.extended
 def test_what_a_later_version_writes_by_itself_this_one_reads(tmp_path, later):
     """New keys stand in a new file with their defaults, and those are comments."""
     root = tmp_path / "h"

@@ -24,6 +24,7 @@ def test_a_first_version_and_its_steps_are_identical_everywhere(fleet, stream, t
         assert node.client.version(stream).label == "step 400"
 
 
+@pytest.mark.extended
 def test_every_dtype_that_safetensors_knows(fleet, stream, tmp_path, random):
     tensors = {f"{dtype}.weight": tensor(dtype, (24, 16), random) for dtype in BITS}
     first = write(tmp_path / "1", tensors)
@@ -34,6 +35,7 @@ def test_every_dtype_that_safetensors_knows(fleet, stream, tmp_path, random):
     fleet.publish(write(tmp_path / "3", {name: tensor(name[:-7], (24, 16), random) for name in tensors}), stream)
 
 
+@pytest.mark.extended
 def test_empty_and_0_d_tensors(fleet, stream, tmp_path, random):
     def tensors():
         return {
@@ -48,11 +50,13 @@ def test_empty_and_0_d_tensors(fleet, stream, tmp_path, random):
         fleet.publish(write(tmp_path / str(number), tensors()), stream)
 
 
+@pytest.mark.extended
 def test_a_safetensors_file_without_tensors(fleet, stream, tmp_path):
     fleet.publish(write(tmp_path / "1", {}), stream)
     fleet.publish(write(tmp_path / "2", {}, side={"new.txt": b"new"}), stream)
 
 
+@pytest.mark.extended
 def test_tensors_added_removed_reshaped_and_renamed(fleet, stream, tmp_path, random):
     tensors = model()
     first = fleet.publish(write(tmp_path / "1", tensors), stream)
@@ -76,6 +80,7 @@ def test_tensors_added_removed_reshaped_and_renamed(fleet, stream, tmp_path, ran
     fleet.publish(write(tmp_path / "5", tensors), stream)
 
 
+@pytest.mark.extended
 def test_tensors_moved_to_other_shards(fleet, stream, tmp_path, random):
     tensors = model()
     first = fleet.publish(write(tmp_path / "1", tensors), stream)
@@ -85,6 +90,7 @@ def test_tensors_moved_to_other_shards(fleet, stream, tmp_path, random):
         assert moved["patch_bytes"] < first["patch_bytes"] / 10, "a tensor is found again in whatever file it is"
 
 
+@pytest.mark.extended
 def test_an_unchanged_version(fleet, stream, tmp_path):
     directory = write(tmp_path / "1", model())
     fleet.publish(directory, stream)
@@ -95,6 +101,7 @@ def test_an_unchanged_version(fleet, stream, tmp_path):
     assert all(node.client.version(stream).label == "again" for node in fleet.running())
 
 
+@pytest.mark.extended
 def test_old_bytes_published_again_are_a_new_version(fleet, stream, tmp_path, random):
     tensors = model()
     first = write(tmp_path / "1", tensors)
@@ -103,6 +110,7 @@ def test_old_bytes_published_again_are_a_new_version(fleet, stream, tmp_path, ra
     assert fleet.publish(first, stream)["version"] == 3
 
 
+@pytest.mark.extended
 def test_subfolders_symlinks_and_side_files_of_every_kind(fleet, stream, tmp_path, random):
     """As in the hub's cache: the snapshot's files are links to blobs that lie elsewhere."""
     blobs = tmp_path / "blobs"
@@ -137,6 +145,7 @@ def test_a_file_that_grows_shrinks_and_goes(fleet, stream, tmp_path, random):
         fleet.publish(write(tmp_path / str(number), model(layers=1), side=side), stream)
 
 
+@pytest.mark.extended
 def test_a_trainer_chooses_its_own_rising_numbers(fleet, stream, tmp_path, random):
     tensors = model(layers=1)
     assert fleet.publish(write(tmp_path / "1", tensors), stream, "--version", "100")["version"] == 100
@@ -144,6 +153,7 @@ def test_a_trainer_chooses_its_own_rising_numbers(fleet, stream, tmp_path, rando
     assert fleet.publish(write(tmp_path / "3", tensors), stream)["version"] == 251
 
 
+@pytest.mark.extended
 def test_two_streams_do_not_mix(fleet, stream, tmp_path, random):
     one, other = model(seed=1, layers=1), model(seed=2, layers=1)
     for number in (1, 2):
@@ -152,6 +162,7 @@ def test_two_streams_do_not_mix(fleet, stream, tmp_path, random):
         one, other = stepped(one, random), stepped(other, random)
 
 
+@pytest.mark.extended
 def test_the_trainer_may_delete_its_checkpoint_after_publishing(fleet, stream, tmp_path, random):
     tensors = model(layers=1)
     for number in (1, 2, 3):
@@ -163,6 +174,7 @@ def test_the_trainer_may_delete_its_checkpoint_after_publishing(fleet, stream, t
         tensors = stepped(tensors, random)
 
 
+@pytest.mark.extended
 def test_a_slot_holds_ordinary_files_that_the_owner_can_read(fleet, stream, tmp_path):
     directory = write(tmp_path / "1", model(layers=1))
     fleet.publish(directory, stream)
@@ -172,6 +184,7 @@ def test_a_slot_holds_ordinary_files_that_the_owner_can_read(fleet, stream, tmp_
             assert (lease.path / name).stat().st_mode & 0o111 == 0
 
 
+@pytest.mark.extended
 def test_publish_says_what_changed_and_what_it_cost(fleet, stream, tmp_path, random):
     tensors = model(layers=1)
     fleet.publish(write(tmp_path / "1", tensors), stream)

@@ -57,6 +57,7 @@ class Lending(Repacking):
         self.model.load_state_dict(Model(self.open(path)).state_dict())
 
 
+@pytest.mark.extended
 async def test_a_probe_is_repeated_until_it_fits_and_its_layout_is_checked(rig, cuda, caplog, monkeypatch):
     monkeypatch.setattr(module_state, "_WORDS", 64)
     versions = drifting(lambda seed: repacking.checkpoint(seed) | {"head": torch.randn(4, 4).bfloat16()}, 6)

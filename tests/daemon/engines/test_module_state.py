@@ -128,6 +128,7 @@ def test_the_search_stays_out_of_kv_caches_and_the_engine():
     assert list(fingerprints(model)) == [("0", "attend.own")]
 
 
+@pytest.mark.extended
 def test_a_shared_table_of_all_tensors_is_searched_once():
     table = dict.fromkeys(range(150_000), torch.ones(2))
     table[0] = table

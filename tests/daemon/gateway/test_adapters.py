@@ -109,6 +109,7 @@ async def test_vllm_is_not_given_an_adapter_whose_names_it_would_skip(open_gatew
     await adapter_at(gateway, 15)
 
 
+@pytest.mark.extended
 async def test_the_first_load_waits_for_requests_on_the_start_up_weights(open_gateway, node, sglang):
     await node.commit(11, stream="poet")
     gateway = await open_gateway(sglang, adapters={"poet": "poet"})
@@ -169,6 +170,7 @@ async def test_an_adapters_retry_leaves_the_embeddings_of_a_running_request(open
     assert ((await request).status, vllm.count("/reset_encoder_cache")) == (200, 0)
 
 
+@pytest.mark.extended
 async def test_a_doubt_about_an_adapter_ends_its_requests_and_reloads_it_alone(open_gateway, node, vllm):
     await node.commit(1)
     await node.commit(11, stream="poet")

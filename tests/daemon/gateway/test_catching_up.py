@@ -19,6 +19,8 @@ from patchswarm.daemon.gateway.admission import AdmissionGate
 from patchswarm.daemon.gateway.core.state import GatewayState
 from patchswarm.daemon.gateway.update.switch import VersionSwitch
 
+pytestmark = pytest.mark.extended
+
 
 class Rearranging(PluginHost):
     async def publish(self, version, side=None):
@@ -49,7 +51,6 @@ ONE_STEP = 4000
 
 
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
-@pytest.mark.extended
 async def test_rearranged_files_cost_no_reload_but_a_new_tokenizer_or_config_is_noticed(root, vllm, rebuild):
     async with fleet_of(root, vllm, rebuild) as fleet:
         for version in 2, 3, 5:
@@ -64,7 +65,6 @@ async def test_rearranged_files_cost_no_reload_but_a_new_tokenizer_or_config_is_
         fleet.assert_holds(6)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_absolute_deltas_are_taken_in_stages_within_the_limit(root, vllm, rebuild, monkeypatch):
     monkeypatch.setattr(GatewayState, "sums_problem", "the plugin is too old")
@@ -75,7 +75,6 @@ async def test_absolute_deltas_are_taken_in_stages_within_the_limit(root, vllm, 
         assert fleet.moves() == [(2, "delta"), (3, "delta"), (4, "delta")]
 
 
-@pytest.mark.extended
 async def test_an_engine_whose_drains_outlast_a_delta_catches_up_under_one_drain(root, vllm, monkeypatch):
     """Two steps arrive during the first drain, and a delta covers one."""
     async with fleet_of(root, vllm, limit_bytes=ONE_STEP) as fleet:
@@ -99,7 +98,7 @@ async def test_an_engine_whose_drains_outlast_a_delta_catches_up_under_one_drain
         assert held == [False, True, True, True, True, False]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 async def test_an_engine_catches_up_with_two_hundred_steps_without_files(root, vllm, monkeypatch):
     async with fleet_of(root, vllm, limit_bytes=10_000) as fleet:

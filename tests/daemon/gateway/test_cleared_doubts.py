@@ -76,7 +76,7 @@ async def test_only_what_the_sums_cannot_vouch_for_costs_a_reload(vllm, rebuild,
         assert ("/reset_prefix_cache" in dict(fleet.vllm.calls)) == bool(reloads)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("rebuild", "slots"), [("on_demand", 1), ("each_step", 1), ("each_step", 2)])
 async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(vllm, rebuild, slots):
     async with fleet_of(vllm, rebuild=rebuild, slots=slots) as fleet:
@@ -128,6 +128,7 @@ async def test_an_answer_is_held_back_until_the_sums_have_decided(vllm, monkeypa
         assert (await running).status == status
 
 
+@pytest.mark.extended
 async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_their_check(vllm, monkeypatch):
     async def cache_version():
         return (await fleet.gateway.generate("/v1/completions", cache_salt="a")).headers["X-Weight-Version-Cache"]
@@ -155,6 +156,7 @@ async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_thei
         assert await cache_version() == "2"
 
 
+@pytest.mark.extended
 async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(vllm):
     async with fleet_of(vllm) as fleet:
         for version in 1, 2:
@@ -166,6 +168,7 @@ async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(v
         assert fleet.holds(2)
 
 
+@pytest.mark.extended
 async def test_an_engine_with_an_older_plugin_is_reloaded(vllm, monkeypatch):
     describe = Worker._describe
     monkeypatch.setattr(Worker, "_describe", lambda self: msgspec.structs.replace(describe(self), clears_doubts=False))

@@ -80,6 +80,7 @@ def test_the_command_brings_the_engine_to_what_is_published(node, engine, tmp_pa
         process.stdout.close()
 
 
+@pytest.mark.extended
 def test_the_daemon_serves_the_gateway_that_its_configuration_names(node, engine, tmp_path):
     port = free_port()
     node.stop()

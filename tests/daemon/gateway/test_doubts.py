@@ -63,7 +63,7 @@ async def commits_held(monkeypatch):
 # a slot that was damaged before the engine loaded it
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("storage", [{"slots": 1}, {"slots": 2}, {"verify": "on_read"}], ids=str)
 async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(vllm, storage):
     async with fleet_of(vllm, **EACH_STEP | storage) as fleet:
@@ -77,7 +77,7 @@ async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(vllm, storage):
         assert len(fleet.gateway.status.moves) == 4
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("on_head", [False, True])
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_later_step_that_finds_the_damage_reloads_the_engine(vllm, slots, on_head, monkeypatch):
@@ -101,6 +101,7 @@ async def test_a_later_step_that_finds_the_damage_reloads_the_engine(vllm, slots
         assert await fleet.step(4) == "delta"
 
 
+@pytest.mark.extended
 async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_standby_slot(vllm):
     async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.commit(1)
@@ -126,6 +127,7 @@ async def test_damage_that_a_rollback_repairs_reloads_the_engine_when_the_patch_
         assert any(doubt.covers(1, 1) for doubt in fleet.doubts)
 
 
+@pytest.mark.extended
 async def test_damage_that_a_peers_request_meets_reloads_the_engine(vllm):
     async with fleet_of(vllm) as fleet:
         await fleet.load_damaged()
@@ -197,7 +199,7 @@ async def test_the_export_after_a_finding_is_a_full_checkpoint(vllm):
                     assert await asyncio.to_thread(export) is full
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("failed_hashes", [0, 1])
 async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(vllm, monkeypatch, failed_hashes):
     errors, repair = [LocalError("the daemon is restarting")] * failed_hashes, Group.repair
@@ -241,7 +243,7 @@ async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(vllm
 # a patch that does not give the signed version
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(vllm, slots, monkeypatch):
     async with fleet_of(vllm, **EACH_STEP | {"slots": slots}) as fleet, AsyncClient(fleet.socket) as client:
@@ -261,7 +263,7 @@ async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(
         await fleet.step(4)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("found_by", ["verify", "a peer"])
 async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(vllm, found_by):
     async with fleet_of(vllm, verify="on_read", **EACH_STEP) as fleet:
@@ -278,7 +280,7 @@ async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_su
         await fleet.repaired(4)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("restart", [False, True])
 async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(vllm, monkeypatch, restart):
     async with fleet_of(vllm, **EACH_STEP) as fleet:
@@ -293,6 +295,7 @@ async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(vllm, monk
             await fleet.repaired(3)
 
 
+@pytest.mark.extended
 async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(vllm, monkeypatch):
     make = _Absolute._make
 
@@ -319,6 +322,7 @@ async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(vllm, monkey
 # what costs no reload
 
 
+@pytest.mark.extended
 async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_reload(vllm, monkeypatch):
     async with fleet_of(vllm, **EACH_STEP) as fleet:
         await follow_by_deltas(fleet)
@@ -335,7 +339,7 @@ async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_r
         assert [move.method for move in fleet.gateway.status.moves] == ["full"] + ["delta"] * 4
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(vllm, slots):
     async with fleet_of(vllm, **EACH_STEP | {"slots": slots}) as fleet:

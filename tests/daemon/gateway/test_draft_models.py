@@ -10,7 +10,7 @@ from daemon.engines.sharded_model import DraftRank, Model, checkpoint, layer, sa
 from daemon.gateway import host
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("origin", "name", "folder"), [("/base", "mtp", "."), ("/eagle", "fc", "draft"), ("/eagle", "q", None)]
 )

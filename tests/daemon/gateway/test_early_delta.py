@@ -15,6 +15,8 @@ from support.timing import PATIENCE_S, until
 from daemon.gateway import host
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 
+pytestmark = pytest.mark.extended
+
 
 def weights(version):
     """Only version 5 changes the tensors that cannot be patched."""

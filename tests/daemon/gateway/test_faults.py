@@ -89,6 +89,7 @@ async def test_an_engine_that_hangs_in_a_load_is_given_up_after_the_time_limit(o
     assert status.moves[-1].loads == 2
 
 
+@pytest.mark.extended
 async def test_an_engine_that_dies_in_a_load_is_loaded_when_it_is_back(gateway, node, sglang):
     sglang.faults[LOAD] = ["die"]
     await node.commit(2)
@@ -196,6 +197,7 @@ async def test_a_lease_lost_during_the_load_means_that_the_weights_are_unknown(g
     assert gateway.status.applied is None
 
 
+@pytest.mark.extended
 @simulated
 async def test_a_version_that_is_withdrawn_before_it_was_proven_is_not_served_on(gateway, node):
     await node.commit(2, proven=False)
@@ -217,6 +219,7 @@ async def test_a_proven_version_that_a_daemon_without_doubts_withdraws_is_not_se
     assert len((await gateway.at(2)).moves) == 4
 
 
+@pytest.mark.extended
 async def test_without_the_daemon_what_is_applied_is_served_on(tmp_path, sglang):
     async with contextlib.AsyncExitStack() as stack:
         async with host.daemon(tmp_path) as (node, socket):

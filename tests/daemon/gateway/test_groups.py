@@ -15,6 +15,7 @@ def knows(single, other, version):
     return record is not None and any(each.version == version for each in record.heads)
 
 
+@pytest.mark.extended
 @each_step
 async def test_a_group_moves_together_or_not_at_all(head, root):
     async with member_of(head, root, "one") as one, member_of(head, root, "two") as two:

@@ -191,6 +191,7 @@ async def test_a_signature_is_good_for_one_call_to_one_host(guest, node):
     assert await refusal(signature(here)) == ""
 
 
+@pytest.mark.extended
 async def test_the_last_list_holds_while_the_daemon_is_down(root, sglang):
     async with contextlib.AsyncExitStack() as stack, contextlib.AsyncExitStack() as daemon:
         node, socket = await daemon.enter_async_context(host.daemon(root))

@@ -193,6 +193,7 @@ def deep(monkeypatch, root, request):
     return fleet
 
 
+@pytest.mark.extended
 async def test_the_first_update_rebuilds_nothing_and_all_ranks_reload_the_same_layers(deep):
     await deep.begin(only(MIDDLE, lambda model, number: setattr(model.layers[number], "window", 128 + model.rank)))
     files, report = deep.slot_files(), await deep.step(2)
@@ -214,7 +215,7 @@ class Forgetful(ModelWorker):
         self.refresh()
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("process", "worker", "stale"),
     [
@@ -236,6 +237,7 @@ async def test_a_stale_tensor_is_never_served_and_a_full_comparison_names_it(dee
     await deep.gateway.until(lambda status: status.stale_modules == stale)
 
 
+@pytest.mark.extended
 async def test_requests_wait_through_the_rebuild_after_a_failed_sample(deep, monkeypatch):
     @contextlib.asynccontextmanager
     async def holding(*arguments, real=Group.holding):
@@ -310,7 +312,7 @@ class Older(ModelWorker):
         return Reply(error="unknown command") if self.model.rank and '"Sample"' in message else super().handle(message)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("worker", [Damaging, Skipping, Failing, Whole, Older])
 async def test_an_engine_that_cannot_reload_a_sample_gets_the_full_comparison(deep, worker):
     await deep.begin(worker=worker)

@@ -18,7 +18,7 @@ from patchswarm.daemon.gateway.core import profile
 from patchswarm.daemon.ipc.errors import BarrierTimeoutError
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("chosen_storage", [{}, EACH_STEP], ids=["default", "each_step"])
 async def test_every_step_after_the_first_is_a_delta(serve, step, vllm):
     async with serve(delta_check=False) as gateway:
@@ -31,12 +31,14 @@ async def test_every_step_after_the_first_is_a_delta(serve, step, vllm):
             assert dict(vllm.calls)["/pause"].get("clear_cache") == (None if reloaded else "false")
 
 
+@pytest.mark.extended
 async def test_each_kind_of_delta_is_compared_with_a_full_reload_once(serve, step, vllm):
     async with serve() as gateway:
         assert [(await step(gateway, version)).checked for version in range(1, 7)] == [0, 1, 1, 0, 0, 0]
         assert gateway.status.stale_modules == []
 
 
+@pytest.mark.extended
 async def test_a_stale_derived_tensor_is_found_and_reloaded_from_then_on(serve, step, vllm, root, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(root / "cache"))
 
@@ -86,7 +88,7 @@ async def test_a_first_load_that_skips_a_changed_module_fails_and_names_it(serve
     assert worker.model.bits()[f"{skipped}.weight"] == Model(1, checkpoint(9)).bits()[f"{skipped}.weight"]
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", ["auto", "full"])
 async def test_a_skipped_module_is_tolerated_until_its_tensors_change(serve, step, head, root, vllm, mode):
     vllm.workers[1] = Skipping(Model(1, weights(0)), str(save(root / "origin", weights(0))))
@@ -99,6 +101,7 @@ async def test_a_skipped_module_is_tolerated_until_its_tensors_change(serve, ste
     assert not status.ready
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("plugin", [True, False])
 @pytest.mark.parametrize("state", ["paused", "sleeping"])
 async def test_a_suspended_engine_is_not_ready_and_updates_wait(serve, head, root, vllm, state, plugin):
@@ -118,6 +121,7 @@ async def test_a_suspended_engine_is_not_ready_and_updates_wait(serve, head, roo
         assert (await gateway.at(2)).moves[-1].method == ("delta" if plugin else "full")
 
 
+@pytest.mark.extended
 async def test_discarded_weights_are_reloaded_although_the_label_is_unchanged(serve, step, vllm):
     async with serve() as gateway:
         await step(gateway, 1)
@@ -134,7 +138,7 @@ async def test_a_part_of_a_data_parallel_moe_is_refused_before_any_version(serve
         assert not (await gateway.until(lambda status: "--headless" in str(status.reasons))).ready
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("replicas", "parallel"),
     [(2, {"is_moe_model": True}), (3, {"data_parallel_hybrid_lb": True, "is_moe_model": False})],
@@ -150,6 +154,7 @@ async def test_replicas_switch_together_and_all_reload_if_one_fails(serve, step,
         assert "rank 3: ZeroDivisionError" in (await step(gateway, 4)).reason
 
 
+@pytest.mark.extended
 async def test_no_version_is_served_after_a_replica_has_not_answered_a_commit(
     serve, step, head, root, vllm, monkeypatch
 ):
@@ -177,6 +182,7 @@ async def test_gpt_oss_is_refused_without_the_plugin(serve, head, root, vllm):
     assert vllm.count("/pause") == 0
 
 
+@pytest.mark.extended
 async def test_a_half_applied_delta_is_reloaded_before_the_engine_resumes(serve, step, vllm):
     async with serve() as gateway:
         await step(gateway, 1)
@@ -211,6 +217,7 @@ async def test_a_restarted_gateway_continues_with_deltas(serve, step):
         assert (await step(gateway, 2)).method == "delta"
 
 
+@pytest.mark.extended
 async def test_verify_finds_one_wrong_element_and_reloads(serve, step, vllm):
     async with serve() as gateway:
         await step(gateway, 1)
@@ -237,7 +244,7 @@ async def test_an_update_that_needs_the_plugin_is_refused_without_it(serve, head
     assert vllm.count("/pause") == 0
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("plugin", [True, False])
 async def test_a_changed_config_is_refused_and_reported_until_the_engine_restarts(serve, head, root, vllm, plugin):
     for version in (1, 2):

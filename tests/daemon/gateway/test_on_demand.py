@@ -37,6 +37,8 @@ from patchswarm.daemon.serve.other_nodes import OtherNodes
 from patchswarm.daemon.serve.weights import lease_current
 from patchswarm.storage.errors import LoadInFullError
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def fleet(idle):
@@ -78,7 +80,6 @@ async def test_a_wrong_element_under_a_delta_is_repaired_by_a_reload_without_has
     assert (await fleet.step(4)).relative
 
 
-@pytest.mark.extended
 async def test_sums_that_never_match_cost_two_reloads_and_then_the_files_are_used(fleet, monkeypatch):
     monkeypatch.setattr(proof, "combine", lambda _replies: proof.Verdict(mismatched=["embed"]))
     reports = [await fleet.step(version) for version in (2, 3, 4, 5)]
@@ -87,7 +88,6 @@ async def test_sums_that_never_match_cost_two_reloads_and_then_the_files_are_use
     assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
-@pytest.mark.extended
 async def test_the_delta_check_and_a_new_config_take_the_files_once_and_say_so(idle):
     await idle.start(delta_check=True)
     await idle.serving(1)
@@ -113,7 +113,6 @@ async def test_the_delta_check_needs_no_absolute_delta_from_files_that_were_far_
     assert (await idle.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
-@pytest.mark.extended
 async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebuild(idle, monkeypatch):
     """Each takes so many steps that the chain is long, one delta would be too large, and retention would delete it."""
     monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
@@ -150,7 +149,6 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
     await until(lambda: node.service.status(host.STREAM).files.version == 7)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("failure", "stops"), [(GroupRefusedError, [3]), (GroupNotReadyError, [2, 3])])
 async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(idle, monkeypatch, failure, stops):
     monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
@@ -173,7 +171,6 @@ async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(
     assert (moves[0].relative, moves[0].checked) == (True, True)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("late", "expected"), [((), [(3, "delta"), (5, "delta"), (6, "delta")]), ((7, 8), [(3, "delta"), (8, "full")])]
 )
@@ -203,7 +200,6 @@ async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_w
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("logged_steps", "expected"), [(3, [(4, "delta"), (6, "delta"), (7, "delta")]), (0, [(4, "full"), (7, "full")])]
 )
@@ -221,7 +217,6 @@ async def test_such_an_engine_stops_where_the_files_are_and_gives_up_stops_that_
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
-@pytest.mark.extended
 async def test_an_engine_that_loads_every_version_in_full_stops_on_the_way_less_and_less_often(fleet, monkeypatch):
     service, reload, versions = fleet.member.node.service, Loader.reload, iter(range(2, 23))
 
@@ -301,7 +296,6 @@ async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatc
     assert (report.method, "loading version 2 failed" in report.files_reason) == ("full", True), report
 
 
-@pytest.mark.extended
 async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_without_them(idle):
     idle.weights = partial(weights, symmetric=True)  # a start is confirmed only if repacking changes no matrix
     await idle.publish(2)
@@ -364,7 +358,6 @@ async def test_the_commands_tell_of_versions_without_files_and_only_readers_rebu
 # deltas that reload take turns too
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("is_checked", [True, False])
 async def test_the_delta_check_and_repacked_tensors_wait_without_another_rebuild(idle, is_checked):
     await idle.start(delta_check=is_checked)

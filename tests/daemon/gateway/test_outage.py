@@ -25,7 +25,7 @@ def weights(version):
     return tensors
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
 async def test_neither_a_shortcut_nor_a_full_change_log_causes_a_reload(root, vllm, monkeypatch, rebuild):
     monkeypatch.setattr(change_log, "MIN_BUDGET_BYTES", 1500)

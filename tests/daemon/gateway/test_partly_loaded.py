@@ -62,6 +62,7 @@ async def test_a_rank_with_another_plugin_release_is_not_taken_for_a_gap(serve, 
         assert (await gateway.ask("/patchswarm/verify?checksums=true", {})).status == 503
 
 
+@pytest.mark.extended
 async def test_the_layout_follows_the_delta_check_and_costs_other_steps_nothing(serve, head, vllm, root):
     async def publish(version):
         await head.publish(host.STREAM, save(root / str(version), weights(version) | {"mtp.fc": torch.ones(4, 4)}))

@@ -112,6 +112,7 @@ class Closing(Model):
             self.qkv.kernel = lambda: absorbed
 
 
+@pytest.mark.extended
 async def test_a_tensor_in_a_closure_follows_every_delta(serve, step, vllm):
     vllm.workers = [ModelWorker(Closing(rank, checkpoint(9))) for rank in (0, 1)]
     async with serve() as gateway:
@@ -156,6 +157,7 @@ class Caching(Model):
             self.qkv.kernel = functools.cache(lambda: self.qkv.weight.view(torch.int16).clone())
 
 
+@pytest.mark.extended
 async def test_a_check_that_passed_before_any_request_is_repeated_once_the_caches_are_filled(serve, step, vllm):
     vllm.workers = [ModelWorker(Caching(rank, checkpoint(9))) for rank in (0, 1)]
 
@@ -171,6 +173,7 @@ async def test_a_check_that_passed_before_any_request_is_repeated_once_the_cache
         assert generate()
 
 
+@pytest.mark.extended
 async def test_a_cache_that_is_first_filled_while_a_delta_is_staged_leads_to_a_reload(serve, step, vllm):
     worker = ModelWorker(Caching(0, checkpoint(9)))
     worker.model.qkv.kernel()
@@ -182,7 +185,7 @@ async def test_a_cache_that_is_first_filled_while_a_delta_is_staged_leads_to_a_r
         assert "has cached tensors" in (await step(gateway, 4)).reason
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("plugin", [True, False])
 @pytest.mark.parametrize("option", ["enable-eplb", "enable-elastic-ep"])
 async def test_vllm_with_moving_experts_is_refused_until_it_restarts_without(serve, step, vllm, option, plugin):

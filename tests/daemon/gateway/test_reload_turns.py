@@ -66,6 +66,7 @@ async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, h
         assert (await fleet.client.wait_fleet("qwen", 2)).reached == 2
 
 
+@pytest.mark.extended
 async def test_the_wait_holds_no_slot_and_ends_for_a_barrier(fleet, root):
     async with slow_host(fleet.socket) as gateway:
         await occupy(fleet.client, gateway)
@@ -136,6 +137,7 @@ async def test_a_short_reload_or_a_share_of_all_takes_no_turn(fleet, root, load_
         assert (await gateway.at(2)).ready
 
 
+@pytest.mark.extended
 async def test_a_running_request_ends_before_the_reload(fleet, root, monkeypatch):
     monkeypatch.setattr(turns, "SETTLE_S", 0)
     monkeypatch.setattr(turns, "POLL_S", 10 * MS)
@@ -155,6 +157,7 @@ async def test_a_running_request_ends_before_the_reload(fleet, root, monkeypatch
         await gateway.at(2)
 
 
+@pytest.mark.extended
 async def test_a_barrier_ends_the_wait_only_with_the_right_to_pause(fleet, head, root):
     async with slow_host(fleet.socket) as gateway, member_of(head, root, "b") as other:
         await occupy(fleet.client, gateway)

@@ -185,6 +185,7 @@ async def test_an_age_without_session_mode_is_warned_of(open_gateway, vllm):
     assert "--prefix-cache-age has no effect without --prefix-cache session" in said
 
 
+@pytest.mark.extended
 async def test_a_session_gets_a_rank_unless_its_client_chooses_one(serve, engine):
     engine.replicas, engine.options = 2, {"internal_states": [{}, {}]}
     gateway = await serve(engine, 0)

@@ -107,7 +107,7 @@ async def test_a_pause_that_a_killed_gateway_left_is_ended_even_if_the_weights_a
     assert (await gateway.generate()).status == 200
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("voided", [False, True])
 async def test_a_version_stays_served_if_the_daemon_dies_during_its_load(tmp_path, sglang, voided, monkeypatch):
     node, config = host.MemoryDaemon(tmp_path / "slots"), LocalConfig(socket=tmp_path / "api.sock")
@@ -151,6 +151,7 @@ async def process(socket, engine, *arguments):
         await child.wait()
 
 
+@pytest.mark.extended
 async def test_the_command_raises_its_file_limit_and_a_second_signal_ends_the_grace_period(local, node, sglang):
     await node.commit(1)
     async with process(local[1], sglang, "--grace", "1h", "--drain", "1h", "--read-timeout", "1h") as (child, gateway):

@@ -63,7 +63,7 @@ async def host(head, member, root, vllm):
         yield Host(root, head, member, vllm, *running)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("chosen_storage", [EACH_STEP | {"slots": 1}, EACH_STEP])
 async def test_versions_that_arrive_during_the_start_follow_as_deltas(host):
     await host.publish(1)
@@ -118,6 +118,7 @@ async def test_a_new_template_of_the_same_size_is_not_slipped_in_by_a_delta(host
 # time limits, and the pause that a full GPU needs at its start
 
 
+@pytest.mark.extended
 async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stopped(host):
     await host.begin()
     host.vllm.silent_after = "Commit"
@@ -161,6 +162,7 @@ async def test_workers_that_lack_memory_are_checked_in_a_pause_that_clears_the_c
     assert await host.methods_until(1) == ["start"]
 
 
+@pytest.mark.extended
 async def test_a_turn_that_a_long_update_has_outlasted_is_asked_for_again(host, monkeypatch):
     await host.begin(chat_template="one")
     await host.publish(2, chat_template="two")

@@ -43,6 +43,7 @@ def test_a_pass_hurries_when_it_is_late_and_the_next_ends_within_the_period():
     assert now[0] + schedule.wait_s + 2 * info.duration_s <= now[0] + 100
 
 
+@pytest.mark.extended
 async def test_one_wrong_element_is_found_repaired_and_counted(serve, step, vllm, short_slices):
     async with serve(verify_period_s=200 * MS) as gateway:
         await step(gateway, 1)
@@ -60,7 +61,7 @@ async def test_one_wrong_element_is_found_repaired_and_counted(serve, step, vllm
     assert metrics["verify_elements"] == first.elements == 30 * 16 + 16 * 16 + 2 * 8 * 16 + 3 * 16 * 24 + 16 * 16 + 4
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("chosen_storage", "update"), [({"slots": 1}, "auto"), ({}, "full")])
 async def test_a_pass_survives_updates_between_all_its_slices(
     serve, step, head, vllm, short_slices, monkeypatch, update
@@ -83,6 +84,7 @@ async def test_a_pass_survives_updates_between_all_its_slices(
     assert 2 < slices(vllm) <= version
 
 
+@pytest.mark.extended
 async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, vllm, monkeypatch):
     async with serve(verify_period_s=200 * MS) as gateway:
         await step(gateway, 1)

@@ -86,6 +86,7 @@ def hooks(root):
     }
 
 
+@pytest.mark.extended
 async def test_hooks_wait_for_a_stopped_head_and_a_bare_publisher_does_not(head, root, caplog):
     await head.stop()
     calls = {name: begin(call) for name, call in hooks(root).items()}
@@ -115,6 +116,7 @@ def test_a_wrong_address_fails_at_once(tmp_path, monkeypatch, caplog, is_old_hom
     assert "waiting" not in caplog.text
 
 
+@pytest.mark.extended
 async def test_the_variable_gives_a_bare_publisher_a_limit(head, monkeypatch, caplog):
     monkeypatch.setenv("PATCHSWARM_RETRY_S", "0.2")
     await step(Publisher("s"), 1)
@@ -128,6 +130,7 @@ async def test_the_variable_gives_a_bare_publisher_a_limit(head, monkeypatch, ca
         Publisher("s")
 
 
+@pytest.mark.extended
 async def test_a_restart_neither_ends_a_barrier_nor_uses_up_its_timeout(head):
     await step(publisher := Publisher("s", retry_s=60), 1)
     short, long = (begin(publisher.wait_fleet, until="committed", hosts=n, timeout_s=s) for n, s in [(2, 1), (1, 60)])
@@ -143,6 +146,7 @@ async def test_a_restart_neither_ends_a_barrier_nor_uses_up_its_timeout(head):
     assert ((await long).version, (await long).reached) == (1, 1)
 
 
+@pytest.mark.extended
 async def test_only_a_host_that_keeps_up_holds_a_publish(head, monkeypatch, caplog):
     monkeypatch.setattr(retry, "COPY_S", 100 * MS)
     monkeypatch.setattr(retry, "_QUIET_S", 100 * MS)

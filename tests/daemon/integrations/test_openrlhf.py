@@ -79,6 +79,7 @@ def test_a_publish_that_fails_stops_the_save(head, tmp_path):
         publish_saves(Strategy()).save_model(model(layers=1, width=16), None, tmp_path / "x")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("zero_stage", [2, 3, None])
 def test_updates_and_saves_have_the_format_of_the_served_checkpoint(head, tmp_path, monkeypatch, zero_stage):
     models, quantized = (

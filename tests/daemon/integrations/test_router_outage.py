@@ -108,6 +108,7 @@ def send(calls, first=0, **options):
     return asyncio.gather(*(call(number) for number, call in enumerate(calls, first)), **options)
 
 
+@pytest.mark.extended
 async def test_every_client_waits_out_a_restart_and_says_so(monkeypatch, caplog):
     async with Router() as router, clients(router, monkeypatch) as calls:
         await send(calls)
@@ -134,6 +135,7 @@ async def test_the_rollouts_of_miles_wait_while_its_own_router_cannot_reach_ours
         assert router.seen == [0, 1, 1, 1]
 
 
+@pytest.mark.extended
 async def test_every_client_gives_up_at_the_limit(monkeypatch):
     monkeypatch.setenv("PATCHSWARM_RETRY_S", "0.1")
     async with Router() as router, clients(router, monkeypatch) as calls:
@@ -144,6 +146,7 @@ async def test_every_client_gives_up_at_the_limit(monkeypatch):
     assert list(map(type, errors)) == [RolloutError, httpx.ConnectError, httpx.ConnectError, requests.ConnectionError]
 
 
+@pytest.mark.extended
 async def test_an_outage_counts_towards_the_timeout_only_if_no_router_ever_answered(caplog):
     async with Router() as router:
         await generate(known := Endpoint.of(router.url, "", None, 60), 0)
@@ -203,6 +206,7 @@ async def test_a_required_router_must_answer_at_the_start_but_later_workers_wait
         assert await answers == [0, 1]
 
 
+@pytest.mark.extended
 async def test_running_requests_move_to_another_router_once_and_later_ones_stay_there():
     async with Router() as first, Router() as second:
         call = partial(generate, Endpoint.of(f"127.0.0.1:1, {first.url}/v1,{second.url}", "", None, 60))
@@ -218,6 +222,7 @@ async def test_running_requests_move_to_another_router_once_and_later_ones_stay_
             assert await call(21) == first.seen[-1]
 
 
+@pytest.mark.extended
 async def test_slime_and_miles_go_on_while_either_router_is_down(monkeypatch):
     monkeypatch.setenv("PATCHSWARM_RETRY_S", "0")
     monkeypatch.setenv("PATCHSWARM_ROUTERS", (second := Router()).url)

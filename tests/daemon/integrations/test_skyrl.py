@@ -101,6 +101,7 @@ async def test_a_trajectory_id_that_returns_with_newer_weights_is_another_sessio
     assert fleet.sessions[0] == fleet.sessions[1] != fleet.sessions[2]
 
 
+@pytest.mark.extended
 async def test_a_preempted_turn_continues_with_the_routed_experts_that_skyrl_lacks(fleet):
     client = await fleet.client({f"{ENGINE}.enable_return_routed_experts": True})
     fleet.answers = [([97, 0xC3], "abort"), ([0xA9], "stop")]

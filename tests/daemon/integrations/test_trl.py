@@ -48,7 +48,7 @@ def grpo(base, tmp_path, monkeypatch):
     return grpo
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("blocking", [True, False])
 @pytest.mark.parametrize("every_steps", [None, 1])
 def test_the_start_and_each_step_are_published_in_bf16(head, grpo, base, tmp_path, every_steps, blocking):
@@ -63,7 +63,7 @@ def test_the_start_and_each_step_are_published_in_bf16(head, grpo, base, tmp_pat
     assert json.loads((head.path() / "config.json").read_text())["dtype"] == "bfloat16"
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("every_steps", [None, 3])
 def test_a_resumed_run_first_publishes_the_step_it_resumes_from(head, grpo, tmp_path, every_steps):
     grpo(PatchswarmCallback(every_steps=3, dtype="auto"), 3).train()
@@ -73,6 +73,7 @@ def test_a_resumed_run_first_publishes_the_step_it_resumes_from(head, grpo, tmp_
     assert tensors_of(head.path(3)) == tensors_of(save_bf16(load(resumed), tmp_path / "truth"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("every_steps", [None, 1])
 def test_a_lora_run_publishes_its_adapter(head, grpo, tmp_path, every_steps):
     lora = pytest.importorskip("peft").LoraConfig(r=2, task_type="CAUSAL_LM")
@@ -82,6 +83,7 @@ def test_a_lora_run_publishes_its_adapter(head, grpo, tmp_path, every_steps):
     assert tensors_of(head.path(2)) == truth != tensors_of(head.path(1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("every_steps", [None, 1])
 def test_each_version_has_the_format_of_the_served_checkpoint(head, grpo, base, tmp_path, every_steps):
     quantized = pytest.importorskip("workloads.quantized_checkpoints")
@@ -94,6 +96,7 @@ def test_each_version_has_the_format_of_the_served_checkpoint(head, grpo, base, 
     assert first != last
 
 
+@pytest.mark.extended
 def test_saved_masters_are_warned_of(head, grpo):
     callback = PatchswarmCallback()
     grpo(callback, 1).train()
@@ -110,6 +113,7 @@ def test_the_documented_recipe_builds_a_trainer(grpo, base):
     assert (trainer.publisher.stream, trainer.use_vllm) == ("policy", True)
 
 
+@pytest.mark.extended
 def test_any_trainer_gives_the_metrics_to_its_reporters_at_its_logging_steps(head, base, tmp_path, monkeypatch):
     transformers, seen = pytest.importorskip("transformers"), []
 

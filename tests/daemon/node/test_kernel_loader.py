@@ -148,6 +148,7 @@ def read_up_to(log, message):
         pass
 
 
+@pytest.mark.extended
 def test_a_first_start_compiles_in_children_and_the_next_starts_none(tiny, opened, log, monkeypatch):
     monkeypatch.setattr(kernel_loader, "Compiler", lambda idle: Compiler())  # an idle one starves beside other tests
     module = tiny()
@@ -188,6 +189,7 @@ async def test_a_daemon_answers_and_warns_while_it_compiles(tiny, children, tmp_
     assert children.get().child.signals.get() == signal.SIGKILL
 
 
+@pytest.mark.extended
 def test_code_comes_through_the_pipe_if_the_cache_is_read_only(tiny, opened, tmp_path):
     module = tiny(preamble=READ_ONLY.format(pid=os.getpid()))
     opened([Variant(module.double, INT)])
@@ -298,6 +300,7 @@ def test_the_background_begins_with_the_width_that_work_has_called(tiny, opened,
     assert order == [64, 16, 16, 32, 32, 8, 8]
 
 
+@pytest.mark.extended
 def test_the_background_pauses_while_work_needs_the_quota(tiny, opened, children, call):
     module = tiny()
     opened([Variant(module.double, INT)], Budget(64, 1.0, 8 * GIB)).start()
@@ -312,6 +315,7 @@ def test_the_background_pauses_while_work_needs_the_quota(tiny, opened, children
         pass
 
 
+@pytest.mark.extended
 def test_daemons_that_share_a_cache_take_turns_in_the_background(tiny, opened, children, monkeypatch):
     variant, attempts, try_lock = Variant(tiny().double, INT), queue.SimpleQueue(), kernel_loader._try_lock
     monkeypatch.setattr(kernel_loader, "_try_lock", lambda fd: attempts.put(got := try_lock(fd)) or got)
@@ -353,6 +357,7 @@ def test_a_child_has_idle_priority_and_its_failures_are_reported(tiny, monkeypat
     assert not Path(f"/proc/{compiler.pid}").exists()
 
 
+@pytest.mark.extended
 def test_storing_reports_where_it_wrote_and_what_does_not_compile(tiny, monkeypatch):
     module = tiny()
     assert store_all([Variant(module.double, INT)]) == f"compiled into {module.double.stats.cache_path}"

@@ -18,7 +18,7 @@ from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import _serve_api
 from patchswarm.daemon.route.workers import Worker
 
-pytestmark = pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")
+pytestmark = [pytest.mark.extended, pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")]
 CLUSTER = "c" * 32
 
 
@@ -34,7 +34,6 @@ async def serving(folder, port, stream=host.STREAM, cluster=CLUSTER):
             yield engine, gateway
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("other", "is_own", "name"),
     [({"stream": "llama"}, False, "127.0.0.1"), ({"cluster": "f" * 32}, True, "localhost")],

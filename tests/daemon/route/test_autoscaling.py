@@ -30,6 +30,7 @@ def values(text):
     }
 
 
+@pytest.mark.extended
 async def test_the_metrics_follow_a_fleet_from_no_host_to_a_busy_one(head, root, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.route.haproxy._CHECK", "check inter 100ms rise 1 fall 2")
     async with contextlib.AsyncExitStack() as stack:

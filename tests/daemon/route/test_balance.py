@@ -43,7 +43,7 @@ async def step_until(router, condition):
     await until(step)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 @pytest.mark.parametrize("size_bytes", [100, 70_000])
 async def test_a_burst_waits_in_the_router_for_the_host_that_is_free_first(size_bytes):
@@ -60,6 +60,7 @@ async def test_a_burst_waits_in_the_router_for_the_host_that_is_free_first(size_
         assert (set(await burst), slow.received) == ({200}, FIRST_LIMIT)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 @pytest.mark.parametrize("rule", ["leastconn", "roundrobin"])
 async def test_the_other_rules_let_no_request_wait(rule):
@@ -72,6 +73,7 @@ async def test_the_other_rules_let_no_request_wait(rule):
         assert set(await burst) == {200}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 async def test_queued_requests_are_shared_out_before_an_abort_and_end_when_no_host_is_left(monkeypatch):
     monkeypatch.setattr(steering, "_NOBODY_S", 200 * MS)
@@ -98,6 +100,7 @@ async def test_queued_requests_are_shared_out_before_an_abort_and_end_when_no_ho
         assert set(await first) == {200}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 async def test_a_host_that_fails_at_once_gets_no_more_than_its_share_and_then_rests(monkeypatch):
     monkeypatch.setattr(balancer, "_FIRST_REST_S", 600_000 * MS)
@@ -114,6 +117,7 @@ async def test_a_host_that_fails_at_once_gets_no_more_than_its_share_and_then_re
         assert (set(await second), (await first).count(500), bad.received) == ({200}, failed, failed)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 async def test_a_resting_host_takes_the_queue_when_it_is_the_last(monkeypatch):
     monkeypatch.setattr(balancer, "_FIRST_REST_S", 600_000 * MS)
@@ -134,6 +138,7 @@ async def test_a_resting_host_takes_the_queue_when_it_is_the_last(monkeypatch):
         assert set(await requests) == {200}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 async def test_a_request_reaches_the_one_host_that_takes_it_although_the_others_are_idle(monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.gateway.load._FAILURE_S", 0)
@@ -155,6 +160,7 @@ async def test_a_call_that_neither_waits_nor_is_retried_avoids_a_host_that_is_do
                 assert response.status == 200
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 async def test_some_sessions_leave_an_overloaded_host_and_stay_away(monkeypatch):
     old, new = Host(slots=2), Host()

@@ -66,6 +66,7 @@ async def test_only_attempts_that_ran_count_against_the_three_runs(settings):
                     assert (body["error"]["type"], body["error"]["retryable"]) == ("EngineFailedRepeatedly", False)
 
 
+@pytest.mark.extended
 async def test_a_request_that_kills_every_engine_that_runs_it_kills_three_of_five(site):
     gateways = [await site.gateway(1) for _ in range(5)]
     _, client = await site.router(gateways)
@@ -85,6 +86,7 @@ async def test_a_request_that_kills_every_engine_that_runs_it_kills_three_of_fiv
     assert (await complete(client)).status == 200
 
 
+@pytest.mark.extended
 async def test_requests_that_shared_a_failed_engine_part(site):
     first, *others = [await site.gateway(1) for _ in range(3)]
     haproxy, client = await site.router([first])

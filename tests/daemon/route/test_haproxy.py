@@ -125,7 +125,7 @@ async def test_a_running_request_survives(site, fault, name, haproxy_version):
     assert (await complete(client)).json()["error"]["type"] == "NoGateway"
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @with_and_without_relay
 async def test_tokens_and_certificates_are_checked(site, tmp_path, haproxy_version):
     good, untrusted = write_certificate(tmp_path / "good"), write_certificate(tmp_path / "untrusted")
@@ -190,6 +190,7 @@ async def test_large_requests_beyond_the_retry_memory_get_one_attempt_with_the_w
     assert await asyncio.gather(*held) == [200, 200]
 
 
+@pytest.mark.extended
 async def test_small_requests_do_not_take_large_buffers(stub):
     def resident_bytes():
         status = Path(f"/proc/{stub.haproxy._process.pid}/status").read_text()
@@ -208,7 +209,7 @@ async def test_a_timeout_at_the_gateway_is_not_retried(stub, size):
     assert len(stub.seen) == 1
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("prompt", "name", "haproxy_version"),
     [("hi", "127.0.0.1", None), ("long " * 40_000, "127.0.0.1", None), ("hi", "localhost", RELAYED)],
@@ -227,6 +228,7 @@ async def test_a_generation_beyond_the_read_timeout_runs_once_and_marks_nothing_
     assert await haproxy.up([gateway.worker]) == {gateway.worker}
 
 
+@pytest.mark.extended
 async def test_a_prompt_too_large_to_retry_waits_as_long_as_it_asks(site):
     _, client = await site.router([await site.gateway(1)])
     body = {"model": "model", "prompt": "long " * 250_000, "weight_version": {"min_version": 2, "wait_s": 1.5}}
@@ -250,7 +252,7 @@ async def test_a_session_keeps_its_gateway_as_its_prompts_grow_until_that_one_la
         assert (answer.status, answer.headers["X-Patchswarm-Gateway"]) == (200, gateway.address)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @with_and_without_relay
 async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(site, haproxy_version):
     gateway = await site.gateway(1, "localhost")
@@ -263,7 +265,7 @@ async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(sit
     assert await served_by(client) == gateway.address
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
 @with_and_without_relay
 async def test_gateways_behind_virtual_hosts_at_one_address_get_their_own_requests(site, root, haproxy_version):
@@ -466,6 +468,7 @@ async def test_the_command_follows_gateways_of_a_real_fleet(root):
         assert [line for line in log if json.loads(line)["level"] != "info" and b"health check" not in line] == []
 
 
+@pytest.mark.extended
 async def test_a_gateway_that_fails_its_check_is_warned_of_unless_it_is_removed_at_once(site, monkeypatch):
     """The lines are HAProxy's own. They are played again without a pause, so that no stall can come between them."""
     lines, note = [], haproxy_log.HaproxyLog.note

@@ -69,6 +69,7 @@ def during_arrival(monkeypatch, wait):
     monkeypatch.setattr(holds, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": sleep}))
 
 
+@pytest.mark.slow
 async def test_an_evaluation_and_a_teacher_run_beside_training(run, head, monkeypatch):
     sessions = [{"X-Session-Id": str(number)} for number in range(3)]
     assert len({await run.who(each) for each in sessions}) == 3
@@ -173,6 +174,7 @@ async def test_moves_fail_no_training_request_and_refusals_name_their_cause(run,
         assert (told["version"], told["reached"]) == (version, True)
 
 
+@pytest.mark.extended
 async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it_refuses(fleet, monkeypatch):
     await fleet.join()
     odd = (await fleet.join()).url.removeprefix("http://")
@@ -278,6 +280,7 @@ async def test_a_request_stops_waiting_for_a_dead_held_host_once_the_others_are_
     assert await asyncio.wait_for(placing, 10) is None
 
 
+@pytest.mark.extended
 async def test_a_caller_without_the_token_learns_nothing_of_the_hosts(fleet, monkeypatch):
     monkeypatch.setattr(holds, "RETURN_S", 0)
     gateway = await fleet.join(access=Access(token="t" * 32))

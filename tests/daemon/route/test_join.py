@@ -94,7 +94,7 @@ async def test_two_routers_carry_a_run_while_either_or_the_head_is_down(root):
         assert not [*root.glob(f"[ab]/slots/{STREAM}"), *cluster.homes["head"].invites.glob("*.jobs")]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_router_that_moves_while_the_head_is_down_is_ready_only_once_it_routes(root):
     async def first_answer(router):
         async def is_ready():
@@ -124,6 +124,7 @@ async def test_a_router_that_moves_while_the_head_is_down_is_ready_only_once_it_
         assert await a.version() == 1
 
 
+@pytest.mark.extended
 async def test_haproxys_sockets_survive_a_cleaner_and_come_back_after_a_deletion(root):
     async with cluster_behind_nat(root) as cluster:
         router = Router(cluster, "head")

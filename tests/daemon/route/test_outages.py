@@ -60,6 +60,7 @@ def held(monkeypatch):
     return lambda: sum(len(each._held) for each in routers)
 
 
+@pytest.mark.extended
 async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_ever(fleet, root, held, monkeypatch):
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as first, gateway_of(first, fleet):
@@ -91,7 +92,7 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
                 assert (await request).json()["error"]["type"] == "NoGateway"
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("path", ["/pause", "/abort_requests", "/update_weights_from_disk"])
 async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, path):
     waits, redial = [], outages.Outages.redial
@@ -124,7 +125,7 @@ async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, hel
             assert (await new).status == 200
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("path", ["direct", "tunnel"])
 async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkeypatch, path):
     """Behind the tunnel, it has deregistered before it freezes, so the router can no longer ask it."""
@@ -176,7 +177,7 @@ async def test_the_requests_of_a_frozen_gateway_go_elsewhere(fleet, root, monkey
             assert (await request).json()["weight_version"] == "1"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, monkeypatch):
     monkeypatch.setattr(renewal, "TURN_S", 50 * MS)
     monkeypatch.setattr(copies, "BEAT_S", 200 * MS)
@@ -219,6 +220,7 @@ async def test_a_copy_of_a_home_stands_by_says_so_and_takes_over(fleet, root, mo
                 await until(reaches_the_copy)
 
 
+@pytest.mark.extended
 async def test_a_second_tunnel_replaces_the_first_only_if_that_is_dead(fleet, root, monkeypatch):
     monkeypatch.setattr(acceptor, "ANSWER_S", PATIENCE_S)
     await fleet.router()

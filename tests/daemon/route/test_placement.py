@@ -18,7 +18,7 @@ from patchswarm.daemon.gateway.version_policy import Staleness
 from patchswarm.daemon.ipc.errors import UnavailableError
 from patchswarm.daemon.route import fan_out, forwarding, haproxy, main, placement
 
-pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:Sending a large body directly")]
 fleet = storing_fleet.fleet
 
 
@@ -99,7 +99,6 @@ async def test_a_response_is_reached_on_a_lagging_host_and_is_gone_with_its_host
     assert (gone.status, gone.json()["error"]["type"]) == (404, "HostGone")
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("routed", ["a", "b"])
 async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_served(fleet, routed):
     hosts, router = [await fleet.join(**ADAPTERS) for _ in range(2)], await fleet.router(routed)
@@ -133,7 +132,6 @@ async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_serve
     assert await answers(router, "a") == {(hosts[0].url, "3")}
 
 
-@pytest.mark.extended
 async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempts(fleet):
     only, *others = [await fleet.join(**ADAPTERS) for _ in range(14)]
     router = await fleet.router("a")
@@ -149,7 +147,6 @@ async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempt
     assert await answers(router, "a", [1] * 28) == {(each.url, "2") for each in others}
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("limit", ["router", "gateway"])
 async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit, monkeypatch):
     staleness = Staleness(versions=int(limit == "gateway"))
@@ -190,7 +187,6 @@ async def test_a_pause_awaits_a_host_that_came_up_after_the_last_sync(fleet, mon
     assert ((await running).status, (await pausing).headers["X-Patchswarm-Gateways"]) == (200, "2/2")
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("routed", ["qwen", "later"])
 async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
     await fleet.join(tunneled=True, adapters={"later": "later"})
@@ -204,7 +200,6 @@ async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
     assert {version for _, version in await answers(router, "later")} == {"1"}
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("routed", ["qwen", "later"])
 async def test_a_request_waits_for_its_adapter_only_while_no_host_has_it(fleet, routed):
     troubled, sound = [await fleet.join(adapters={"later": "later"}) for _ in range(2)]
@@ -225,7 +220,6 @@ async def test_a_request_waits_for_its_adapter_only_while_no_host_has_it(fleet, 
         assert (each.status, f"http://{each.headers['X-Patchswarm-Gateway']}") == (200, sound.url)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("case", ["plain", "follow-up", "beside a failed host"])
 async def test_the_attempts_of_a_request_outlast_the_drain_of_its_adapter(fleet, case):
     busy, router = await fleet.join(**ADAPTERS, drain_s=3), await fleet.router("b")

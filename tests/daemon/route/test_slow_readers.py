@@ -89,7 +89,7 @@ def waits(monkeypatch):
     return check
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("connection", ["keep-alive", "close"])
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
 async def test_a_gateway_stops_only_when_its_client_has_the_last_byte(fleet, root, waits, has_tls, connection):
@@ -126,6 +126,7 @@ async def test_a_client_that_never_reads_holds_a_gateway_only_for_its_grace_peri
             await until(asyncio.create_task(gateway.stop()).done)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("reads", [True, False])
 async def test_a_router_waits_for_the_last_byte_until_its_grace_period_ends(fleet, waits, monkeypatch, reads):
     monkeypatch.setattr(route_main, "_END_S", 100 * MS)
@@ -193,6 +194,7 @@ async def test_a_daemon_reports_the_responses_that_it_carries_for_a_gateway_that
         await asyncio.wait_for(asyncio.gather(stopping, waiting), PATIENCE_S)
 
 
+@pytest.mark.extended
 async def test_a_daemons_own_gateway_and_its_tunnels_share_one_grace_period(fleet, root, monkeypatch):
     async with member_of(fleet.head, root) as first:
         section = msgspec.structs.replace(
@@ -229,7 +231,7 @@ async def commands(head, root):
         yield serve, route, url, narrow_port(head)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_response_is_whole_after_sigterm_to_serve_and_route(head, root):
     async with commands(head, root) as (serve, route, url, _), Reader(url, 16_000_000) as client:
         (tunnel,) = head.node._routing._acceptor.tunnels.values()

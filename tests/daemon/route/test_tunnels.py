@@ -26,6 +26,8 @@ from patchswarm.daemon.node.pki.revocation import revocation
 from patchswarm.daemon.route import outages
 from patchswarm.protocol.wire.messages import ObjectKind
 
+pytestmark = pytest.mark.extended
+
 
 async def test_requests_stream_and_abort_through_a_tunnel_as_soon_as_the_barrier_opens(fleet, root):
     endpoint = await fleet.router()
@@ -42,7 +44,6 @@ async def test_requests_stream_and_abort_through_a_tunnel_as_soon_as_the_barrier
         await fleet.engine.until(lambda: not fleet.engine.running)
 
 
-@pytest.mark.extended
 async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_the_renewed_certificate(fleet, root):
     first = await fleet.router()
     async with (
@@ -82,7 +83,6 @@ async def test_a_tunnel_through_a_proxy_carries_the_gateways_own_tls_and_token(f
         assert "{}:{}".format(*tunnel._writer.get_extra_info("peername")) == tinyproxy[0]
 
 
-@pytest.mark.extended
 async def test_an_address_that_fails_its_check_gives_way_to_the_tunnel(fleet, root):
     endpoint = await fleet.router(allows=lambda _: True)
     async with member_of(fleet.head, root, listen=f"127.0.0.1:{free_port()}") as member:
@@ -95,7 +95,6 @@ async def test_an_address_that_fails_its_check_gives_way_to_the_tunnel(fleet, ro
             assert await served_by(endpoint) in reachable.url
 
 
-@pytest.mark.extended
 async def test_a_private_address_at_which_another_server_answers_gets_no_request(fleet, root):
     endpoint = await fleet.router(allows=lambda _: True)
     async with (
@@ -112,7 +111,6 @@ async def test_a_private_address_at_which_another_server_answers_gets_no_request
         assert [(await served_by(endpoint))[-7:] for _ in range(4)] == [".tunnel"] * 4
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("cause", ["the host opens no tunnels", "the router's node has no address"])
 async def test_an_unreachable_gateway_is_listed_as_such_and_holds_the_barrier(fleet, root, cause):
     async with contextlib.AsyncExitStack() as stack:
@@ -146,7 +144,6 @@ async def test_a_tunnel_leads_only_to_gateways_of_a_routed_stream(fleet, root):
         assert dialer._locate(member.identity.node_id, name) is None
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("revoked", ["host", "router"])
 async def test_a_revocation_closes_the_tunnel_and_keeps_it_closed(fleet, root, revoked, monkeypatch):
     monkeypatch.setattr(outages, "WAIT_S", 0.0)
@@ -174,7 +171,6 @@ async def test_a_revocation_closes_the_tunnel_and_keeps_it_closed(fleet, root, r
             assert not member.node._routing._dialer._tasks
 
 
-@pytest.mark.extended
 async def test_a_tunnel_that_breaks_while_it_is_stopped_is_not_dialed_again(fleet, root):
     await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
@@ -196,7 +192,6 @@ async def test_a_tunnel_that_breaks_while_it_is_stopped_is_not_dialed_again(flee
         assert not dialer.tunnels
 
 
-@pytest.mark.extended
 async def test_a_daemon_that_stops_lets_the_requests_in_its_tunnels_finish(fleet, root, monkeypatch):
     monkeypatch.setattr(outages, "DRAIN_WAIT_S", 0.0)
     endpoint = await fleet.router()

@@ -33,6 +33,7 @@ def pages_taken(how):
     return int(made.stdout)
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the C library is not glibc")
 def test_a_freed_buffer_is_not_given_back_and_taken_again():
     buffers = 200 * 4 * 1024 * 1024 // resource.getpagesize()

@@ -2,9 +2,11 @@
 
 import resource
 
+import pytest
 from support.streams import safetensors_bytes, write_tree
 
 
+@pytest.mark.slow
 def test_three_streams_of_163_shards_under_a_limit_of_1024(own_fleet, tmp_path):
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     host = own_fleet.add("node", "eu-west/b", start=False)

@@ -42,6 +42,7 @@ def terminate_blocked(process):
     process.terminate()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("program", "code"), [(UNWINDING, -signal.SIGTERM), (LOOP, 0)], ids=["command", "loop"])
 @pytest.mark.parametrize("twice", [False, True])
 def test_a_command_cleans_up_unless_it_is_signalled_again(program, code, twice):

@@ -123,6 +123,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["closed", "left open"])
 def test_a_process_that_ends_finishes_what_was_begun(tmp_path, how):
     subprocess.run([sys.executable, "-c", ENDING, str(tmp_path / "file"), how], check=True, timeout=PATIENCE_S)

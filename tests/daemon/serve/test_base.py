@@ -15,6 +15,8 @@ from support.timing import MS
 from patchswarm.daemon.serve.base import Repository
 from patchswarm.daemon.serve.processes import Processes
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("huggingface_hub")
 COMMIT, PIECE = "a" * 40, 12 << 20
 
@@ -58,7 +60,6 @@ async def hub(root, monkeypatch):
         yield made
 
 
-@pytest.mark.extended
 async def test_a_download_is_given_up_only_when_it_stalls_and_the_cache_then_stands_in(hub, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.serve.keeper.adopt_orphans", lambda: None)
     repository, processes = Repository("lab/model", "", sys.executable, stall_s=3000 * MS), Processes()
@@ -72,7 +73,6 @@ async def test_a_download_is_given_up_only_when_it_stalls_and_the_cache_then_sta
     assert await repository.download(processes) == folder
 
 
-@pytest.mark.extended
 async def test_a_silent_hub_sends_a_new_host_to_its_peers_and_is_not_asked_by_one_with_a_version(head, root, hub):
     await publish(head, root, 1)
     token = head.invite()

@@ -97,7 +97,7 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
     assert {"READY=1", "WATCHDOG=1", "STATUS=serving version 1", "STOPPING=1"} <= set(notices)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_is_not_mislabelled(head, root, beside):
     hold = root / "hold"
     async with beside("--engine", "sglang", "--", "--hold", hold) as serve:
@@ -141,7 +141,7 @@ async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_i
         await serve.until(lambda: not alive(everything), running=False)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("more", "starts", "said"),
     [
@@ -196,6 +196,7 @@ def test_an_engine_option_before_the_separator_is_told_its_place():
     assert "go after '--'" in result.output
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("plugin", "in_memory", "more", "chosen"),
     [
@@ -236,6 +237,7 @@ def test_a_port_that_is_in_use_is_refused_before_the_token_is_spent(common, opti
     assert (result.exit_code, f"choose another {option}" in result.output) == (Exit.IN_USE, True), result.output
 
 
+@pytest.mark.extended
 async def test_a_start_that_takes_too_long_names_the_limit_and_a_misspelled_stream_names_the_others(head, root, beside):
     (root / "hold").touch()
     await publish(head, root, 1)
@@ -247,6 +249,7 @@ async def test_a_start_that_takes_too_long_names_the_limit_and_a_misspelled_stre
     assert "not ready within 1 s; raise --start-timeout" in serve.log
 
 
+@pytest.mark.extended
 async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, root, common):
     other = make_head(root / "other")
     foreign = other.invite()
@@ -259,6 +262,7 @@ async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, r
             assert (await serve.ended(), said in serve.log) == (code, True)
 
 
+@pytest.mark.extended
 async def test_a_base_that_the_hub_does_not_have_is_an_error(root, common):
     pytest.importorskip("huggingface_hub")
     asked = []

@@ -9,6 +9,8 @@ from support.streams import write_tree
 
 from patchswarm import AsyncClient
 
+pytestmark = pytest.mark.extended
+
 
 async def publish(head, root, number, *streams):
     folder = write_tree(root / f"step-{number}", {"weights.txt": b"%d" % number, "config.json": b"{}"})
@@ -33,7 +35,6 @@ def serve(head, root):
     return start
 
 
-@pytest.mark.extended
 async def test_a_new_host_fetches_what_it_serves_and_counts_only_there(head, root, serve):
     await publish(head, root, 1, "qwen", "llama")
     async with (
@@ -55,7 +56,7 @@ async def test_a_new_host_fetches_what_it_serves_and_counts_only_there(head, roo
             assert (await client.wait_fleet("qwen", hosts=2)).total == 2
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_member_node_follows_its_engines_model_and_adapters_from_job_to_job(head, root, serve):
     await publish(head, root, 1, "qwen", "llama", "adapter")
     member = ["--group-port", free_port(), "--", "--nnodes", "2", "--node-rank", "1", "--master-addr", "127.0.0.1"]
@@ -76,7 +77,6 @@ async def test_a_member_node_follows_its_engines_model_and_adapters_from_job_to_
         await node.ended()
 
 
-@pytest.mark.extended
 async def test_a_new_host_with_a_misspelled_stream_names_those_that_exist(head, root, serve):
     await publish(head, root, 1, "qwen")
     async with serve("host", "qwem") as host:

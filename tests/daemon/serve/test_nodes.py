@@ -131,7 +131,7 @@ async def test_two_nodes_start_update_and_restart_as_a_whole(head, root, node):
             assert (await spare.ask("/health"))[0] == 503
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_either_node_may_be_killed_and_come_back(head, root, node):
     await publish(head, root, 1)
     async with contextlib.AsyncExitStack() as stack:
@@ -150,7 +150,7 @@ async def test_either_node_may_be_killed_and_come_back(head, root, node):
         assert await generated(first) == (1, 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_node_with_other_settings_or_bad_arguments_is_named(head, root, node):
     hold = root / "hold"
     hold.touch()  # a real engine does not come up without its other ranks
@@ -177,6 +177,7 @@ async def test_the_first_node_stops_in_order_during_a_start(head, root, node):
         assert (await first.ended(), "Traceback" in first.log, alive(engine)) == (0, False, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rebuild", [pytest.param("each-step", marks=pytest.mark.extended), "on-demand"])
 async def test_the_nodes_return_to_the_last_good_version_and_take_the_next_good_one(head, root, node, rebuild):
     options = ("--max-starts", "1", "--rebuild", rebuild)
@@ -198,7 +199,7 @@ async def test_the_nodes_return_to_the_last_good_version_and_take_the_next_good_
         await until_fleet(head, lambda table: "cannot" not in table)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.preload("patchswarm.daemon")
 async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head, root, node):
     await publish(head, root, 1)
@@ -234,7 +235,7 @@ async def test_only_a_member_gets_a_rank_and_none_takes_one_that_is_in_use(head,
         await second.until(lambda: "this node was revoked" in second.log)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_silent_node_makes_the_engine_unready_and_only_a_killed_one_stops_it(head, root, node):
     await publish(head, root, 1)
     async with node(0) as first, node(1) as second:
@@ -276,7 +277,7 @@ async def test_a_vacant_rank_needs_the_group_token_which_shows_nowhere(head, roo
         assert (weights(other), OPEN in first.log) == ([], False)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_nodes_that_are_replaced_one_at_a_time_form_no_mixed_engine_and_use_up_no_start(head, root, node):
     async def until_probe(status, *nodes):
         for each in nodes:
@@ -306,7 +307,7 @@ async def test_nodes_that_are_replaced_one_at_a_time_form_no_mixed_engine_and_us
                 assert await generated(successor) == (1, 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_without_a_group_token_a_node_that_joined_earlier_gets_a_rank_and_node_0_warns(head, root, node):
     await publish(head, root, 1)
     async with node(1, secret=None, token=head.invite()) as second:
@@ -317,7 +318,7 @@ async def test_without_a_group_token_a_node_that_joined_earlier_gets_a_rank_and_
                 assert (await generated(first), first.log.count(OPEN)) == ((1, 1), 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(("old", "secret"), [(0, SECRET), (1, None)])
 async def test_a_node_of_the_last_release_works_with_one_of_this(head, root, node, old, secret):
     await publish(head, root, 1)

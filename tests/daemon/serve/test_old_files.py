@@ -13,6 +13,8 @@ from local_fleet.served_host import Served
 from support.engines import stand_in_engine
 from support.timing import PATIENCE_S, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def claims_plugin(root):
@@ -27,7 +29,7 @@ async def step(cluster, *config):
     assert await cluster.member.node.service.wait("qwen", cluster.count, PATIENCE_S)
 
 
-@pytest.mark.extended
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(("rebuild", "slots"), [("each_step", 1), ("each_step", 2), ("on_demand", 1)])
 async def test_an_engine_without_the_plugin_starts_while_another_load_holds_a_step_up(root, rebuild, slots):
     async with cluster_of(root, slots=slots, rebuild=rebuild) as cluster:
@@ -44,7 +46,7 @@ async def test_an_engine_without_the_plugin_starts_while_another_load_holds_a_st
             await serve.serving(slots + 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.usefixtures("claims_plugin")
 @pytest.mark.parametrize(("config", "expected"), [((), [1, 1, 2]), ((BAD,), [2])])
 async def test_files_on_which_no_engine_starts_do_not_count_against_the_host_or_the_version(root, config, expected):
@@ -106,7 +108,7 @@ def run(root):
         yield Run(root, stack)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")
 def test_a_start_a_restart_and_a_second_engine_each_cost_one_load_and_no_rebuild(run):
     node = run.host()
@@ -121,7 +123,7 @@ def test_a_start_a_restart_and_a_second_engine_each_cost_one_load_and_no_rebuild
     assert (len(first.noted("start")), run.files()) == (2, [1])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.preload("torch._dynamo", "patchswarm.daemon.engines.worker")
 def test_the_nodes_of_an_engine_start_on_their_newest_files_and_keep_them_together(run):
     nodes, port = [run.host(), run.host()], str(free_port())

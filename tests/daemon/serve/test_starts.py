@@ -218,6 +218,7 @@ def test_the_cause_is_the_error_that_the_others_follow_from(output, cause):
     assert find_cause(output, ["s3cret"]) == cause
 
 
+@pytest.mark.extended
 def test_half_a_line_on_one_stream_does_not_hide_the_error_on_the_other():
     (output, to_output), (errors, to_errors) = os.pipe(), os.pipe()
     tail = Tail(os.fdopen(output, "rb"), os.fdopen(errors, "rb"))
@@ -230,6 +231,7 @@ def test_half_a_line_on_one_stream_does_not_hide_the_error_on_the_other():
     assert find_cause(tail.text()) == "ValueError: no GPU"
 
 
+@pytest.mark.extended
 @given(st.text(), st.integers(1, 1000))
 def test_a_cause_is_one_short_printable_line(text, times):
     cause = find_cause(f"ValueError: {text * times}")

@@ -79,6 +79,7 @@ async def test_serve_refuses_the_token_and_a_home_without_a_replica(head, token,
     assert run.call_count == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lost", ["format", "keys/node.key"])
 async def test_serve_joins_again_if_a_cleaner_has_been_at_its_home(head, root, monkeypatch, lost):
     monkeypatch.setattr(serve_main, "run", Mock())
@@ -119,6 +120,7 @@ async def test_a_versions_moments_stay_out_of_the_log_of_a_job(token, root, monk
     assert [call[0] for call in log.method_calls] == [level]
 
 
+@pytest.mark.extended
 async def test_a_stream_without_a_version_is_told_apart_from_one_that_is_not_followed(token, root, monkeypatch):
     async with Single(*await joined(token, root)).running() as node, AsyncClient(node.config.local.socket) as client:
         with pytest.raises(UnknownStreamError, match="not heard of a version of stream 'qwen' yet; publish"):
@@ -132,6 +134,7 @@ async def test_a_stream_without_a_version_is_told_apart_from_one_that_is_not_fol
             await until(lambda: told[-1] == "waiting for the first version of stream qwen")
 
 
+@pytest.mark.extended
 async def test_a_stream_that_cannot_be_opened_is_not_called_unpublished(head, member, root, monkeypatch):
     monkeypatch.setattr(weights, "_HEAR_S", 0)
     (member.config.storage.slot_dir / "qwen").touch()
@@ -146,6 +149,7 @@ async def test_a_stream_that_cannot_be_opened_is_not_called_unpublished(head, me
         await member.node.service.wait("qwen", 1, 0.01)
 
 
+@pytest.mark.extended
 async def test_a_stream_that_the_daemon_does_not_follow_is_not_called_unpublished(head, token, root, monkeypatch):
     monkeypatch.setattr(weights, "_HEAR_S", 0)
     await head.publish("other", write_tree(root / "v1", model(1)))

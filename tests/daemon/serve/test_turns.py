@@ -15,6 +15,8 @@ from patchswarm.daemon.ipc.errors import BarrierTimeoutError
 from patchswarm.daemon.ipc.fleet import Registration, Turn
 from patchswarm.protocol.wire.manifest import Phase, Reload
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def engines(head, root):
@@ -38,7 +40,6 @@ async def saying(serves, text, count):
     return (await until(ask))[0]
 
 
-@pytest.mark.extended
 async def test_engines_restart_one_by_one_while_the_others_serve_and_training_goes_on(head, root, engines):
     (root / "hold").touch()
     await publish(head, root, 2, {"rope_theta": 2})
@@ -71,7 +72,7 @@ async def test_engines_restart_one_by_one_while_the_others_serve_and_training_go
         assert "check that the engine is running" not in serve.log
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_the_others_stop_if_the_first_fails_and_a_later_version_needs_no_restart(head, root, engines):
     unknown = {"rope_theta": 3, "fail": {"exit": 1, "error": "ValueError: unknown model type"}}
     await publish(head, root, 2, unknown)
@@ -93,6 +94,7 @@ async def test_the_others_stop_if_the_first_fails_and_a_later_version_needs_no_r
         await serve.serving(5, starts=2)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")
 async def test_requests_wait_through_the_restart_of_the_only_engine(head, root):
     await publish(head, root, 1)
@@ -132,7 +134,7 @@ async def test_requests_wait_through_the_restart_of_the_only_engine(head, root):
         await route.wait()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.preload("patchswarm.daemon")
 async def test_a_reload_waits_for_its_turn_and_gives_way_to_a_restart(head, root):
     command = patched("protocol.gossip.turns", "ReloadTimes.expected_s = lambda *_: 1200")

@@ -17,6 +17,8 @@ from patchswarm.daemon.gateway.version_policy import identity
 from patchswarm.daemon.ipc.errors import StorageFailedError
 from patchswarm.daemon.serve.older_copy import OlderCopy
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def cluster(root):
@@ -28,7 +30,7 @@ def crash(serve):
     os.kill(serve.keeper_of("--port")[1], signal.SIGKILL)
 
 
-@pytest.mark.extended
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
 async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_next_good_one(root, rebuild):
     async with cluster_of(root, slots=1, rebuild=rebuild) as cluster, cluster.serve("--max-starts", "1") as serve:
@@ -63,6 +65,7 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
         assert (await generated(serve), status["streams"][0]["refusal"]) == ((5, 5), "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "is_early"),
     [
@@ -90,7 +93,7 @@ async def test_weights_that_load_but_fail_the_warm_up_are_outlasted_until_the_ro
         assert await generated(serve) == (4, 4)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [np.nan, 1e38])
 async def test_a_new_host_waits_for_the_rollback_of_diverged_weights(cluster, before):
     cluster.fail.write_text(json.dumps({"exit": 1, "error": "AssertionError", "weights": [1, 2]}))
@@ -103,7 +106,7 @@ async def test_a_new_host_waits_for_the_rollback_of_diverged_weights(cluster, be
         assert await generated(serve) == (3, 3)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_after_a_crash_the_engine_does_not_start_on_a_version_that_it_had_refused(cluster):
     await cluster.publish()
     async with cluster.serve("--max-starts", "1") as serve:
@@ -118,7 +121,7 @@ async def test_after_a_crash_the_engine_does_not_start_on_a_version_that_it_had_
         assert starts(serve) == [1, 1]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fail", "said"),
     [
@@ -139,7 +142,7 @@ async def test_other_failures_on_a_new_version_do_not_end_the_command_either(roo
             assert await generated(serve) == (1, 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_new_host_waits_while_no_version_fits_and_starts_on_the_first_that_does(cluster):
     await cluster.publish(None)
     async with cluster.serve("--max-starts", "1") as serve:
@@ -153,7 +156,7 @@ async def test_a_new_host_waits_while_no_version_fits_and_starts_on_the_first_th
         assert (starts(serve), await generated(serve)) == ([3], (3, 3))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_new_host_serves_what_the_others_serve_while_the_bad_version_is_current(cluster):
     odd = {"model_type": "odd", "fail": {"exit": 1, "error": "AssertionError"}}
     await cluster.publish()
@@ -169,7 +172,7 @@ async def test_a_new_host_serves_what_the_others_serve_while_the_bad_version_is_
             assert (starts(new), await generated(new)) == ([3, 3, 1], (1, 1))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_host_that_fails_on_the_last_good_version_too_is_broken(cluster):
     await cluster.publish()
     async with cluster.serve("--max-starts", "2") as serve:
@@ -194,7 +197,6 @@ async def test_a_version_is_not_restored_without_room_for_it(cluster, monkeypatc
             await holds.enter_async_context(copy.holding(identity(oldest)))
 
 
-@pytest.mark.extended
 async def test_a_held_engine_starts_on_its_version_also_after_a_crash_and_for_an_older_config(root):
     async with cluster_of(root) as cluster:
         for size in 1, 2, 2:

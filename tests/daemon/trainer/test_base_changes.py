@@ -81,6 +81,7 @@ def test_casts_and_what_the_adapter_holds_are_no_change(base, warnings, dtype):
     assert not warnings(step(model.float()))
 
 
+@pytest.mark.extended
 def test_fused_experts_are_compared_with_their_separate_tensors(tmp_path, warnings):
     model = load(save_base(tmp_path / "moe", "mixtral"))
     model.model.layers[1].mlp.experts.gate_up_proj.data[2, -1, -1] += 0.01
@@ -89,6 +90,7 @@ def test_fused_experts_are_compared_with_their_separate_tensors(tmp_path, warnin
     assert "layers.1.mlp.experts.gate_up_proj" in warnings(model)
 
 
+@pytest.mark.extended
 def test_a_slow_comparison_continues_in_later_publishes_and_then_reads_nothing(base, warnings, monkeypatch):
     monkeypatch.setattr(base_changes, "time", SimpleNamespace(monotonic=count().__next__))
     monkeypatch.setattr(base_changes, "_FIRST_S", 21)  # time for one row of each tensor

@@ -163,6 +163,7 @@ def test_a_trainer_may_go_far_from_the_dequantized_weights_of_a_transformed_chec
         assert check(folder, trained(weights, drift, decay)) == []
 
 
+@pytest.mark.extended
 def test_weights_that_are_unrelated_or_were_trained_by_channel_get_a_warning(publisher, served):
     folder = served(weights := new_weights())
     (warning,) = check(folder, smooth_mlp(smooth_mlp(weights)) | {key("up_proj"): weights[key("up_proj")]})
@@ -171,6 +172,7 @@ def test_weights_that_are_unrelated_or_were_trained_by_channel_get_a_warning(pub
     assert "12 tensors" in publisher.last.warnings[0]
 
 
+@pytest.mark.extended
 def test_every_way_to_publish_is_refused_until_the_weights_fit(publisher, served, tmp_path):
     weights = new_weights()
     folder, plain = served(smoothed := smooth_norm(weights)), saved(weights, tmp_path / "trained")

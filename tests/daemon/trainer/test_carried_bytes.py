@@ -40,6 +40,7 @@ def served(weight, tmp_path):
     return served
 
 
+@pytest.mark.extended
 async def test_from_one_process_to_a_real_daemon(root, weight, served, tmp_path):
     async with head_of(root) as head:  # only a real daemon reads tensors without staging
         publisher = Publisher("s", client=Client(head.config.local.socket), staging=tmp_path / "staging")

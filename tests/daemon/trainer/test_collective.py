@@ -9,7 +9,7 @@ from support.trainers.hf_models import save_base, torch
 from support.trainers.fp8_bases import save_file, save_fp8_base  # isort: skip
 from safetensors.torch import load_file as load_torch  # isort: skip
 
-pytestmark = pytest.mark.preload("torch.distributed.fsdp")
+pytestmark = [pytest.mark.extended, pytest.mark.preload("torch.distributed.fsdp")]
 
 RANK = """
 import os, sys, torch, torch.distributed as dist
@@ -266,7 +266,6 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.extended
 def test_dtensors_of_two_ranks_become_one_version(head, run_ranks):
     run_ranks(STAGED_SHARES)
     found = {name: each for path in head.path().glob("*.safetensors") for name, each in load_torch(path).items()}
@@ -292,7 +291,7 @@ def test_ranks_in_different_calls_are_all_refused_until_a_new_label_joins_them(h
     assert {float(half[0, 0]) for half in load_file(head.path() / "model.safetensors").values()} == {11}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_rank_may_try_the_same_weights_again_until_a_late_one_comes(head, run_ranks):
     run_ranks(RETRY)
     assert head.labels() == ["step 0", "step 1", "step 4"]
@@ -304,7 +303,6 @@ def test_a_later_rank_may_hold_the_draft_layer_as_an_fp8_base_stores_it(head, ru
     assert tensors_of(head.path()) == tensors_of(tmp_path / "base")
 
 
-@pytest.mark.extended
 def test_offloaded_shards_need_no_backend_for_the_cpu_and_faults_of_gloo_are_named(head, run_ranks):
     run_ranks(NCCL_ONLY)
     for version in (1, 2):

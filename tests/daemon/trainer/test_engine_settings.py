@@ -44,6 +44,7 @@ def test_a_trainer_refuses_and_a_host_reports_what_is_not_in_the_list(value):
         assert Declaration.decode(text) == Declaration(binding=True, unknown=(name,))
 
 
+@pytest.mark.extended
 async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_it(root, tmp_path, caplog):
     save_file(TENSORS, tmp_path / "model.safetensors")
 
@@ -161,6 +162,7 @@ def test_a_subclass_keeps_its_own_attribute_named_declaration():
     assert declarer_of(publisher).declaration == Declaration(EngineSettings(dtype="float16"), binding=True)
 
 
+@pytest.mark.extended
 async def test_a_held_version_keeps_its_declaration_after_the_cluster_has_forgotten_it(root, tmp_path, monkeypatch):
     save_file(TENSORS, tmp_path / "model.safetensors")
     first, later = (Declaration(EngineSettings(max_model_len=each), binding=True).encode() for each in (1, 2))

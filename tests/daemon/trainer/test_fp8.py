@@ -118,6 +118,7 @@ def expected_in_fp8(cls, folder):
     return {name for name, each in model.named_parameters() if each.dtype == torch.float8_e4m3fn}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", FAMILIES)
 def test_loaders_expect_fp8_exactly_where_it_is(publisher, head, tmp_path, kind):
     cls = family(kind, tmp_path / "base")
@@ -147,6 +148,7 @@ def test_fused_experts_keep_the_orientation_of_the_base(publisher, head, tmp_pat
     assert tensors_of(head.path()) == tensors_of(base)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fp8_block", [None, 16])
 def test_kimis_decoder_layers_keep_the_names_of_the_base(publisher, head, tmp_path, fp8_block):
     from safetensors.torch import load_file, save_file

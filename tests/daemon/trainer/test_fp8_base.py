@@ -60,6 +60,7 @@ def test_a_mapping_needs_no_model_class_and_may_lack_only_the_draft_layer(publis
     assert DRAFT in publisher.last.warnings[0]
 
 
+@pytest.mark.extended
 def test_a_stream_with_attention_in_bf16_stays_so_until_its_layout_may_change(publisher, head, staging, base, tmp_path):
     plain = save_fp8_base(base)
     deepseek().save_pretrained(tmp_path / "bf16")

@@ -91,6 +91,7 @@ def test_a_version_is_served_once_all_hosts_that_take_rollouts_have_it(run):
     assert "served_seconds" not in collect(run.metrics)
 
 
+@pytest.mark.extended
 def test_a_silent_daemon_delays_only_one_call_and_gets_only_one_query(monkeypatch):
     answers, queries = threading.Event(), []
     source = TrainerMetrics(lambda: queries.append(1) or (answers.wait() and None))
@@ -112,6 +113,7 @@ def test_a_logger_combines_the_values_of_other_processes(run):
     assert collect(logger).items() >= expected.items()
 
 
+@pytest.mark.extended
 async def test_a_publisher_measures_its_own_calls(root, run, tmp_path):
     def train(client):
         publisher = Publisher("qwen", client=client, staging=tmp_path / "staging")  # so both calls use `client.publish`

@@ -282,7 +282,7 @@ def with_lora(base, **options):
     return step(peft.get_peft_model(load(base), peft.LoraConfig(r=2, **{"target_modules": ["q_proj"]} | options)), 0.1)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*ensure_weight_tying")
 @pytest.mark.parametrize(
     "options",

@@ -202,6 +202,7 @@ def test_a_stream_of_tensors_is_written_as_it_comes(publisher, head, random):
         assert len(opened.keys()) == 50
 
 
+@pytest.mark.extended
 def test_a_stream_with_more_names_than_a_header_has_room_for_begins_another_file(publisher, head):
     count = 12_000
     publisher.publish((f"experts.{number:06}.weight", np.array([number], np.int32)) for number in range(count))

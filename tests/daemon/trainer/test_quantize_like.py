@@ -137,6 +137,7 @@ def test_the_stacked_experts_of_gpt_oss_are_read_back_by_transformers(publisher,
         assert (back - weight).float().norm() < 0.13 * weight.float().norm()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["fp8", "mxfp8", "nvfp4", "mxfp4", "int4"])
 def test_every_way_to_publish_gives_the_same_version_and_a_step_is_small(
     publisher, head, model, served, tmp_path, name
@@ -202,6 +203,7 @@ def test_a_command_refuses_an_unknown_format_at_once(head, served, tmp_path, com
     assert "quantized with gptq" in result.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "key"), [("nvfp4", "weight_scale_2"), ("nvfp4_compressed", "weight_global_scale")])
 def test_a_global_scale_stays_until_a_value_no_longer_fits(head, staging, model, served, tmp_path, name, key):
     reference = served(name)

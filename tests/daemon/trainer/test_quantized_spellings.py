@@ -193,6 +193,7 @@ def test_what_fits_no_format_or_two_is_refused(tmp_path, values, scales, scheme,
         Reference(write(tmp_path, {name: torch.ones(each[1:]).to(each[0]) for name, each in specs.items()}, scheme))
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not hasattr(transformers, "DeepseekV4Config"), reason="this transformers has no DeepSeek-V4")
 def test_deepseek_v4_gets_its_public_names(publisher, head, tmp_path):
     served = deepseek.write_served(deepseek.new_model(), tmp_path / "served")

@@ -108,6 +108,7 @@ Publisher("qwen", client=Client(sys.argv[1]), staging=sys.argv[2]).stage(shard()
     assert head.labels() == []
 
 
+@pytest.mark.extended
 def test_memory_does_not_grow_with_the_model(staging):
     """Strided and converted on the way, so that no tensor can be written from where it lies."""
     program = """

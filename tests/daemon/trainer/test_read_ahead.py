@@ -67,6 +67,7 @@ def test_host_tensors_small_buffers_and_pageable_memory_give_the_same_bytes(cuda
         list(map(reading(mixed, piece_bytes), range(9)))
 
 
+@pytest.mark.extended
 async def test_the_daemon_asks_for_the_blocks_that_were_copied_ahead(client, cuda, monkeypatch):
     under_way, read_into = [], direct.DirectCheckpoint.read_into
     monkeypatch.setattr(

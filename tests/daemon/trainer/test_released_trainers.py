@@ -73,6 +73,7 @@ def test_ranks_of_both_releases_publish_together(head, run_ranks, released_rank,
     assert tensors_of(head.path()).keys() == {"half0", "half1"}
 
 
+@pytest.mark.slow
 def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
     box, specs = Box((0, 0), (2, 4)), {"a": Spec("BF16", (4, 4), 32, 2)}
     cut = Cut("a", box)
@@ -122,6 +123,7 @@ def test_a_declaration_that_ray_pickles_reaches_a_worker_of_0_5_0():
     assert copy.copy(sent.settings) == sent.settings
 
 
+@pytest.mark.slow
 def test_a_released_rank_gets_a_new_error_as_its_base_class():
     data = pickling.dumps(OutOfStepError("rank 2 is late"))
     assert type(pickling.loads(data)) is OutOfStepError
@@ -130,6 +132,7 @@ def test_a_released_rank_gets_a_new_error_as_its_base_class():
     assert shown == b"ShardedPublishError('rank 2 is late')\n"
 
 
+@pytest.mark.slow
 def test_streams_keep_the_fp32_and_the_bf16_attention_that_they_began_with(publisher, head, environment, tmp_path):
     def check(number, name, dtype):
         assert tensors_of(head.path(number))[name][0] == dtype

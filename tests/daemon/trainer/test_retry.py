@@ -62,6 +62,7 @@ def test_a_lost_connection_gives_exactly_one_version(head, staging, monkeypatch,
     assert tensors_of(head.path())["x"][2] == np.ones(2).tobytes()
 
 
+@pytest.mark.extended
 def test_a_repeat_passes_over_the_numbers_that_a_new_head_skips(head, staging, monkeypatch):
     publisher, publish, asked = (
         Publisher(STREAM, client=head.client, staging=staging, retry_s=PATIENCE_S),

@@ -113,12 +113,14 @@ CHANGES = {
 }
 
 
+@pytest.mark.extended_after(26)
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_of_the_model_is_noticed(base, options, change):
     model = load(base)
     Rank().assert_notices(lambda: CHANGES[change](model), model, options)
 
 
+@pytest.mark.extended
 def test_changed_arguments_and_settings_are_noticed(base):
     model, rank, words, keep, rule = load(base), Rank(), tokenizer(), [], joining()
     options = {"tokenizer": words, "keep": keep}
@@ -163,6 +165,7 @@ def test_shards_that_move_are_noticed(mesh):
         rank.assert_notices(lambda each=each: state.update(w=each), state, {})
 
 
+@pytest.mark.extended
 def test_fsdp2_may_unshard_and_place_its_weights_anew(base, options, mesh):
     model, rank = fully_shard(load(base), mesh=mesh), Rank()
     rank.assert_notices(lambda: (step(model), model.unshard()), model, options)
@@ -185,6 +188,7 @@ def test_a_step_plans_nothing_again(base, options, mesh, is_loaded):
     assert after[1].specs is before[1].specs
 
 
+@pytest.mark.extended
 def test_only_a_running_publish_keeps_the_model_in_memory(base, nvfp4):
     models, ranks = [load(base), load(base)], [Rank(), Rank()]
     models[0]._weight_conversions.append(joining())

@@ -90,6 +90,7 @@ def test_views_parameters_and_lazy_conjugates_are_written_as_they_look(head, sta
         assert torch.equal(bits(found[name]), bits(expected)), name
 
 
+@pytest.mark.extended
 def test_a_cast_is_torchs_own(publisher, head):
     state = {
         "up": torch.randn(1000) * 1e3,

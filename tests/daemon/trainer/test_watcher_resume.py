@@ -59,6 +59,7 @@ def save(cluster, step, weights):
     cluster.save(f"step_{step}", {**model(1, weights), "weights.txt": b"%d" % weights})
 
 
+@pytest.mark.extended
 async def test_an_unchanged_folder_is_served_again_and_the_new_runs_steps_follow(cluster):
     async with calling(cluster) as (engine, call):
 
@@ -79,6 +80,7 @@ async def test_an_unchanged_folder_is_served_again_and_the_new_runs_steps_follow
     assert cluster.labels() == [f"step_{step}" for step in (1, 2, 3, 4, 2, 3, 4, 5, 3)]
 
 
+@pytest.mark.extended
 async def test_slime_resumes_from_its_export_and_never_from_the_old_base(cluster, root):
     base, random = checkpoints.model(layers=1, width=32), np.random.default_rng(0)
 
@@ -103,6 +105,7 @@ async def test_slime_resumes_from_its_export_and_never_from_the_old_base(cluster
             assert await cluster.served("host", first + 1) == files(tensors, f"truth-{first}")
 
 
+@pytest.mark.extended
 async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(cluster, root):
     for step in (1, 2):
         save(cluster, step, step)

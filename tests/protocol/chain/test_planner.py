@@ -108,6 +108,7 @@ def test_a_route_is_handed_over_again_when_its_start_is_back(head, world):
     assert [route[0].source for route in handed] == [first.digest, first.digest]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"source": b""}], ids=["steps", "full"])
 def test_versions_faster_than_the_link_are_skipped_and_nobody_stands_still(world, options):
     """A version takes the head's uplink a second, and there is a new one every 0.4 s."""
@@ -133,6 +134,7 @@ def test_versions_faster_than_the_link_are_skipped_and_nobody_stands_still(world
     world.until(lambda: mate.has(version), 60)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("role", "held", "fetched"), [("trainer", 80, 80), ("head", 80, 80), ("head", 8, 8), ("new", 80, 1)]
 )
@@ -193,6 +195,7 @@ def test_a_host_with_part_of_a_lost_step_fetches_the_metadata_of_a_successor_tha
     assert not following.passed_over
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["small steps", "large steps", "deleted steps", "each step"])
 def test_a_new_host_that_rebuilds_on_demand_builds_its_snapshot_together_with_the_steps(world, monkeypatch, case):
     monkeypatch.setattr("patchswarm.protocol.chain.planner._AWAITED_SHARE", 0 if case == "large steps" else 1000)

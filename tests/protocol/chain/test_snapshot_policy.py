@@ -64,6 +64,7 @@ class Stream:
 intervals = st.sampled_from([0, 1, 7, 31])
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(15))
 @given(intervals, intervals, st.integers(1, 5))
 def test_a_base_is_known_and_leads_in_for_ever(anchor_every, full_every, looks_every):

@@ -71,6 +71,7 @@ def one_bit_off(random, data):
     return bytes(changed)
 
 
+@pytest.mark.extended
 def test_mutated_chunks_are_accepted_and_refused_alike():
     random, chunks, accepted = np.random.default_rng(2), valid_chunks(), 0
     for _ in range(800):

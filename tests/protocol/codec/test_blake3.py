@@ -28,6 +28,7 @@ def digest_of(data, tile_bytes, *, join_tiles):
     return out.tobytes()
 
 
+@pytest.mark.extended
 def test_every_length_up_to_two_leaves_and_around_every_further_leaf():
     around = [leaves * LEAF_BYTES + more for leaves in range(2, 70) for more in (-64, -1, 0, 1, 64, 65)]
     for size in (*range(2 * LEAF_BYTES), *around):

@@ -41,6 +41,7 @@ def fuzz(rng, chunks):
     survive(before, attack(rng, data))
 
 
+@pytest.mark.extended
 def test_mutated_chunks_raise_only_our_error():
     rng = np.random.default_rng(1)
     chunks = valid_chunks()

@@ -42,6 +42,7 @@ def python(tmp_path):
     return run
 
 
+@pytest.mark.extended
 def test_portable_code_is_loaded_read_only_until_an_imported_module_changes(python, tmp_path):
     assert python("-c", ONE_KERNEL, NUMBA_CPU_NAME="generic", NUMBA_CPU_FEATURES="") == "compiled"
     assert python("-c", READ_ONLY + ONE_KERNEL) == "loaded"

@@ -127,6 +127,7 @@ def test_a_small_chunk_limit_splits_a_large_change():
     assert np.array_equal(slot.regions[0], new)
 
 
+@pytest.mark.extended
 def test_ten_thousand_tiny_regions_share_records():
     regions = {i: random_bytes(Kind.BF16, 64, seed=i) for i in range(10_000)}
     after = {i: changed_copy(Kind.BF16, data, 0.02, seed=i) for i, data in regions.items()}

@@ -31,6 +31,7 @@ def specialisations() -> dict[str, int]:
     }
 
 
+@pytest.mark.extended
 def test_every_kind_and_record_runs_on_what_warm_up_compiled():
     warm_up()
     before = specialisations()
@@ -71,6 +72,7 @@ print(*sorted(set(sys.modules) - before))
 """
 
 
+@pytest.mark.extended
 def test_the_first_chunk_waits_for_no_import():
     assert subprocess.run([sys.executable, "-P", "-c", FIRST_CHUNK], check=True, capture_output=True).stdout == b"\n"
 

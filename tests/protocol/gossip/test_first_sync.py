@@ -45,6 +45,7 @@ def test_a_long_history_does_not_cross_sites_again_unless_the_neighbor_is_gone()
     assert not world.offences
 
 
+@pytest.mark.extended
 def test_a_node_knows_that_it_receives_history_until_it_has_all_of_it():
     world = World(lan_s=0.04)
     head, follower = world.fleet(b=1)

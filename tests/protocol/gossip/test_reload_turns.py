@@ -46,11 +46,13 @@ def turn_at_s(others_at, used_until_s=10**6):
     raise AssertionError("it never got a turn")
 
 
+@pytest.mark.extended
 def test_a_fleet_reloads_in_four_waves():
     began = roll(200, [0, *range(3, 4 * LOAD_S, LOAD_S)])
     assert list(Counter(at_s for at_s, _ in began).values()) == [50] * 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("count", "lag_s"), [(2, 0), (7, 0), (12, 20)])
 def test_no_engine_starves_if_every_step_needs_a_reload(count, lag_s):
     began = roll(count, range(0, 15 * LOAD_S, 10), lambda now_s: 2 + now_s // 60, lag_s)

@@ -38,6 +38,7 @@ def remote(world):
     return [node for node in world.nodes[1:] if node.id not in peers]
 
 
+@pytest.mark.extended
 def test_the_barrier_opens_with_the_last_remote_host_and_traffic_is_linear():
     world = start(10, 22, 22)
     last, before = remote(world)[0], world.report_bytes
@@ -54,7 +55,7 @@ def test_the_barrier_opens_with_the_last_remote_host_and_traffic_is_linear():
     assert world.report_bytes - before < 53 * 1000
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("closes", "within_s"), [(True, 3), (False, 11)])
 def test_a_dead_relay_departs_and_the_hosts_behind_it_do_not(closes, within_s):
     world = start(10, 22, 22)
@@ -73,6 +74,7 @@ def test_a_dead_relay_departs_and_the_hosts_behind_it_do_not(closes, within_s):
     assert len(world.tally(1).reached) == 51
 
 
+@pytest.mark.extended
 def test_any_host_can_observe_and_one_that_died_earlier_is_never_counted():
     world = start(10, 22, 22, observe=False)
     dead, observer = remote(world)[:2]
@@ -86,6 +88,7 @@ def test_any_host_can_observe_and_one_that_died_earlier_is_never_counted():
     assert world.tally(1).met
 
 
+@pytest.mark.extended
 def test_reports_cover_more_streams_than_fit_in_a_frame():
     world = start(3)
     streams = [f"{number:064}" for number in range(700)]
@@ -116,6 +119,7 @@ def test_a_host_that_reports_from_a_new_start_is_not_listed_with_the_release_of_
     assert release(incarnation=b"an earlier start", serial=0) is None
 
 
+@pytest.mark.extended
 def test_nothing_is_sent_while_nobody_observes():
     world = start(3, observe=False)
     assert world.report_bytes == 0

@@ -227,6 +227,7 @@ def test_more_nodes_or_streams_than_there_is_room_for_blame_nobody(gossip, monke
     assert [each is not None for each in learn(gossip, streams)] == [True, True, False]
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(60))
 @given(st.randoms(use_true_random=False))
 def test_all_nodes_keep_the_same_in_whatever_order_they_learn(chance):
@@ -307,6 +308,7 @@ def test_anti_entropy_makes_two_nodes_hold_the_same(seed):
     assert set(one.gossip.transitions) == set(two.gossip.transitions) == bodies
 
 
+@pytest.mark.extended
 def test_equal_sets_cost_one_digest_each():
     one, two = Node(), Node()
     for node in (one, two):

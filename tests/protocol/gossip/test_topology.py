@@ -64,6 +64,7 @@ fleets = st.one_of(
 ).map(fleet)
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(20))
 @given(fleets)
 def test_everyone_can_reach_everyone_and_nobody_wants_itself(nodes):
@@ -88,6 +89,7 @@ def test_a_small_fleet_is_a_full_mesh(sizes):
     assert all(theirs == set(nodes) - {me} for me, theirs in wanted.items())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sizes", [[50] * 20, [500, 100], [1] * 200, [1000]])
 def test_in_a_large_fleet_a_node_wants_few_links(sizes):
     nodes = fleet(sizes)
@@ -101,6 +103,7 @@ def test_in_a_large_fleet_a_node_wants_few_links(sizes):
             assert degree <= inside + 2 * FAR_LINKS + (LARGE_SITE_RELAYS * len(sizes) if me in borders else 0)
 
 
+@pytest.mark.extended
 def test_nobody_has_a_link_to_each_of_a_thousand_sites():
     nodes = fleet([1] * 1000)
     publishers = frozenset(sorted(nodes)[:1])
@@ -118,6 +121,7 @@ def test_what_two_borders_deal_to_each_other_both_of_them_want():
             assert me in wanted[other]
 
 
+@pytest.mark.extended
 def test_in_a_large_site_everyone_is_a_few_steps_from_everyone():
     nodes = fleet([300])
     wanted, _ = links_of(nodes)
@@ -129,6 +133,7 @@ def test_in_a_large_site_everyone_is_a_few_steps_from_everyone():
     assert reached == rest
 
 
+@pytest.mark.extended
 def test_ring_neighbours_want_each_other():
     nodes = fleet([300])
     borders = set(relays_of(nodes, "site 0", LARGE_SITE_RELAYS))

@@ -75,6 +75,7 @@ def test_late_versions_and_late_records_break_neither_the_first_try_nor_the_shar
     assert second >= first + START_S
 
 
+@pytest.mark.extended
 def test_a_bad_version_reaches_ever_fewer_engines():
     began = roll(40, fails=lambda _: True, times=range(0, 24 * 3600, 600))
     assert [round(each / 3600) for each in began.values()] == [0, 2, 4, 8, 16]

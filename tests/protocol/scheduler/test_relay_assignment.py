@@ -103,6 +103,7 @@ def test_no_part_of_the_period_strays_far_from_the_weights(weights):
             assert abs(order[:end].count(index) - end * weight / sum(weights)) <= len(weights) / 2
 
 
+@pytest.mark.extended
 @given(st.lists(st.integers(0, 65535), min_size=1, max_size=128))
 def test_the_period_is_bounded_for_any_weights(weights):
     order = smooth_round_robin(weights)

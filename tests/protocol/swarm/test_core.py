@@ -36,6 +36,7 @@ def test_a_version_published_on_one_reaches_all(world):
     assert world.unanswered() == 0
 
 
+@pytest.mark.extended
 def test_no_chunk_is_requested_twice_without_need(world):
     head, *others = world.fleet(a=2, b=3, c=3)
     world.run(5)
@@ -46,6 +47,7 @@ def test_no_chunk_is_requested_twice_without_need(world):
     assert sum(host.swarm.downloader.duplicate_bytes for host in others) == 0
 
 
+@pytest.mark.extended
 def test_each_chunk_crosses_into_a_site_about_once(world):
     head, *_ = world.fleet(b=4, c=4)
     world.run(5)
@@ -79,6 +81,7 @@ def test_peers_fetch_while_the_head_still_encodes(world):
     world.until(lambda: world.all_have(version), 10)
 
 
+@pytest.mark.extended
 def test_the_head_leaves_after_one_copy_is_out_and_the_others_finish(world):
     head, *others = world.fleet(a=1, b=3, c=3)
     world.run(5)
@@ -118,6 +121,7 @@ def test_a_late_joiner_gets_everything(world):
     assert late.held == {version.digest for version in versions}, "from the snapshot through every patch"
 
 
+@pytest.mark.extended
 def test_a_node_that_was_away_catches_up_by_itself(world):
     head, away, *_ = world.fleet(a=2, b=2)
     world.run(5)
@@ -161,6 +165,7 @@ def test_only_missing_metadata_and_patches_are_fetched(world):
 # -- publish attempts ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_a_retry_drops_the_earlier_attempt_completely(world):
     head, *others = world.fleet(a=1, b=2)
     world.run(5)
@@ -328,7 +333,7 @@ class SlowClock(Silence):
         return [Pong(0)] if isinstance(message, Pong) else [message]
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(6))
 def test_every_request_is_answered_once_while_connections_break_and_everyone_finishes(seed):
     world = World(seed)
@@ -415,6 +420,7 @@ def test_a_member_that_runs_no_daemon_gets_no_chunks_assigned(world):
     assert world.until(lambda: world.all_have(version, honest), 30) < 1.5
 
 
+@pytest.mark.extended
 def test_an_idle_relay_delays_its_site_at_most_three_times(world):
     head, lazy, *honest = world.fleet(b=4)
     world.run(5)
@@ -449,6 +455,7 @@ def test_a_peer_that_claims_everything_and_imports_nothing_only_causes_delay(wor
     world.until(lambda: world.all_have(version), 60)
 
 
+@pytest.mark.extended
 def test_requested_bytes_stay_within_the_memory_limit():
     world = World(inflight_limit=100_000)
     head, *others = world.fleet(a=3, b=1)
@@ -535,6 +542,7 @@ def test_an_idle_fleet_sends_few_messages(world):
     assert all(len(host.peers()) == peers for host in hosts), "every connection stays open"
 
 
+@pytest.mark.extended
 def test_a_fleet_is_fully_connected_within_seconds(world):
     hosts = world.fleet(a=3, b=3, c=3)
     world.run(5)
@@ -624,6 +632,7 @@ def test_a_requester_is_told_busy_when_four_copies_are_under_way_and_gets_it_lat
     assert digest(next(iter(version.chunks.values()))) in version.chunks
 
 
+@pytest.mark.extended
 def test_chunks_that_a_busy_neighbor_rejected_are_retried_together_after_a_delay(world, monkeypatch):
     """Another peer may offer them meanwhile, and a full scan after every reject would mostly find nothing."""
     head = world.add("head", seeds=(), uplink=100_000.0)
@@ -648,6 +657,7 @@ def test_chunks_that_a_busy_neighbor_rejected_are_retried_together_after_a_delay
     assert refused > 16
 
 
+@pytest.mark.extended
 def test_a_neighbor_that_is_always_busy_is_waited_for_only_a_limited_time(world):
     head, liar, *honest = world.fleet(b=3)
     world.run(5)

@@ -164,6 +164,7 @@ def test_repeated_requests_for_one_chunk_do_not_raise_a_nodes_pace(paced):
     assert paced.ask(2, now_s=20.1) == paced.node(0)
 
 
+@pytest.mark.extended
 def test_duplicates_for_faster_nodes_are_limited(paced):
     paced.leaving.add(paced.node(0))
     for ordinal in range(1, 6):

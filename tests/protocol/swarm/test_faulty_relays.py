@@ -86,6 +86,7 @@ def test_relays_that_are_penalized_already_delay_a_version_by_a_few_seconds():
     world.until(lambda: host.has(version), 5)
 
 
+@pytest.mark.extended
 def test_offers_of_chunks_that_do_not_exist_are_no_progress():
     world, head, relays, host, version = site_of_three()
     for relay in relays:
@@ -110,6 +111,7 @@ def test_a_node_that_wants_only_metadata_gets_it_although_no_relay_wants_the_pat
     assert not any(relay.store for relay in relays)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("site", "hosts"), [("a", 1), ("a", 24), ("b", 2), ("b", 24)])
 def test_a_trainer_node_soon_offers_its_chunks_however_many_relays_do_not_fetch_its_index(world, site, hosts):
     head, *others = world.fleet(**{site: hosts})

@@ -55,6 +55,7 @@ def test_an_early_page_with_a_wrong_signature_is_dropped_without_an_error(invent
     assert inventory.patches[version.attempt].named == 0b1100
 
 
+@pytest.mark.extended
 def test_early_pages_are_bounded_per_peer_and_dropped_with_its_connection(inventory, publisher, version):
     others = [
         publisher.version(1, node=NODE, chunks=2, page=2) for _ in range(2 + EARLY_BYTES // len(version.pages[0]))
@@ -153,6 +154,7 @@ def test_in_a_large_site_few_are_told_at_once_and_all_later(fanout, advertised, 
     assert advertised == [(1, ((0, 0),)), (2, ((0, 0),))]
 
 
+@pytest.mark.extended
 def test_remote_nodes_that_are_no_relays_get_one_delayed_batch(fanout, advertised, publisher):
     relay, neighbor, stranger = digest(b"border"), digest(b"mate"), digest(b"stranger")
     version = publisher.version(1, node=NODE, chunks=3, roster=(RosterSite("b", 16, (relay,)),))

@@ -12,7 +12,7 @@ def late_site(hosts, versions, chunks):
     return world, made[-1], needed, [world.add(f"b{number}", "b") for number in range(hosts)]
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("hosts", "versions", "chunks"), [(3, 1, 200), (3, 8, 4), (10, 1, 30)])
 def test_each_chunk_enters_the_site_once(hosts, versions, chunks):
     world, last, needed, _ = late_site(hosts, versions, chunks)
@@ -20,6 +20,7 @@ def test_each_chunk_enters_the_site_once(hosts, versions, chunks):
     assert needed <= world.asked_of["head"] <= 1.1 * needed
 
 
+@pytest.mark.extended
 def test_a_neighbor_that_downloads_nothing_loses_its_share():
     world, last, needed, (idle, *others) = late_site(3, 36, 1)
     idle.swarm.downloader.hold_off(world.now_s + 1000)
@@ -27,7 +28,7 @@ def test_a_neighbor_that_downloads_nothing_loses_its_share():
     assert world.asked_of["head"] <= 1.05 * needed, "the others split its third"
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(4))
 def test_a_host_that_returns_by_way_of_another_site_dials_its_neighbor_at_once(seed):
     world = World(seed=seed)

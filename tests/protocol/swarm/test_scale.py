@@ -1,5 +1,6 @@
 """Chunk tables live only as long as their chunks, and large patches are handled in bounded pieces."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.protocol.swarm_world import World
@@ -17,6 +18,7 @@ def delete(host, version):
     host.swarm.downloader.deleted(version.transition.attempt)
 
 
+@pytest.mark.extended
 def test_tables_are_freed_with_their_chunks_and_reloaded_on_demand(monkeypatch):
     monkeypatch.setattr(patch_state, "INDEX_SLICE", 3)
     world, versions = World(), []

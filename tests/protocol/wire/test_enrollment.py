@@ -59,6 +59,7 @@ messages: st.SearchStrategy[JoinMessage] = st.one_of(
 )
 
 
+@pytest.mark.extended
 @given(tokens)
 def test_a_token_is_one_url_safe_line_and_reads_back(token):
     text = encode_token(token)

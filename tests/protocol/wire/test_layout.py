@@ -88,6 +88,7 @@ layouts = st.dictionaries(paths, st.lists(regions, max_size=4), max_size=6).map(
 )
 
 
+@pytest.mark.extended
 @given(layouts)
 def test_a_sound_layout_survives_its_encoding(layout):
     assume(sound(layout))
@@ -97,6 +98,7 @@ def test_a_sound_layout_survives_its_encoding(layout):
     assert match_regions(layout, again) == [placed.number for placed in layout.placed()]
 
 
+@pytest.mark.extended
 @given(layouts, st.data())
 def test_an_encoding_with_any_one_byte_changed_is_sound_or_a_layout_error(layout, data):
     encoded = bytearray(layout.encode())
@@ -108,6 +110,7 @@ def test_an_encoding_with_any_one_byte_changed_is_sound_or_a_layout_error(layout
     assert sound(changed)
 
 
+@pytest.mark.extended
 @given(layouts)
 def test_regions_and_blocks_tile_every_file(layout):
     assume(sound(layout))
@@ -252,6 +255,7 @@ def test_a_name_that_two_files_hold_matches_its_first_place():
     assert match_regions(old, new) == [0]
 
 
+@pytest.mark.extended
 @given(layouts, layouts)
 def test_matched_regions_have_one_kind_and_size(old, new):
     before, after = [*old.placed()], [*new.placed()]

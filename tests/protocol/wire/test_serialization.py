@@ -81,6 +81,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.extended
 @given(values)
 def test_any_well_formed_value_of_another_type_raises_only_a_message_error(value):
     try:

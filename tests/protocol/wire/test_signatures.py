@@ -70,6 +70,7 @@ def test_a_signed_object_is_its_signature_then_its_body():
     KEY.public_key().verify(data[:64], b"patchswarm stream 1\0" + data[64:])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_survives_signing(kind):
     @given(instances(kind))
@@ -101,6 +102,7 @@ def test_an_object_never_passes_for_another_kind(signed_as):
                 verify(data, kind, PUBLIC)
 
 
+@pytest.mark.extended
 @given(st.data())
 def test_any_changed_byte_breaks_the_signature(data):
     value = data.draw(instances(Header))

@@ -118,6 +118,7 @@ def test_a_checkpoint_over_a_limit_is_refused_before_any_header_is_parsed(tmp_pa
         scan(write_ranks(tmp_path, 0))
 
 
+@pytest.mark.extended
 def test_a_terabyte_with_150_000_tensors_is_within_the_limits(tmp_path):
     size, entry = 7 << 20, '"layers.{}.experts.{}.weight":{{"dtype":"U8","shape":[{}],"data_offsets":[{},{}]}}'
     for shard in range(150):

@@ -49,11 +49,13 @@ def run(path, case):
     )
 
 
+@pytest.mark.extended
 def test_what_is_gone_reads_as_zeros_and_the_process_goes_on(tmp_path):
     done = run(tmp_path / "file", "prepared")
     assert (done.returncode, done.stdout) == (0, "alive\n"), done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["unprepared", "killed"])
 def test_any_other_bus_error_ends_the_process_as_ever(tmp_path, case):
     assert run(tmp_path / "file", case).returncode == -signal.SIGBUS

@@ -150,6 +150,7 @@ def test_tensors_larger_than_a_tile_are_whole_in_the_end(tmp_path):
     assert steps[-1] == (found.full_bytes, found.full_bytes)
 
 
+@pytest.mark.extended
 def test_memory_does_not_grow_with_the_model(tmp_path):
     warm_up()
     random = np.random.default_rng(5)

@@ -70,6 +70,7 @@ def test_checks_that_are_not_of_this_version_leave_it_to_the_digests(head, tmp_p
     assert rebuilt(tmp_path, head)
 
 
+@pytest.mark.extended
 def test_every_size_of_job_and_chunk_leads_there(tmp_path):
     for number, options in enumerate(({"job_bytes": 64 * BLOCK_BYTES}, {"chunk_bytes": 1}, {"threads": 1})):
         head = Head(tmp_path / str(number))
@@ -205,7 +206,7 @@ def test_a_trainer_that_writes_on_is_an_error(head):
     building.abort()
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("job_blocks", [2, 64])
 def test_the_chunks_do_not_depend_on_the_number_of_threads(tmp_path, job_blocks):
     names, versions = [], [model(1, steps, elements=3_000_000) for steps in (0, 1)]
@@ -225,7 +226,7 @@ def test_an_encoder_fault_is_caught_before_any_chunk_is_stored(head, monkeypatch
     assert head.made == []
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("job_blocks", [2, 64])
 @pytest.mark.parametrize("aligned", [False, True])
 def test_batches_of_several_blocks_are_hashed_per_block_and_checked_whole(tmp_path, monkeypatch, aligned, job_blocks):

@@ -160,6 +160,7 @@ def test_ranges_behave_like_sets(one, other):
     assert set(members(spans.coarse(a, 2))) >= set(members(a))
 
 
+@pytest.mark.extended
 def test_a_side_file_that_grows_costs_no_memory_for_each_tensor_and_step():
     weights = File("weights", tuple(Region(Role.TENSOR, Kind.BF16, 2, str(n), "BF16", (1,)) for n in range(2000)))
     layouts = [Layout((File("metrics", (Region(Role.BLOB, Kind.BYTES, n + 1),)), weights)) for n in range(41)]

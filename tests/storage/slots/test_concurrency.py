@@ -68,6 +68,7 @@ class Readers:
                     self.released.wait(100 * MS)
 
 
+@pytest.mark.extended
 def test_readers_never_see_a_mix_of_two_versions(stream):
     with Readers(stream, 3) as readers:
         for version in range(2, VERSIONS + 1):

@@ -30,6 +30,8 @@ from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.slots.doubts import Damage
 
+pytestmark = pytest.mark.extended
+
 
 class Held(PluginHost):
     async def call(self, version, **more):
@@ -127,7 +129,6 @@ async def test_a_move_back_waits_for_running_requests_and_empties_the_prefix_cac
         assert vllm.count("/reset_prefix_cache") == flushes + 1
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_a_held_version_outlasts_its_records_and_every_restart(root, vllm, rebuild, monkeypatch):
     monkeypatch.setattr(state, "WINDOW", 6)
@@ -174,7 +175,6 @@ async def test_a_step_that_cannot_be_undone_is_preceded_by_a_copy_which_is_check
         assert (await fleet.hold(2), fleet.copies()) == ([(2, "delta")], ["1-1"])
 
 
-@pytest.mark.extended
 async def test_a_hold_outlasts_a_doubt_and_a_new_epoch_until_its_number_is_used_again(root, vllm):
     async with fleet_of(root, vllm) as fleet:
         await fleet.commit(4, 5)
@@ -279,7 +279,6 @@ async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(roo
                 assert (sglang.weights, read_weights(sglang.adapters["poet"])) == expected
 
 
-@pytest.mark.extended
 async def test_every_host_of_an_engine_keeps_the_version_or_none_changes(root, vllm, monkeypatch):
     token = "the-secret-of-the-group"
     async with (

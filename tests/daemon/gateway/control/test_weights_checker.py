@@ -86,6 +86,7 @@ def problem(answer):
     return answer.status, answer.json()["error"]["message"]
 
 
+@pytest.mark.extended
 async def test_the_same_weights_pass_unharmed_and_a_new_host_does_not_count(fleet):
     await fleet.begin()
     for each in fleet.hosts:
@@ -99,6 +100,7 @@ async def test_the_same_weights_pass_unharmed_and_a_new_host_does_not_count(flee
     assert (await fleet.check("reset_tensors")).status == 409, "the next job needs a snapshot of its own"
 
 
+@pytest.mark.extended
 async def test_an_export_that_changes_a_tensor_fails_unless_that_is_skipped(fleet):
     await fleet.begin()
     await fleet.publish(weights(1) | {"experts": weights(2)["experts"]})
@@ -111,6 +113,7 @@ async def test_an_export_that_changes_a_tensor_fails_unless_that_is_skipped(flee
     assert (await fleet.check("compare", skip_tensor_list=["expert"])).status == 200
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("failure", [None, ForbiddenError("only an admin may repair")])
 async def test_a_host_that_differs_from_its_snapshot_has_its_slots_hashed_if_it_may(fleet, failure):
     await fleet.begin()
@@ -135,6 +138,7 @@ async def test_one_engine_that_does_not_hold_its_version_fails_the_check(fleet):
     assert (await fleet.check("compare")).status == 409, "the verdict does not outlast an update"
 
 
+@pytest.mark.extended
 async def test_one_host_cannot_fail_a_check_that_most_confirm(fleet):
     await fleet.join()
     fleet.hosts[1].engine.workers[1].model.experts.weight[2, 11, 15] += 1

@@ -53,6 +53,7 @@ def test_a_head_restored_at_another_address_carries_on(own_fleet):
     assert fleet.add("west", "c").client.wait("qwen", 3, 120).version == 3
 
 
+@pytest.mark.extended
 async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(head, member, root, monkeypatch):
     monkeypatch.setattr(restore_guard, "WAIT_S", 0)
     monkeypatch.setattr(restore_guard, "SYNC_S", 0)
@@ -69,6 +70,7 @@ async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(
         assert (await restored.publish("qwen", checkpoint)).slot.version == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("small", [False, True])
 async def test_a_restored_head_recognizes_its_own_versions_and_says_that_it_lacks_them(head, root, small):
     for version in (1, 2):
@@ -84,6 +86,7 @@ async def test_a_restored_head_recognizes_its_own_versions_and_says_that_it_lack
         assert "publish it again" in problems
 
 
+@pytest.mark.extended
 def test_a_restore_that_is_killed_at_any_write_can_be_repeated(root, monkeypatch):
     head, home, left, replace = make_head(root / "head"), Home.at(root / "new"), [], os.replace
     (head.home.root / "watch").mkdir()

@@ -3,11 +3,13 @@
 import json
 import re
 
+import pytest
 from support.checkpoints import model, write
 
 from patchswarm.daemon.errors import Exit
 
 
+@pytest.mark.extended
 def test_a_host_leaves_and_can_join_again(own_fleet):
     head, host = own_fleet.head, own_fleet.add("host", "b")
     own_fleet.publish(write(own_fleet.root / "1", model(1)), "qwen")

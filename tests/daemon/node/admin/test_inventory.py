@@ -34,6 +34,7 @@ def leave_litter(home):
     (home / f".undo-{STREAM}").write_bytes(b"old values")
 
 
+@pytest.mark.extended
 async def test_a_trainer_node_leaves_only_once_a_host_has_its_part_and_then_keeps_nothing(cluster):
     home = cluster.homes["trainer"]
     await cluster.publish_sharded(model(1))
@@ -71,6 +72,7 @@ async def test_the_mirror_counts_as_a_copy(root):
         assert await cluster.served("host", 1) == model(1)
 
 
+@pytest.mark.extended
 async def test_a_rollout_host_leaves_while_the_head_is_down_if_another_has_the_version_and_it_has_no_pin(cluster):
     await cluster.publish(model(1))
     await cluster.served("trainer", 1)
@@ -94,6 +96,7 @@ async def test_a_rollout_host_leaves_while_the_head_is_down_if_another_has_the_v
         await asyncio.to_thread(decommission.check, home, force=False)
 
 
+@pytest.mark.extended
 async def test_freeing_the_only_copy_of_a_part_needs_force(cluster):
     await cluster.publish_sharded(model(1))
     await until(lambda: cluster.nodes["trainer"].driver.view.with_metadata(STREAM))
@@ -108,6 +111,7 @@ async def test_freeing_the_only_copy_of_a_part_needs_force(cluster):
     assert cluster.of_stream("trainer") == []
 
 
+@pytest.mark.extended
 async def test_a_deletion_spares_only_what_a_running_process_has_staged(cluster):
     await cluster.publish_sharded(model(1))
     home = cluster.homes["head"].root
@@ -117,6 +121,7 @@ async def test_a_deletion_spares_only_what_a_running_process_has_staged(cluster)
         await until(lambda: cluster.of_stream("head") == [in_use] and not cluster.of_stream("trainer"))
 
 
+@pytest.mark.extended
 async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(cluster, monkeypatch):
     await cluster.publish(model(1))
     node, entered, resume = cluster.head.node, threading.Event(), threading.Event()
@@ -153,6 +158,7 @@ async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(clu
     assert cluster.of_stream("head") == []
 
 
+@pytest.mark.extended
 async def test_an_audit_that_ends_after_a_deletion_leaves_no_folder(cluster):
     await cluster.publish(model(1))
     slots = cluster.head.node.replicas[STREAM].slots
@@ -161,6 +167,7 @@ async def test_an_audit_that_ends_after_a_deletion_leaves_no_folder(cluster):
     assert (slots.auditor.forget_vanished(), cluster.of_stream("head")) == ([], [])
 
 
+@pytest.mark.extended
 async def test_a_replica_that_late_work_starts_after_a_deletion_is_removed_too(cluster):
     await cluster.publish_sharded(model(1))
     assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
@@ -170,6 +177,7 @@ async def test_a_replica_that_late_work_starts_after_a_deletion_is_removed_too(c
     await until(lambda: not cluster.of_stream("head"))
 
 
+@pytest.mark.extended
 async def test_a_deletion_frees_the_chunks_of_a_patch_whose_index_is_not_loaded_yet(cluster, monkeypatch):
     await cluster.publish(model(1))
     await cluster.served("trainer", 1)
@@ -180,6 +188,7 @@ async def test_a_deletion_frees_the_chunks_of_a_patch_whose_index_is_not_loaded_
     await cluster.freed("trainer")
 
 
+@pytest.mark.extended
 async def test_a_trainer_node_frees_its_part_though_the_deletion_came_before_the_index(cluster, monkeypatch):
     for name in ("request", "request_from"):
         monkeypatch.setattr(cluster.nodes["trainer"].driver.swarm.downloader, name, lambda *_: None)
@@ -218,6 +227,7 @@ async def test_a_trainer_node_that_missed_a_deletion_drops_its_share_though_the_
     await until(lambda: not (cluster.homes["trainer"].root / "slots" / ".shares" / STREAM).exists())
 
 
+@pytest.mark.extended
 async def test_a_file_of_an_unknown_kind_is_noticed(cluster):
     await cluster.publish_sharded(model(1))
     (unknown := cluster.homes["trainer"].root / "slots" / ".cache").touch()

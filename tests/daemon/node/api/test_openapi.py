@@ -55,7 +55,7 @@ async def test_it_names_every_endpoint(head):
     assert {"/v1/streams/{stream}/version", "/v1/peers", "/metrics", "/openapi.json"} <= document["paths"].keys()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_the_daemon_answers_as_it_says(head, tmp_path):
     (tmp_path / "schemathesis.toml").write_text(CONFIG)
     process = await asyncio.create_subprocess_exec(

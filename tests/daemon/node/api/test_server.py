@@ -148,6 +148,7 @@ async def test_the_socket_file_goes_with_the_api(tmp_path):
     assert not path.exists()
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_deleted_socket_files_are_created_again(root):
     async with head_of(root) as head:

@@ -11,7 +11,7 @@ from patchswarm.daemon.ipc.fleet import FleetGateway, FleetHost, FleetStatus, Re
 
 STREAM = "qwen"
 
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+pytestmark = [pytest.mark.extended, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 
 CELLS = "Array.from(document.querySelectorAll('#{}  tbody tr'), row => row.innerText.split('\\t'))"
 CLIPPED = """Array.from(document.querySelectorAll('html, section, td'))
@@ -113,7 +113,6 @@ async def test_it_follows_a_real_fleet_and_shows_markup_as_text(head, root, tmp_
         await tab.until("document.querySelector('#live').innerText === 'not updating'")
 
 
-@pytest.mark.extended
 async def test_3_and_200_hosts_fit_and_the_laggards_come_first(head, root, tmp_path, monkeypatch):
     async def status(_stream):
         return fleet

@@ -18,6 +18,8 @@ from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.slots.writer import SlotWriter
 
+pytestmark = pytest.mark.extended
+
 NOTES = np.random.default_rng(0).bytes(6000)
 
 
@@ -44,7 +46,6 @@ async def step(fleet, change="side", tensors=None):
     assert await fleet.client.wait(STREAM, at_least=await publish(fleet, change, tensors), timeout_s=PATIENCE_S)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("change", ["side", "header", "order", "split"])
 async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_one_pass(change, monkeypatch):
     async with fleet_of() as fleet:
@@ -74,7 +75,6 @@ async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_o
 
 
 @pytest.mark.parametrize("change", ["side", "split"])
-@pytest.mark.extended
 async def test_a_failed_pass_leaves_the_old_files(change):
     async with fleet_of() as fleet:
         await step(fleet, change, fleet.versions[1] | {"more": weights((4, 4), fleet.random)})
@@ -105,7 +105,6 @@ async def test_a_host_that_rebuilds_at_each_step_gives_their_deltas_before_the_c
             assert files_of(slot.path) == files_of(fleet.root / f"c{start + 1}")
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("number", [4, 2])
 async def test_a_step_into_a_new_epoch_gives_a_relative_delta_even_if_its_number_is_lower(number):
     async with fleet_of() as fleet:
@@ -136,7 +135,6 @@ async def test_logs_from_the_same_number_in_another_epoch_are_not_used_for_a_lea
 
 
 @pytest.mark.parametrize(("rebuild", "relative"), [("on_demand", True), ("on_demand", False), ("each_step", False)])
-@pytest.mark.extended
 async def test_a_configured_limit_holds_for_every_delta_of_a_reader_that_loses_ground(rebuild, relative):
     async with fleet_of(rebuild) as fleet:
         fleet.replica.rebuilds.delta_limit.max_bytes = 60_000

@@ -18,7 +18,7 @@ from patchswarm.storage.errors import LoadInFullError, SlotDamagedError
 from patchswarm.storage.patch.tensor_delta import write_delta
 from patchswarm.storage.slots.writer import SlotWriter
 
-pytestmark = each_step
+pytestmark = [pytest.mark.extended, each_step]
 
 
 def run_on(head, member, root):
@@ -163,7 +163,6 @@ async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_er
         await read(member, 2, None)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_deltas_need_no_lease_and_each_patch_is_decoded_once(slots, monkeypatch):
     decoded, read_chunk = [], SlotWriter.apply

@@ -47,7 +47,7 @@ async def fleet():
         yield running
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
     async with fleet_of(rebuild) as fleet:
@@ -116,6 +116,7 @@ async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock
     assert await fleet.client.next_delta(STREAM, 2, 0.01, relative=True) is None
 
 
+@pytest.mark.extended
 async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
     async with fleet_of(bands=4) as fleet:
         await fleet.step(tensors=fleet.versions[1] | {"more": weights((2000, 256), fleet.random)})
@@ -159,6 +160,7 @@ async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_t
     assert re.match(r"a lease by .+, after the relative delta to version 3 fits neither", reason)
 
 
+@pytest.mark.extended
 async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch, fleet):
     await fleet.step()
     await fleet.step()
@@ -182,6 +184,7 @@ async def test_a_bypassed_pending_step_is_no_reason_for_doubt(fleet):
     assert not fleet.replica.slots.doubts.all
 
 
+@pytest.mark.extended
 async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps(fleet):
     for start in (1, 2):
         waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=PATIENCE_S))
@@ -265,6 +268,7 @@ async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypa
         check(fleet, last, 1, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("then", ["outgrows its memory", "is cancelled"])
 async def test_a_step_that_was_begun_ahead_stops_in_time(monkeypatch, fleet, then):
     await fleet.step(2)
@@ -353,6 +357,7 @@ async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
         await until(lambda: seen.isdisjoint(delta_memories()))
 
 
+@pytest.mark.extended
 async def test_only_streams_with_readers_share_the_memory(fleet):
     await fleet.step()
     for number in 1, 2:
@@ -370,6 +375,7 @@ async def test_only_streams_with_readers_share_the_memory(fleet):
     assert fleet.replica.steps.budget.streams == {STREAM}
 
 
+@pytest.mark.extended
 async def test_a_copy_for_an_earlier_plugin_counts_towards_the_memory_limit(fleet):
     await fleet.step()
     steps, layout = fleet.replica.steps, fleet.replica.slots.slots()[0].layout

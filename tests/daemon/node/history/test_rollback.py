@@ -17,6 +17,8 @@ from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.ipc.errors import NotPublisherError, StorageFailedError, UnknownVersionError
 from patchswarm.protocol.wire.manifest import Route
 
+pytestmark = pytest.mark.extended
+
 
 class Run:
     """A training run whose checkpoints are deleted once they are published."""
@@ -87,7 +89,6 @@ async def test_a_host_fetches_the_patches_that_it_has_deleted(root, run):
         await run.check(host, 6)
 
 
-@pytest.mark.extended
 async def test_a_snapshot_stays_as_long_as_a_retained_version_needs_it(root, run):
     async with head_of(root, retain_versions=3) as head:
         head.node.config = msgspec.structs.replace(head.config, stream={"qwen": Stream(anchor_every=0, full_every=5)})
@@ -145,7 +146,6 @@ def overwrite(path):
         file.write(b"damaged")
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("harm", [overwrite, Path.unlink])
 async def test_a_rollback_fetches_again_the_chunks_that_the_head_lost(head, root, run, harm):
     await run.publish(head, 1)

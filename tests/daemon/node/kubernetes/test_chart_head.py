@@ -71,6 +71,7 @@ def release(monkeypatch):
         yield made
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("writes", "claim"), [(0, "claim"), (0, "empty"), (1, "empty"), (2, "empty")])
 async def test_a_first_start_that_ends_at_any_write_leaves_one_cluster_that_can_publish(release, writes, claim):
     release.refuses = lambda method, _: method == "PATCH" and len(release.writes) == writes and 422
@@ -89,6 +90,7 @@ async def test_a_first_start_that_ends_at_any_write_leaves_one_cluster_that_can_
         assert await release.publish(head) == 1
 
 
+@pytest.mark.extended
 async def test_the_backup_follows_members_and_rights_but_not_steps(release):
     async with release.pod() as head:
         sync, token = head.node.keeper.sync, release.token("publish")
@@ -111,6 +113,7 @@ async def test_the_backup_follows_members_and_rights_but_not_steps(release):
         assert release.writes == ["head", "head", "publish"]
 
 
+@pytest.mark.extended
 async def test_secrets_are_filled_again_and_their_absence_is_reported(release):
     async with release.pod() as head:
         kept, before = head.node.keeper, (release["join"], release["publish"])
@@ -128,6 +131,7 @@ async def test_secrets_are_filled_again_and_their_absence_is_reported(release):
             assert not kept.problems()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["time", "uses"])
 async def test_a_half_spent_token_is_replaced_and_stays_valid(release, cause):
     async with release.pod() as head:
@@ -139,6 +143,7 @@ async def test_a_half_spent_token_is_replaced_and_stays_valid(release, cause):
         assert old.invite in invites.usable(folder, now_s=time.time())
 
 
+@pytest.mark.extended
 async def test_changed_values_reach_the_home_and_the_tokens(release):
     (mirror := release.root / "mirror").mkdir()
     async with release.pod():
@@ -159,6 +164,7 @@ async def test_changed_values_reach_the_home_and_the_tokens(release):
         assert await release.publish(head) == 2
 
 
+@pytest.mark.extended
 async def test_a_home_from_the_plain_manifests_is_adopted(release):
     old, gone = make_head(release.root / "claim"), release.root / "gone"
     mirror = {"url": release.root.as_uri()}
@@ -169,6 +175,7 @@ async def test_a_home_from_the_plain_manifests_is_adopted(release):
         assert (head.config.mirror.url, head.driver.fence.is_on, gone.exists()) == (mirror["url"], False, False)
 
 
+@pytest.mark.extended
 async def test_no_second_cluster_is_made_or_saved(release):
     outage = iter([503, 403])
     release.refuses = lambda *_: next(outage, None)
@@ -190,6 +197,7 @@ async def test_no_second_cluster_is_made_or_saved(release):
     assert not (release.root / "empty").exists()
 
 
+@pytest.mark.extended
 async def test_a_head_publishes_without_the_api_server_and_its_successor_waits_for_evidence(release):
     async with release.pod():
         release.refuses = lambda *_: 503
@@ -200,6 +208,7 @@ async def test_a_head_publishes_without_the_api_server_and_its_successor_waits_f
         await until(lambda: "reached no node" in head.driver.swarm.unconfirmed())
 
 
+@pytest.mark.extended
 async def test_a_replaced_home_saves_nothing_and_takes_over_only_in_a_new_pod(release):
     async def replace_it():
         async with release.pod(pod="old") as old:
@@ -224,6 +233,7 @@ async def test_a_replaced_home_saves_nothing_and_takes_over_only_in_a_new_pod(re
         assert head.driver.swarm.unconfirmed(), "the other home may have signed more"
 
 
+@pytest.mark.extended
 async def test_a_claim_from_an_old_snapshot_is_brought_up_to_date(release):
     async with release.pod():
         pass
@@ -235,6 +245,7 @@ async def test_a_claim_from_an_old_snapshot_is_brought_up_to_date(release):
         assert head.driver.swarm.unconfirmed()
 
 
+@pytest.mark.extended
 async def test_a_head_that_stops_outdates_its_snapshots_and_fills_blanked_secrets(release):
     async with release.pod() as head:
         await release.publish(head)
@@ -246,6 +257,7 @@ async def test_a_head_that_stops_outdates_its_snapshots_and_fills_blanked_secret
     assert "keys/ca.key" in release.saved()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", [(keeper, "_MAX_BYTES", 1), (tokens, "renewed", Mock(side_effect=ValueError))])
 async def test_a_head_that_cannot_save_still_publishes(release, monkeypatch, fault):
     async with release.pod() as head:
@@ -257,6 +269,7 @@ async def test_a_head_that_cannot_save_still_publishes(release, monkeypatch, fau
     assert release["head"][BACKUP] == before
 
 
+@pytest.mark.extended
 async def test_a_token_that_cannot_be_made_neither_stops_backups_nor_piles_up_invites(release, monkeypatch):
     foreign = Mock(streams={"s": Mock(publisher=bytes(32))}, nodes={})
     monkeypatch.setattr("patchswarm.daemon.node.pki.enrollment.read_gossip", lambda *_: foreign)
@@ -298,6 +311,7 @@ def test_a_join_token_is_replaced_with_its_issuing_key(tmp_path):
         assert old != token == tokens.renewed(token, *given)
 
 
+@pytest.mark.extended
 def test_a_small_backup_fits_after_months_of_changing_hosts(tmp_path):
     home = make_head(tmp_path / "head").home
     for count, stream in (50_000, ""), (2000, "s"):

@@ -23,6 +23,7 @@ def bucket(request, tmp_path):
     return Bucket(f"file://{tmp_path}/a%20store")
 
 
+@pytest.mark.extended
 async def test_what_is_put_is_got_listed_and_deleted(bucket):
     await bucket.put("place/chunks/ab/abcd", b"sealed")
     await bucket.put("place/objects", b"list")
@@ -66,6 +67,7 @@ async def test_a_store_without_bulk_delete_gets_single_deletes(s3, monkeypatch, 
     assert await bucket.sizes("place") == {"c": 1}
 
 
+@pytest.mark.extended
 async def test_a_delete_that_fails_in_both_ways_is_an_error():
     with pytest.raises(BucketError, match="refused"):
         await Bucket("s3://nowhere").delete(["a", "b"])

@@ -1,5 +1,6 @@
 """Real daemons and a mirror: a member whose whole fleet is gone comes back to the newest version."""
 
+import pytest
 from support.checkpoints import files_of
 from support.logs import said
 from support.storage.mirrors import set_mirror
@@ -11,6 +12,7 @@ from patchswarm.daemon.node.pki.stored import query
 from patchswarm.protocol.wire.messages import ObjectKind
 
 
+@pytest.mark.extended
 async def test_a_member_that_was_off_catches_up_after_everybody_else_is_gone(own_fleet, stream, tmp_path):
     (tmp_path / "mirror").mkdir()
     head = own_fleet.head

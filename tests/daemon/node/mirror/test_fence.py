@@ -126,6 +126,7 @@ async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root,
                 await homes.fence(homes.restored()).confirm()
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(homes, monkeypatch):
     async def lose_answer(*arguments):
@@ -300,6 +301,7 @@ async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(home
         assert head.driver.swarm.gossip.routes(STREAM)[-1].kind is Route.STEP
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lost", ["claimed", "announced", "backed up"])
 @pytest.mark.virtual_clock
 async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_have(homes, root, place, lost):
@@ -327,6 +329,7 @@ async def test_the_next_step_skips_a_lost_version_and_starts_from_what_hosts_hav
         await mirrored_up_to(new, 3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("told_by", ["the mirror", "a peer", "a peer that knows no terms"])
 @pytest.mark.virtual_clock
 async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, place, told_by):
@@ -355,6 +358,7 @@ async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, pla
     assert any(path.is_file() for path in homes.first.chunks.rglob("*"))
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place):
     for steps in 0, 1:

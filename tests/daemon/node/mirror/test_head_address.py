@@ -30,7 +30,7 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.serialization import pack
 from patchswarm.protocol.wire.signatures import sign
 
-pytestmark = pytest.mark.virtual_clock
+pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
 
 STRANGER = Ed25519PrivateKey.generate()
 

@@ -81,7 +81,7 @@ def anywhere(request, root, place):
         yield place
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 async def test_a_member_that_reaches_nobody_catches_up_from_any_kind_of_mirror(root, anywhere):
     head, member = await with_one_version(root, anywhere)
     await publish_more(head, root, 1, 2)
@@ -91,6 +91,7 @@ async def test_a_member_that_reaches_nobody_catches_up_from_any_kind_of_mirror(r
         assert not list(cut_off.driver.swarm.connected())
 
 
+@pytest.mark.extended
 async def test_a_node_that_joined_and_never_reached_anybody_gets_the_weights(root, place):
     async with Single(*a_head(root, place)).running() as head:
         await published(head, root, 0)
@@ -105,6 +106,7 @@ async def test_a_node_that_joined_and_never_reached_anybody_gets_the_weights(roo
         assert not list(newcomer.driver.swarm.connected())
 
 
+@pytest.mark.extended
 async def test_a_member_that_runs_hears_of_new_versions_when_it_is_cut_off(root, place, monkeypatch):
     head, member = await with_one_version(root, place)
     async with dials_nobody(Single(*member), monkeypatch).running() as cut_off, Single(*head).running() as running:
@@ -114,6 +116,7 @@ async def test_a_member_that_runs_hears_of_new_versions_when_it_is_cut_off(root,
             assert not list(cut_off.driver.swarm.connected())
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_peers_are_asked_and_not_the_mirror_when_there_are_some(root, place, monkeypatch):
     head, member = await with_one_version(root, place)
@@ -126,6 +129,7 @@ async def test_peers_are_asked_and_not_the_mirror_when_there_are_some(root, plac
         take.assert_not_called()
 
 
+@pytest.mark.extended
 async def test_a_head_that_lost_its_chunks_is_helped_out_by_the_mirror(root, place):
     """A peer is there, and has nothing to give."""
     head, member = await with_one_version(root, place)
@@ -138,6 +142,7 @@ async def test_a_head_that_lost_its_chunks_is_helped_out_by_the_mirror(root, pla
 # -- trusting nobody -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_wrong_bytes_are_refused_and_reported_and_right_ones_taken_later(root, place):
     head, member = await with_one_version(root, place)
     before = set(place.chunks)
@@ -154,6 +159,7 @@ async def test_wrong_bytes_are_refused_and_reported_and_right_ones_taken_later(r
         assert whole(root, 1, await cut_off.committed(STREAM, 2))
 
 
+@pytest.mark.extended
 async def test_chunks_that_are_too_long_or_missing_are_waited_for(root, place):
     head, member = await with_one_version(root, place)
     before = set(place.chunks)
@@ -171,6 +177,7 @@ async def test_chunks_that_are_too_long_or_missing_are_waited_for(root, place):
         assert whole(root, 1, await cut_off.committed(STREAM, 2))
 
 
+@pytest.mark.extended
 async def test_an_old_list_takes_nobody_back(root, place):
     head, member = await with_one_version(root, place)
     old = place.list.read_bytes()
@@ -185,6 +192,7 @@ async def test_an_old_list_takes_nobody_back(root, place):
         assert cut_off.driver.swarm.gossip.head(STREAM).version == 2
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(root, place, monkeypatch):
     head, member = await with_one_version(root, place)
@@ -197,6 +205,7 @@ async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(roo
         assert not list(cut_off.driver.swarm.connected())
 
 
+@pytest.mark.extended
 async def test_a_list_that_does_not_open_is_reported(root, place):
     head, member = await with_one_version(root, place)
     await publish_more(head, root, 1)
@@ -209,6 +218,7 @@ async def test_a_list_that_does_not_open_is_reported(root, place):
         await cut_off.committed(STREAM, 2)
 
 
+@pytest.mark.extended
 async def test_what_lies_in_a_mirror_says_nothing(root, place):
     head, _ = await with_one_version(root, place)
     await publish_more(head, root, 1)
@@ -223,6 +233,7 @@ async def test_what_lies_in_a_mirror_says_nothing(root, place):
         assert STREAM not in str(path)
 
 
+@pytest.mark.extended
 async def test_a_member_that_is_shut_out_cannot_open_what_is_written_afterwards(root, place):
     head, _ = await with_one_version(root, place)
     async with Single(*head).running() as running:
@@ -248,6 +259,7 @@ async def test_a_member_that_is_shut_out_cannot_open_what_is_written_afterwards(
 # -- writing -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_what_retention_removed_leaves_the_mirror_and_a_way_in_stays(root, place, monkeypatch):
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
     async with Single(*a_head(root, place, retain_versions=2)).running() as head:
@@ -268,6 +280,7 @@ def chunks_of(head, transitions):
     return {name for each in mine for name, _ in (*each.meta, *each.chunks.values())}
 
 
+@pytest.mark.extended
 async def test_a_chunk_stays_for_a_while_after_the_list_has_ceased_to_name_it(root, place):
     async with Single(*a_head(root, place)).running() as head:
         await published(head, root, 0)
@@ -287,6 +300,7 @@ async def test_a_chunk_stays_for_a_while_after_the_list_has_ceased_to_name_it(ro
         assert foreign.exists()
 
 
+@pytest.mark.extended
 async def test_a_restart_copies_only_what_is_not_there_yet(root, place, monkeypatch):
     head, _ = await with_one_version(root, place)
     lost, *_ = place.chunks
@@ -322,6 +336,7 @@ async def test_a_mirror_that_never_answers_holds_up_no_publish(root, monkeypatch
         await until(lambda: "at-all is slow to answer" in head.problems())
 
 
+@pytest.mark.extended
 async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypatch):
     for module in (reader, writer):
         monkeypatch.setattr(module, "MAX_WAIT_S", 100 * MS)
@@ -337,6 +352,7 @@ async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypa
     assert place.chunks
 
 
+@pytest.mark.extended
 async def test_a_head_restored_from_a_backup_learns_from_the_mirror_what_it_had_published(root, place):
     """Else it would sign another version under a number that is taken."""
     head, _ = await with_one_version(root, place)
@@ -351,6 +367,7 @@ async def test_a_head_restored_from_a_backup_learns_from_the_mirror_what_it_had_
         assert restored.driver.view.engine_settings(STREAM) == declared
 
 
+@pytest.mark.extended
 async def test_a_head_that_knows_of_no_way_in_touches_nothing(root, place, monkeypatch):
     """A new head in the place of a lost one must not empty the last copy that there is."""
     head, _ = await with_one_version(root, place)
@@ -410,6 +427,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("frequent_listings")
 async def test_what_the_mirror_loses_is_uploaded_again_while_nothing_is_published(root, place):
     head, member = await with_one_version(root, place)
@@ -423,6 +441,7 @@ async def test_what_the_mirror_loses_is_uploaded_again_while_nothing_is_publishe
     assert await starts_from_nothing(root, member, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", [5000, 0], ids=["small", "large"])
 async def test_a_version_counts_as_mirrored_only_once_expired_chunks_are_back(root, place, monkeypatch, limit):
     monkeypatch.setattr(stream, "_LIST_EVERY_VERSION_UP_TO", limit)
@@ -435,6 +454,7 @@ async def test_a_version_counts_as_mirrored_only_once_expired_chunks_are_back(ro
     assert await starts_from_nothing(root, member, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("frequent_listings")
 async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, place, monkeypatch):
     async with Single(*a_head(root, place)).running() as head:
@@ -486,6 +506,7 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
         await until(lambda: not head.node.service.node().problems and not trainer.node.service.node().problems)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize("fault", ["hang", "fail"])
 async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, monkeypatch, fault):
@@ -519,6 +540,7 @@ async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, mon
 # -- S3 ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_caches_must_revalidate_the_index_and_may_keep_chunks(root, s3, s3_endpoint):
     def cache_control(path):
         url = f"{s3_endpoint}/{s3.mirror_url.removeprefix('s3://')}/{path}"
@@ -534,6 +556,7 @@ async def test_caches_must_revalidate_the_index_and_may_keep_chunks(root, s3, s3
     assert {"immutable" in cache_control(chunk_path(record, name)) for name in chunks} == {True}
 
 
+@pytest.mark.extended
 async def test_a_403_for_a_missing_object_counts_as_missing(root, s3):
     s3.hides_missing = True
     head, member = await with_one_version(root, Place(root, s3.mirror_url))
@@ -549,6 +572,7 @@ async def test_a_403_for_a_missing_object_counts_as_missing(root, s3):
         await until(lambda: "no index" in cut_off.problems() and "403" in cut_off.problems())
 
 
+@pytest.mark.extended
 async def test_a_head_that_may_not_read_the_index_does_not_replace_it(root, place, monkeypatch):
     """It may be a restored head, and the index may be the only record of its later versions."""
 
@@ -566,6 +590,7 @@ async def test_a_head_that_may_not_read_the_index_does_not_replace_it(root, plac
 # -- mistakes ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("validated", [True, False], ids=["validated", "left to obstore"])
 @pytest.mark.parametrize(
     ("name", "value"), [("AWS_ENDPOINT_URL", "{}"), ("AWS_ENDPOINT_URL", "http://{}x"), ("AWS_ACCESS_KEY_ID", "key\n")]
@@ -583,18 +608,21 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
         assert await published(head, root, 1) == 2
 
 
+@pytest.mark.extended
 async def test_a_wrong_bucket_is_named_before_any_stream_exists(root, s3):
     await bucket.Bucket(f"s3://{S3_BUCKET}").check()
     async with Single(*a_head(root, Place(root, "s3://wieghts"))).running() as head:
         await until(lambda: "s3://wieghts: the bucket" in head.problems())
 
 
+@pytest.mark.extended
 async def test_a_reader_with_a_wrong_path_says_so(root, place):
     _, (home, config) = await with_one_version(root, place)
     async with Single(home, mirroring(config, f"file://{root}")).running() as member:
         await until(lambda: "no index" in member.problems())
 
 
+@pytest.mark.extended
 async def test_a_crashed_writer_restarts(root, place, monkeypatch):
     async with Single(*a_head(root, place)).running() as head:
         with monkeypatch.context() as broken:
@@ -604,6 +632,7 @@ async def test_a_crashed_writer_restarts(root, place, monkeypatch):
         await mirrored_up_to(head, 1)
 
 
+@pytest.mark.extended
 async def test_a_daemon_stops_although_a_chunk_arrives_from_the_mirror_just_then(root, place, monkeypatch):
     _, (home, config) = await with_one_version(root, place)
     for lost in ("chunks", "slots"):
@@ -628,6 +657,7 @@ async def test_a_daemon_stops_although_a_chunk_arrives_from_the_mirror_just_then
         assert not running
 
 
+@pytest.mark.extended
 async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root, place):
     head, _ = await with_one_version(root, place)
     away = place.folder.rename(root / "away")
@@ -643,6 +673,7 @@ async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root,
 # -- the head's URL on other nodes ---------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_members_follow_the_url_of_the_head_under_one_key_and_write_to_no_directory(root, place):
     home, config = a_head(root, place)
     member_home, member_config = a_member(root, home, config, place)
@@ -665,6 +696,7 @@ async def test_members_follow_the_url_of_the_head_under_one_key_and_write_to_no_
             await until(lambda: "mirror" not in node.problems())  # noqa: B023
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lacks", ["obstore", "the directory"])
 async def test_an_inherited_mirror_that_is_out_of_reach_troubles_no_host(root, place, monkeypatch, lacks):
     _, (home, config) = await with_one_version(root, place)

@@ -38,7 +38,7 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NotRetainedError
 
-pytestmark = pytest.mark.virtual_clock
+pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
 
 
 class Loss:

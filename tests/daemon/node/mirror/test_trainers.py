@@ -18,6 +18,8 @@ from support.released import FIFTH, released_command
 from support.storage.mirrors import set_mirror
 from support.timing import wait_until
 
+pytestmark = pytest.mark.extended
+
 TRAINER = "import sys, patchswarm; [patchswarm.Publisher('s').publish(each) for each in sys.argv[1:]]"
 
 
@@ -85,7 +87,7 @@ def stored_bytes(node):
     return sum(file.st_size for file in files_in(node.home / "chunks").values())
 
 
-@pytest.mark.parametrize("release", [None, pytest.param(FIFTH, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("release", [None, FIFTH])
 def test_a_job_reaches_a_directory_that_only_the_head_writes(run, release):
     run.set_mirror()
     run.train(3, release and released_command(release))
@@ -93,7 +95,6 @@ def test_a_job_reaches_a_directory_that_only_the_head_writes(run, release):
     run.check_mirror_alone(3)
 
 
-@pytest.mark.extended
 def test_every_version_arrives_across_a_requeue_a_restart_and_a_rollback(run):
     run.set_mirror()
     run.train(3)
@@ -105,7 +106,7 @@ def test_every_version_arrives_across_a_requeue_a_restart_and_a_rollback(run):
     run.check_mirror_alone(7, run.folders[1])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("has", ["chunks", "only its slot"])
 def test_a_mirror_that_is_set_after_the_job_is_filled_from_a_host(run, has):
     host, trainer = run.fleet.add("host", "far", start=False), run.trainer("trainer")
@@ -124,7 +125,7 @@ def test_a_mirror_that_is_set_after_the_job_is_filled_from_a_host(run, has):
     run.check_mirror_alone(3)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_step_that_left_with_its_node_is_reported_and_the_next_one_arrives(run):
     run.set_mirror()
     first, second = run.trainer("first"), run.trainer("second")
@@ -137,7 +138,7 @@ def test_a_step_that_left_with_its_node_is_reported_and_the_next_one_arrives(run
     run.check_mirror_alone(3)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_restored_head_passes_the_mirror_on_to_a_host_that_cannot_read_it(run):
     run.head.command("backup", backup := run.fleet.root / "backup")
     run.set_mirror()
@@ -157,7 +158,6 @@ def test_a_restored_head_passes_the_mirror_on_to_a_host_that_cannot_read_it(run)
     run.check_mirror_alone(3)
 
 
-@pytest.mark.extended
 def test_trainer_nodes_and_hosts_inherit_a_bucket(s3, run):
     run.set_mirror(s3.mirror_url)
     run.train(2)

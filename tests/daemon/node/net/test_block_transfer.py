@@ -66,6 +66,7 @@ async def test_a_peer_that_stops_reading_blocks_no_other_peer(driver):
     holding.cancel()
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_peer_that_stops_reading_is_disconnected(driver):
     deaf = Taker(1, takes=False)

@@ -254,6 +254,7 @@ def test_tcp_statistics_are_read_from_the_kernel():
     assert 0 < said.sent_packets < 100_000
 
 
+@pytest.mark.extended
 def test_the_kernel_reports_the_time_limited_by_full_buffers():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
         assert read(connection).limited_s == 0.0

@@ -61,6 +61,7 @@ def noting_ways(monkeypatch, head):
     return ways
 
 
+@pytest.mark.extended
 async def test_chunks_go_over_data_connections(head, member, monkeypatch):
     ways = noting_ways(monkeypatch, head)
     await travels(head, member)
@@ -68,6 +69,7 @@ async def test_chunks_go_over_data_connections(head, member, monkeypatch):
     assert len(head.driver.peers.by_number[0].lanes) >= 1
 
 
+@pytest.mark.extended
 async def test_a_body_corrupted_on_the_path_is_requested_over_tls_without_a_penalty(head, member, monkeypatch):
     ways = noting_ways(monkeypatch, head)
     send, damaged = DataConnection.send, []
@@ -87,6 +89,7 @@ async def test_a_body_corrupted_on_the_path_is_requested_over_tls_without_a_pena
     assert state_of(member).damaged == set()
 
 
+@pytest.mark.extended
 async def test_a_header_with_a_bad_mac_closes_the_connection_and_its_chunks_are_requested_again(
     head, member, monkeypatch
 ):
@@ -107,6 +110,7 @@ async def test_a_header_with_a_bad_mac_closes_the_connection_and_its_chunks_are_
     assert state_of(member).strikes == 0
 
 
+@pytest.mark.extended
 async def test_an_unrequested_chunk_closes_the_connection_and_is_not_stored(head, member):
     sealed = b"nobody asked for this chunk"
     (connection, *_) = connections_of(head)
@@ -116,6 +120,7 @@ async def test_an_unrequested_chunk_closes_the_connection_and_is_not_stored(head
     await travels(head, member)
 
 
+@pytest.mark.extended
 async def test_a_chunk_of_the_wrong_size_closes_the_connection(head, member, monkeypatch):
     send, cut = DataConnection.send, []
 
@@ -130,6 +135,7 @@ async def test_a_chunk_of_the_wrong_size_closes_the_connection(head, member, mon
     assert cut
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root, monkeypatch):
     async def blocked(self, peer, offer):
@@ -143,6 +149,7 @@ async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root
         assert connections_of(member) == []
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_broken_data_connections_are_replaced(head, member):
     for connection in (broken := set(connections_of(head))):
@@ -167,6 +174,7 @@ async def refused(head, preamble):
     return end == b""
 
 
+@pytest.mark.extended
 async def test_a_data_connection_needs_an_offer_and_its_key(head, member):
     assert await refused(head, encode_preamble(bytes(16), bytes(32)))
     pool = head.driver.peers.pool
@@ -188,6 +196,7 @@ async def test_a_data_connection_needs_an_offer_and_its_key(head, member):
     await until(lambda: len(peer.lanes) == count)
 
 
+@pytest.mark.extended
 async def test_a_peer_has_no_more_data_connections_than_the_limit(head, member):
     (peer,) = head.driver.peers.by_number.values()
     for _ in range(20):
@@ -196,6 +205,7 @@ async def test_a_peer_has_no_more_data_connections_than_the_limit(head, member):
     assert len(connections_of(member)) <= head.config.limits.lanes
 
 
+@pytest.mark.extended
 async def test_a_lossy_wan_path_gets_a_second_connection_and_a_local_one_does_not(head, member, monkeypatch):
     connected = member.driver.peers
     connected.uplink.mark_lossy()
@@ -208,6 +218,7 @@ async def test_a_lossy_wan_path_gets_a_second_connection_and_a_local_one_does_no
     await until(lambda: len(connections_of(member)) == 2)
 
 
+@pytest.mark.extended
 async def test_loss_detected_at_both_ends_gives_two_connections_not_three(head, member, monkeypatch):
     monkeypatch.setattr(peers, "SECOND_CONNECTION_S", math.inf)
     monkeypatch.setattr(congestion, "NEAR_S", 0.0)
@@ -221,6 +232,7 @@ async def test_loss_detected_at_both_ends_gives_two_connections_not_three(head, 
     assert len(connections_of(member)) == len(connections_of(head)) == 2
 
 
+@pytest.mark.extended
 async def test_an_invalid_gossiped_address_does_no_harm(head, member):
     for address in ("nonsense", "a..b:1", "x" * 70 + ":1", "host\0:1", "[::1:7", "\ud7ff:99", "127.0.0.1:1"):
         head.driver._spawn(head.driver.handshaker.dial(address))
@@ -228,6 +240,7 @@ async def test_an_invalid_gossiped_address_does_no_harm(head, member):
     await travels(head, member)
 
 
+@pytest.mark.extended
 async def test_reading_pauses_to_bound_the_memory_of_unstored_chunks(head, member, monkeypatch):
     chunk_io = member.driver.peers.chunk_io
     chunk_io._most_waiting = 25_000
@@ -249,6 +262,7 @@ async def test_reading_pauses_to_bound_the_memory_of_unstored_chunks(head, membe
     assert chunk_io._pending_bytes == 0
 
 
+@pytest.mark.extended
 async def test_a_connection_on_a_lossy_path_changes_its_congestion_control(head, member):
     (peer,) = head.driver.peers.by_number.values()
     changed = []
@@ -268,6 +282,7 @@ async def test_a_connection_starts_with_a_large_buffer_that_the_kernel_may_grow(
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("rtt_s", "holds_little"), [(0.1, True), (0.001, False)], ids=["far", "near"])
 async def test_unsent_data_in_the_kernel_is_limited_on_wan_paths(head, member, monkeypatch, rtt_s, holds_little):
     acked = itertools.count(0, 1000)
@@ -298,6 +313,7 @@ async def test_a_connection_detects_when_its_buffers_limit_it(
     assert connection.is_capped == is_capped
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_connections_are_polled_only_while_data_is_being_sent():
     looks = []

@@ -25,7 +25,7 @@ async def test_a_node_with_a_peer_reports_no_dial_problem(head, member):
     assert member.driver.handshaker.problems() == []
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["closed", "exception"])
 async def test_a_dial_that_fails_right_after_the_handshake_is_repeated(head, root, monkeypatch, capsys, fault):
     dial_first, dials = tls.dial_first, []

@@ -107,6 +107,7 @@ async def test_both_ends_send_at_once(ends):
     assert {await ends.next(), await ends.next()} == {(digest(there), there), (digest(back), back)}
 
 
+@pytest.mark.extended
 async def test_a_chunk_that_is_removed_while_being_sent_arrives_whole(narrow, store):
     data, others = sealed(1), [sealed(number) for number in range(2, 6)]
     name = store.add(data)
@@ -134,6 +135,7 @@ async def test_a_chunk_that_is_removed_when_the_kernel_has_all_of_it_arrives_who
     assert await ends.next() == (name, data)
 
 
+@pytest.mark.extended
 async def test_a_peer_that_does_not_read_does_not_block_the_event_loop(narrow):
     data = sealed(1)
     task = await stalled(narrow, digest(data), chunk_file(data))
@@ -148,6 +150,7 @@ async def test_a_peer_that_does_not_read_does_not_block_the_event_loop(narrow):
     assert not narrow.near.is_full
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("side", ["near", "far"])
 async def test_a_connection_that_breaks_in_mid_chunk_ends_the_send(narrow, side):
     data = sealed(1)
@@ -199,6 +202,7 @@ async def test_a_chunk_that_may_not_be_cached_is_read_in_a_thread_and_verified(s
     chunk_io.close()
 
 
+@pytest.mark.extended
 async def test_a_chunk_that_arrives_in_many_small_packets_takes_few_reads(ends, monkeypatch):
     monkeypatch.setattr(module, "GATHER_S", PATIENCE_S)  # so the count does not depend on this machine's speed
     data, part, reads = sealed(1), 16 * 1024, []
@@ -220,6 +224,7 @@ async def test_the_receive_buffer_is_far_larger_than_the_low_water_mark(ends):
         assert connection._out.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) >= 4 * MAX_GATHERED_BYTES
 
 
+@pytest.mark.extended
 async def test_every_part_of_a_slow_chunk_is_reported_as_progress(ends):
     data = sealed(1)[: SIZE // 32]
     ends.far._expected = lambda _: len(data)

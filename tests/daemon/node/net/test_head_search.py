@@ -18,7 +18,7 @@ from patchswarm.daemon.node.pki import enrollment
 from patchswarm.protocol.wire.enrollment import decode_token
 from patchswarm.protocol.wire.manifest import Route
 
-pytestmark = pytest.mark.virtual_clock
+pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
 
 
 def invite(cluster, config=None):

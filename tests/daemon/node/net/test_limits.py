@@ -24,6 +24,7 @@ def checkpoint(directory, number, size=4 * MB):
     return write(directory / str(number), model(), side={"big.bin": np.random.default_rng(number).bytes(size)})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("side", ["upload", "download"])
 async def test_traffic_stays_within_the_limit(tmp_path, side, head, member):
     rate = 4 * MB
@@ -79,6 +80,7 @@ def test_a_quota_lowers_only_the_automatic_thread_count(monkeypatch, asked, thre
     assert _threads(Config(limits=Limits(threads=asked)), is_head=True) == threads
 
 
+@pytest.mark.extended
 async def test_an_engine_is_answered_while_long_work_occupies_all_default_threads(head, tmp_path):
     first, client = model(), Client(head.config.local.socket)
     await head.publish(STREAM, write(tmp_path / "1", first))

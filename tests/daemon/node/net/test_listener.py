@@ -112,6 +112,7 @@ async def test_garbage_is_disconnected_and_does_no_harm(port, tmp_path, said):
     assert await works(port, tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_an_endless_preamble_is_disconnected(port):
     reader, writer = await port.dial()

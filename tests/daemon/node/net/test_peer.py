@@ -210,6 +210,7 @@ async def test_bytes_received_on_closed_data_connections_still_count(wire):
     assert wire.peer.received_bytes == 1501
 
 
+@pytest.mark.extended
 async def test_a_flooding_peer_is_read_more_slowly(wire, monkeypatch):
     monkeypatch.setattr(message_limit, "BURST", 10 * message_limit.PING)
     monkeypatch.setattr(message_limit, "RATE", 100 * message_limit.PING)
@@ -257,6 +258,7 @@ async def test_a_chunk_requested_over_tls_comes_in_pieces(wire):
     assert wire.owner.left == [NAME]
 
 
+@pytest.mark.extended
 async def test_without_data_connections_chunks_go_over_tls(wire, no_wait):
     wire.peer.uploader.serve(7, NAME, secure=False)
     assert await pieces(wire, 7) == CHUNK
@@ -385,6 +387,7 @@ async def test_a_data_connection_that_opens_while_its_peer_is_closing_is_closed(
     assert wire.peer.lanes == []
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_peer_whose_data_connections_broke_is_offered_another():
     wire = await Wire(None).open()

@@ -20,6 +20,7 @@ def ports_dialed_by(pid):
     return [line.split()[4] for line in listing.splitlines() if f"pid={pid}," in line]
 
 
+@pytest.mark.extended
 def test_a_host_joins_downloads_and_leaves_through_a_real_proxy(own_fleet, stream, tmp_path, tinyproxy):
     fleet, (proxy, log) = own_fleet, tinyproxy
     host, token = fleet.add("unused", "eu-west/b", start=False), fleet.head.invite()

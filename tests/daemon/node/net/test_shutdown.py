@@ -54,6 +54,7 @@ async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_
             assert files_of(slot.path) == files_of(directory)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_node_without_transfers_stops_at_once(head, member):
     await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
@@ -63,6 +64,7 @@ async def test_a_node_without_transfers_stops_at_once(head, member):
     await until(lambda: Bye("stopping") in heard and not head.driver.peers.by_number)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_after_its_bye_a_node_lets_the_peer_close_first(head, member):
     """Otherwise a peer that is writing would find the connection reset and never read the Bye."""
@@ -85,6 +87,7 @@ async def test_after_its_bye_a_node_lets_the_peer_close_first(head, member):
     assert closed[0] == "head"
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_peer_that_stops_reading_does_not_delay_shutdown(tmp_path, head, member):
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(64 * MIB)})
@@ -96,6 +99,7 @@ async def test_a_peer_that_stops_reading_does_not_delay_shutdown(tmp_path, head,
     assert sum(member.driver.peers.stats.received_bytes.values()) < 32 * MIB, "it waited for the peer"
 
 
+@pytest.mark.extended
 async def test_a_stopping_node_neither_dials_nor_accepts(head, member):
     await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
     await head.driver.leave()

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from click.testing import CliRunner
 from daemon.nodes import free_port
 from daemon.single import member_of
@@ -10,6 +11,7 @@ from support.timing import until
 from patchswarm.daemon.cli.monitoring.status import status
 
 
+@pytest.mark.extended
 async def test_status_warns_of_a_site_in_which_nobody_can_be_dialed(head, root):
     assert not list(head.driver.view.warnings())
     async with member_of(head, root, "host", site="c"):

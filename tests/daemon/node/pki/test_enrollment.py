@@ -137,6 +137,7 @@ async def test_what_the_head_tells_of_besides_is_kept_for_the_daemon_to_judge(he
     catalog.close()
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_head_that_stays_on_the_line_after_its_welcome_is_hung_up_on(head, home, monkeypatch):
     issuer, stays = Issuer.of(head.home, head.identity, head.config), asyncio.Event()

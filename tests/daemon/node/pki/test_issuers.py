@@ -54,6 +54,7 @@ async def standby(head, root):
         yield node
 
 
+@pytest.mark.extended
 async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head, standby, root):
     token = await invite(head, "--uses=2")
     await join(root / "one", token)
@@ -66,6 +67,7 @@ async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head,
         assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
 
 
+@pytest.mark.extended
 async def test_another_issuer_cannot_give_the_right_to_publish(head, standby, root):
     token = decode_token(await invite(head, "--publish", "s"))
     assert not token.grant
@@ -80,6 +82,7 @@ async def test_another_issuer_cannot_give_the_right_to_publish(head, standby, ro
     assert (stream, held.spent_by) == ("s", (identity.Identity.load(Home.at(root / "trainer")).node_id.hex(),))
 
 
+@pytest.mark.extended
 async def test_a_withdrawal_on_one_issuer_holds_on_the_other(head, standby, root):
     first, second = await invite(head, "--uses=5"), await invite(head, "--uses=5")
     await run(head.home.root, "invite", "--withdraw", decode_token(first).invite.hex())
@@ -94,6 +97,7 @@ async def test_a_withdrawal_on_one_issuer_holds_on_the_other(head, standby, root
     assert [each["uses_left"] for each in listed] == [0]  # only the standby's own invite
 
 
+@pytest.mark.extended
 async def test_another_issuer_refuses_single_use_altered_and_expired_tokens(head, standby, root):
     single, token = await invite(head), decode_token(await invite(head, "--uses=2"))
     await head.stop()
@@ -107,6 +111,7 @@ async def test_another_issuer_refuses_single_use_altered_and_expired_tokens(head
     assert "expired" in await join(root / "x", encode_token(expired), expect=Exit.REFUSED)
 
 
+@pytest.mark.extended
 async def test_a_proof_holds_only_for_its_node_and_a_valid_key(head, standby):
     proof, members = issuers.proof_of(standby.identity), head.driver.swarm.gossip.members
     assert issuers.is_issuer(proof, standby.driver.node, members)
@@ -118,6 +123,7 @@ async def test_a_proof_holds_only_for_its_node_and_a_valid_key(head, standby):
     assert not issuers.is_issuer(proof, standby.driver.node, members)
 
 
+@pytest.mark.extended
 async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, root):
     token = await invite(head, "--uses=9")
     for name in ("one", "two"):
@@ -133,6 +139,7 @@ async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, 
         await join(root / "x", token, "--address", one.config.node.listen)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_node_without_an_issuer_among_its_neighbors_is_renewed(head, root, monkeypatch):
     monkeypatch.setattr(topology.Topology, "wanted", lambda _, **__: set())

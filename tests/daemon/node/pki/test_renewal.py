@@ -4,6 +4,7 @@ import asyncio
 import datetime as dt
 import re
 
+import pytest
 from daemon.nodes import UTC_NOW, free_port, make_head
 from daemon.single import Single, head_of, member_of
 from support.timing import until
@@ -23,6 +24,7 @@ def days_left(home):
     return (Identity.load(home).not_after - dt.datetime.now(dt.UTC)) / DAYS
 
 
+@pytest.mark.extended
 async def test_an_old_certificate_is_renewed_over_the_link_and_shown_from_then_on(root):
     async with head_of(root) as head, member_of(head, root, enrolled=UTC_NOW - 60 * DAYS) as member:
         assert member.identity.not_after < UTC_NOW + 31 * DAYS  # as loaded before the start
@@ -62,6 +64,7 @@ async def test_while_nobody_renews_the_node_goes_on_and_says_so(root):
         assert re.search(r"20\.0 days.*renew", problem)
 
 
+@pytest.mark.extended
 async def test_a_certificate_for_another_key_or_by_another_ca_is_not_taken(root):
     async with head_of(root) as head, member_of(head, root, enrolled=UTC_NOW - 60 * DAYS) as member:
         await until(lambda: days_left(member.home) > 89)  # so that the head sends no more

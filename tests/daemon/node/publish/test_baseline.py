@@ -32,6 +32,7 @@ from patchswarm.storage.files import Files
 from patchswarm.storage.slots import manager
 
 
+@pytest.mark.extended
 async def test_the_one_copy_follows_the_free_memory_without_looking_damaged(rig):
     async with rig.running():
         for rig.free_bytes, copies in (1 << 30, (1, 0)), (1000, (0, 1)), (1 << 30, (1, 0)):
@@ -104,6 +105,7 @@ async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, mo
             assert not rig.patches(Route.FULL)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_failed_rebuild_from_the_base_is_reported_and_hashes_the_base_once(rig, monkeypatch):
     async with rig.running():
@@ -165,7 +167,7 @@ async def test_the_third_slot_of_an_earlier_release_is_freed(rig):
         await until(lambda: [each.version for each in rig.slots.slots()] == [3, 3])
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("is_running", [False, True], ids=["reboot", "logout"])
 async def test_the_version_after_a_loss_of_the_ram_is_an_ordinary_step(rig, is_running):
     async with rig.running():
@@ -253,6 +255,7 @@ async def test_a_full_poll_ends_without_the_overwritten_version_so_that_its_clie
             assert (await head.node.service.wait(STREAM, 1, 0.01)).version == 1
 
 
+@pytest.mark.extended
 async def test_readers_give_up_on_a_publish_whose_trainer_hangs(rig, monkeypatch):
     async with rig.running() as head:
         await rig.step()
@@ -329,7 +332,7 @@ async def test_a_copied_home_leaves_the_originals_ram_alone_and_a_deleted_home_f
     assert not list(rig.ram.iterdir())
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("bands", [1, 4])
 @pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
 async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use_it(rig, rebuild, bands):

@@ -40,6 +40,7 @@ async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
     assert cluster.problems() == ""
 
 
+@pytest.mark.extended
 async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, root, monkeypatch):
     for step in (1, 2):
         await cluster.publish(model(1, step))
@@ -60,6 +61,7 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     assert await rolled_back(cluster, 2) == model(1, 1)
 
 
+@pytest.mark.extended
 async def test_a_base_that_was_only_touched_needs_no_snapshot(cluster, root):
     os.utime(root / "base" / "config.json", (1, 1))
     await cluster.publish(model(1, 1))

@@ -25,7 +25,7 @@ RUNS = {
 }
 
 
-@pytest.mark.extended_after(3)
+@pytest.mark.extended
 @pytest.mark.parametrize("run", RUNS)
 async def test_one_percent_of_changed_values_costs_under_one_percent(head, member, root, run):
     for step in range(3):

@@ -64,6 +64,7 @@ def runs(root, monkeypatch):
     return Runs(root, monkeypatch)
 
 
+@pytest.mark.extended
 async def test_the_oldest_run_gives_way_and_resumes_with_an_ordinary_step(root, runs):
     runs.room = 2
     async with head_of(root) as head:
@@ -77,6 +78,7 @@ async def test_the_oldest_run_gives_way_and_resumes_with_an_ordinary_step(root, 
         runs.check_files(head)
 
 
+@pytest.mark.extended
 async def test_two_live_runs_do_not_displace_each_other(head, runs):
     await runs.publish(head, "aa")
     for stream in "babbab":
@@ -112,6 +114,7 @@ async def test_a_baseline_that_no_chain_restores_is_kept_as_the_only_copy(head, 
     runs.check_files(head)
 
 
+@pytest.mark.extended
 async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):
     monkeypatch.setattr(
         "patchswarm.daemon.node.sharded.trainer_node._TIDY_S", math.inf

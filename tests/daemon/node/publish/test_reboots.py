@@ -42,6 +42,7 @@ async def serves(rig, version, files):
         assert read_tree((await host.committed(STREAM, version)).path) == files
 
 
+@pytest.mark.extended
 async def test_failed_publishes_cost_no_version(rig, monkeypatch):
     async with rig.running() as head:
         await step(rig)
@@ -89,6 +90,7 @@ async def test_a_chunk_that_is_named_before_its_deletion_runs_stays(rig):
         assert head.store.has(layout)
 
 
+@pytest.mark.extended
 async def test_versions_with_distant_numbers_survive_without_another_snapshot(rig):
     async with rig.running():
         first, second = await step(rig, version=2000), await step(rig, version=4000)
@@ -100,6 +102,7 @@ async def test_versions_with_distant_numbers_survive_without_another_snapshot(ri
         assert [each.version for each in rig.patches(Route.FULL)] == [2000]
 
 
+@pytest.mark.extended
 async def test_the_chain_outlasts_the_window_while_snapshots_fail(rig, monkeypatch):
     monkeypatch.setattr(state, "WINDOW", 3)
     monkeypatch.setattr(Snapshots, "_make", AsyncMock(side_effect=StorageError("input/output error")))
@@ -112,6 +115,7 @@ async def test_the_chain_outlasts_the_window_while_snapshots_fail(rig, monkeypat
         await serves(rig, 6, files)
 
 
+@pytest.mark.extended
 async def test_pending_steps_outlast_the_window_on_a_host_that_gets_only_records(rig, monkeypatch):
     monkeypatch.setattr(state, "WINDOW", 3)
     async with rig.running(full_every=4) as head:

@@ -19,7 +19,7 @@ from patchswarm.protocol.scheduler.chunk_picker import Requester
 from patchswarm.protocol.swarm.effects import Dial
 from patchswarm.protocol.wire.manifest import Route
 
-pytestmark = pytest.mark.virtual_clock
+pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
 
 
 async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root, cluster):
@@ -74,7 +74,6 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root, cluster):
             assert reserved.version == version
 
 
-@pytest.mark.extended
 async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_the_next_version_heals(cluster):
     await cluster.join("lagging")
     await cluster.join("current")
@@ -119,7 +118,6 @@ async def test_the_first_publish_waits_for_the_latest_version_and_is_a_step(monk
     assert Route.STEP in [each.kind for each in host.driver.view.complete(STREAM) if each.version == 2]
 
 
-@pytest.mark.extended
 async def test_the_head_of_a_sharded_stream_downloads_no_copy(cluster):
     await cluster.join("trainer")
     await cluster.join("host")
@@ -133,7 +131,6 @@ async def test_the_head_of_a_sharded_stream_downloads_no_copy(cluster):
     assert await cluster.served("host", 2) == model(1, 1)
 
 
-@pytest.mark.extended
 async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_it_missed(cluster, monkeypatch):
     await cluster.join("trainer")
     await cluster.join("host")
@@ -158,7 +155,6 @@ async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_i
     assert {each.version for each in far.driver.view.complete(STREAM) if each.kind is Route.STEP} >= {2, 3, 4}
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not_come_back(
     monkeypatch, arrives, cluster
@@ -183,7 +179,6 @@ async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not
     assert kinds == ({Route.STEP} if arrives else {Route.STEP, Route.FULL})
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_manifest_is_late(
     monkeypatch, arrives, cluster
@@ -206,7 +201,6 @@ async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_mani
     assert await cluster.served("host", 3) == model(1, 2)
 
 
-@pytest.mark.extended
 async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after_the_backup(cluster):
     await cluster.join("host")
     await cluster.publish(model(1))
@@ -224,7 +218,6 @@ async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after
     await until(lambda: not cluster.of_stream("host"))
 
 
-@pytest.mark.extended
 async def test_an_ordinary_publish_is_a_step_after_a_sharded_one_and_after_its_rollback(cluster):
     await cluster.join("trainer")
     host = await cluster.join("host")

@@ -10,6 +10,8 @@ from support.timing import until
 from patchswarm.daemon.node.pki import rotation
 from patchswarm.daemon.node.publish.rollback import RollbackStep
 
+pytestmark = pytest.mark.extended
+
 
 async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root):
     random = np.random.default_rng(0)
@@ -34,7 +36,6 @@ async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root)
 
 
 @pytest.mark.virtual_clock
-@pytest.mark.extended
 async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(cluster):
     await cluster.join("trainer")
     host = await cluster.join("host")

@@ -130,7 +130,8 @@ def rig(root, monkeypatch):
         yield Rig(root, disks, monkeypatch)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.slow_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["disk", "ram", "base"])
 async def test_a_head_publishes_more_than_its_disk_holds_and_a_new_host_joins(rig, place):
     rig.place = place
@@ -209,6 +210,7 @@ async def test_a_disk_that_is_too_small_is_named_and_recovers_with_room(rig):
     await rig.survives(cut)
 
 
+@pytest.mark.extended
 async def test_a_publish_waits_for_a_snapshot_that_leaves_it_no_room(rig, monkeypatch):
     began, go = slow_encoder(snapshots, monkeypatch)
     async with rig.running() as head:
@@ -221,7 +223,7 @@ async def test_a_publish_waits_for_a_snapshot_that_leaves_it_no_room(rig, monkey
     await rig.survives(cut)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["ram", "disk"])
 async def test_a_large_step_gets_room_and_survives_a_reboot(rig, place):
     rig.place = place
@@ -268,7 +270,7 @@ async def test_a_full_disk_keeps_the_old_chain_if_the_new_snapshot_is_incomplete
     await rig.survives(rig.cut())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("head_share", [DISK_SHARE, 10], ids=["a snapshot", "too many steps"])
 async def test_a_host_with_an_outdated_slot_catches_up_within_its_disk(rig, head_share):
     rig.disk.capacity_bytes = int(head_share * SIZE)
@@ -284,6 +286,7 @@ async def test_a_host_with_an_outdated_slot_catches_up_within_its_disk(rig, head
             await rig.check(back)
 
 
+@pytest.mark.extended
 async def test_a_baseline_in_ram_that_nothing_can_repair_is_replaced_by_the_next_version(rig, monkeypatch):
     rig.place, rig.disk.capacity_bytes = "ram", 10 * SIZE
     monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.0)

@@ -54,7 +54,7 @@ async def publish(head, root, tree, **options):
     return made
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_steps_and_new_layouts_sum_only_the_tensors_that_the_parent_lacks(root, slots, summed_in_full):
     async with head_of(root, **EACH_STEP | {"slots": slots}) as head, member_of(head, root) as member:
@@ -144,6 +144,7 @@ async def test_a_flipped_bit_on_the_head_does_not_reach_the_sums(root, slots, tw
             await publish(head, root, every_kind(step))
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_recreated_metadata_has_the_sums(head, root):
     await publish(head, root, tree := every_kind(0))

@@ -313,7 +313,7 @@ async def test_a_stream_that_the_head_does_not_follow_is_refused(root):
             await head.publish(STREAM, trained(root, 0)[0])
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.usefixtures("silent_damage")
 @pytest.mark.parametrize(("rename", "repairs"), [(False, False), (True, False), (True, True)])
 async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_block(
@@ -336,7 +336,7 @@ async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_
             assert member.node.replicas[STREAM].failures.last is None
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 @pytest.mark.parametrize("what", ["*/*", "*", "root"])
 @pytest.mark.parametrize("where", ["head", "member"])
 async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head, member, root, where, what):

@@ -108,6 +108,7 @@ async def test_a_corrupt_standby_is_not_built_on_twice_and_the_version_is_exact(
     assert read_tree(slot.path) == model(1, 1)
 
 
+@pytest.mark.extended
 async def test_a_publish_that_is_not_streamed_is_announced_after_encoding(head, member, root, almost, monkeypatch):
     await ready(head, member, root, almost)
     heard, announce = [], VersionEncoder._announce

@@ -101,6 +101,7 @@ async def test_no_delta_is_made_from_a_flipped_bit(pair_of, source, dtype, versi
     assert [(each.tensors, each.files) for each in pair.service.status(STREAM).doubts] == [(("w0",), ())]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("version", [1, 2])
 async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
     pair = await pair_of(slots=3)
@@ -117,6 +118,7 @@ async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
     assert files_of(pair.root / "out/weight_v000002") == pair.truth[2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", ["BF16", "F4"])
 async def test_the_deltas_of_an_undisturbed_step_hash_no_slot(pair_of, monkeypatch, dtype):
     pair = await pair_of(dtype, slots=3)
@@ -199,6 +201,7 @@ async def test_a_wrong_block_that_a_peer_has_met_is_not_forgotten_in_a_restart(p
     assert pair.replica.slots.doubts.covering((1, 1))
 
 
+@pytest.mark.extended
 async def test_a_doubt_that_a_full_disk_kept_out_of_the_catalog_outlasts_a_restart(pair_of):
     pair = await pair_of()
     await pair.read(pair.version)
@@ -235,7 +238,7 @@ def delete_snapshot(node):
     return names
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("rebuild", "slots", "finder"),
     [
@@ -276,6 +279,7 @@ async def test_a_flipped_bit_costs_one_block_of_any_version(pair_of, monkeypatch
     assert not any(map(pair.host.store.has, snapshot))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_flipped_bit_on_the_head_leaves_the_step_an_ordinary_one(pair_of, monkeypatch, slots):
     pair = await pair_of(rebuild="on_demand", slots=slots)
@@ -290,6 +294,7 @@ async def test_a_flipped_bit_on_the_head_leaves_the_step_an_ordinary_one(pair_of
     await pair.read(pair.version)
 
 
+@pytest.mark.extended
 async def test_a_slot_that_no_peer_can_repair_is_fetched_again(pair_of, monkeypatch):
     pair = await pair_of(slots=1)
     delete_snapshot(pair.host)

@@ -18,6 +18,8 @@ from patchswarm.storage.patch import replay
 from patchswarm.storage.slots.write_buffer import WriteBuffer
 from patchswarm.storage.slots.writer import SlotWriter
 
+pytestmark = pytest.mark.extended
+
 LATEST = 4
 
 
@@ -67,7 +69,6 @@ async def test_a_snapshot_and_its_steps_are_written_once(pair, monkeypatch):
         assert written.size_bytes == slot.layout.size
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("count", [1, 3])
 async def test_a_base_is_patched_while_it_is_copied(pair, monkeypatch, count):
     async with member_of(pair.head, pair.root) as host:
@@ -86,7 +87,6 @@ async def test_a_base_is_patched_while_it_is_copied(pair, monkeypatch, count):
         base.close()
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("blocks", [3, 0])
 async def test_the_buffer_stays_within_half_of_the_memory_limit(pair, monkeypatch, blocks):
     sizes, start = [], WriteBuffer.__init__
@@ -96,7 +96,6 @@ async def test_the_buffer_stays_within_half_of_the_memory_limit(pair, monkeypatc
     assert set(sizes) == {blocks * BLOCK_BYTES}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("blocks", [1, 2, 32])
 @pytest.mark.parametrize("fault", ["full disk", "bad chunk"])
 async def test_a_join_recovers_from_a_fault_between_two_patches_with_any_buffer(pair, monkeypatch, fault, blocks):

@@ -9,8 +9,8 @@ from support.timing import until
 from patchswarm.storage.errors import StorageError
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("failing", ["maintain", "maintained"])
 async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_path, monkeypatch, failing, head):
     for stream in ("one", "two"):

@@ -25,6 +25,7 @@ from patchswarm.storage.slots.disk.journal import Journal
 from patchswarm.storage.slots.writer import SlotWriter
 
 
+@pytest.mark.extended
 async def test_a_head_keeps_its_files_current_and_the_host_tells_the_fleet_both_versions(pair):
     await pair.step(3)
     assert pair.head.node.service.status(STREAM).files is None
@@ -36,6 +37,7 @@ async def test_a_head_keeps_its_files_current_and_the_host_tells_the_fleet_both_
     assert (await pair.service.lease(STREAM, 2, 5, [pair.host.driver.node.hex()])).version == 2
 
 
+@pytest.mark.extended
 async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_committed(pair, monkeypatch):
     await pair.step(3)
     monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 1000 * MS)
@@ -56,6 +58,7 @@ async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_comm
     assert (lengths, len(pair.replica.pending.steps)) == ([2], 1)
 
 
+@pytest.mark.extended
 async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
     await pair.step(3)
     lengths, go = hold_rebuilds(pair)
@@ -69,6 +72,7 @@ async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
     assert (pair.replica.pending.base().version, lengths, pair.replica.rebuilds.next_chain()) == (3, [2], None)
 
 
+@pytest.mark.extended
 async def test_a_pull_can_be_cancelled_during_a_rebuild(pair, root):
     await pair.step(3)
     lengths, go = hold_rebuilds(pair)
@@ -84,6 +88,7 @@ async def test_a_pull_can_be_cancelled_during_a_rebuild(pair, root):
     assert files_of(root / "out") == pair.truth[3]
 
 
+@pytest.mark.extended
 async def test_readers_of_several_pending_versions_are_served_in_order(pair):
     await pair.step(5)
     assert await asyncio.gather(pair.read(4), pair.read(), pair.read(2)) == [4, 5, 2]
@@ -102,6 +107,7 @@ async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, mon
     assert await pair.read() == 2
 
 
+@pytest.mark.extended
 async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
     monkeypatch.setattr(policy, "MAX_PENDING_STEPS", 3)
     await pair.step(4)
@@ -138,6 +144,7 @@ async def test_a_rebuild_begins_while_its_journal_still_fits(pair, monkeypatch):
     assert "no room" in pair.service.status(STREAM).files.rebuild_reason
 
 
+@pytest.mark.extended
 async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
     await pair.step()
     pair.replica.rebuilds.pending_share = 1e-9
@@ -145,6 +152,7 @@ async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
     assert (len(pair.replica.pending.steps), pair.replica.rebuilds.next_chain()) == (2, None)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize("is_behind", [False, True])
 async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(
@@ -168,6 +176,7 @@ async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_a
         assert (files.version, files.pending_steps, files.rebuild_reason) == (2, 1, "")
 
 
+@pytest.mark.extended
 async def test_a_full_disk_keeps_the_pending_chunks(pair):
     await pair.step(4)
     retention, store = pair.host.node._chores._retention, pair.host.store
@@ -180,6 +189,7 @@ async def test_a_full_disk_keeps_the_pending_chunks(pair):
     assert all(map(store.has, names))
 
 
+@pytest.mark.extended
 async def test_pending_steps_are_applied_to_make_room_for_the_next(pair):
     await pair.step(5)
     planner, room = pair.host.driver.swarm.downloader.planner, pair.host.node._chores._room
@@ -243,6 +253,7 @@ async def test_a_reader_of_relative_deltas_ends_the_pause_that_spares_the_disk(r
             await pair.service.next_delta(STREAM, 1, None, 60, relative=True)
 
 
+@pytest.mark.extended
 async def test_fewer_steps_are_applied_at_a_time_if_their_journal_does_not_fit(pair):
     await pair.step(5)
     rebuild = pair.replica.builder.rebuild
@@ -256,6 +267,7 @@ async def test_fewer_steps_are_applied_at_a_time_if_their_journal_does_not_fit(p
     assert await pair.read() == 5
 
 
+@pytest.mark.extended
 async def test_a_damaged_slot_under_pending_steps_reaches_no_reader(pair):
     await pair.step(3)
     with next(pair.replica.pending.base().path.glob("*.safetensors")).open("r+b") as file:
@@ -266,6 +278,7 @@ async def test_a_damaged_slot_under_pending_steps_reaches_no_reader(pair):
     assert await pair.read() == 3
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_pending_patch_that_gives_wrong_bytes_is_put_in_doubt_and_reaches_no_reader(pair):
     await pair.step(3)
@@ -329,7 +342,7 @@ async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair
     assert (changes and [log.target.version for log in changes.logs]) == (list(range(2, 11)) if fits else None)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("is_large", "on_tmpfs", "passes"), [(True, False, 1), (True, True, 3), (False, False, 3)])
 async def test_a_host_that_rebuilds_at_each_step_makes_one_pass_if_its_slot_is_read_from_a_disk(
     pair, monkeypatch, is_large, on_tmpfs, passes

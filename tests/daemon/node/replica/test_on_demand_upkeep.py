@@ -71,6 +71,7 @@ async def lacking(head, root, monkeypatch, request):
     return pair, Single(host.home, replace(host.config, storage=replace(host.config.storage, rebuild="each_step")))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lacking", ["data", "index"], indirect=True)
 async def test_left_over_steps_are_kept_until_a_lost_chunk_is_back_whatever_the_planned_chain(lacking, monkeypatch):
     pair, host = lacking

@@ -11,6 +11,8 @@ from patchswarm.daemon.node.replica import policy
 from patchswarm.daemon.node.replica.building import builder
 from patchswarm.storage.slots.disk.undo import UndoLog
 
+pytestmark = pytest.mark.extended
+
 
 def test_hosts_rebuild_at_different_steps_unless_a_share_is_set():
     base = SimpleNamespace(manifest=bytes(32), layout=SimpleNamespace(size=10**12))

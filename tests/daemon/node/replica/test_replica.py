@@ -76,6 +76,7 @@ async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member):
     assert not of.rebuilds._can_follow((step,)), "the standby update overwrote its start"
 
 
+@pytest.mark.extended
 @each_step
 async def test_after_a_long_chain_the_standby_slot_is_copied(head, member):
     await travels(head, member, 0)
@@ -130,6 +131,7 @@ async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, membe
     await twin_made(member, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @each_step
 async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(head, member, monkeypatch):
@@ -157,6 +159,7 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
     assert not any(slot.withdrawn for slot in slots_of(member, 1))
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @each_step
 async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, member):
@@ -267,6 +270,7 @@ async def test_a_stream_that_cannot_be_followed_does_not_affect_the_others(head,
     assert (await head.publish_step(0)).slot.version == 1
 
 
+@pytest.mark.extended
 async def test_a_large_catalog_is_reloaded_and_its_old_objects_are_deleted(root, monkeypatch):
     window = 400
     monkeypatch.setattr("patchswarm.protocol.gossip.state.WINDOW", window)

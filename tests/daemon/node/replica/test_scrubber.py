@@ -93,7 +93,7 @@ async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root,
             assert await repaired(member, directory)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
 async def test_a_slot_that_has_lost_a_file_is_repaired(root, tmp_path, harm, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.node.replica.monitor.AUDIT_S", math.inf)

@@ -21,6 +21,8 @@ from patchswarm.protocol.wire.signatures import peek
 from patchswarm.storage.patch import encoder
 from patchswarm.storage.slots.partial_copy import PartialCopy
 
+pytestmark = pytest.mark.extended
+
 
 class Run(Training):
     """A head at one site, and hosts at another."""
@@ -94,7 +96,6 @@ async def run(head, root, monkeypatch):
     return made
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(
     ("rebuild", "bands", "most_written"), [("on_demand", "auto", 1.01), ("each_step", 4, 2.01), ("each_step", 1, 1.01)]
 )
@@ -135,7 +136,6 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
     assert run.size <= sum(run.written) <= most_written * run.size
 
 
-@pytest.mark.extended
 async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(run):
     await connected(hosts := [await run.add(name) for name in "xyz"])
     await run.begin(1500, register_only=True)
@@ -144,7 +144,6 @@ async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(r
     assert run.size <= across_sites(*hosts) < 1.01 * run.size
 
 
-@pytest.mark.extended
 async def test_a_joiner_passes_a_neighbor_that_is_much_slower_than_the_other_sites(run, monkeypatch):
     async def probe(copier, *arguments, real=block_copier.BlockCopier._probe):
         probes.append(await real(copier, *arguments))
@@ -160,7 +159,6 @@ async def test_a_joiner_passes_a_neighbor_that_is_much_slower_than_the_other_sit
     assert len(probes) == 1
 
 
-@pytest.mark.extended
 async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypatch):
     async def nothing(*_, **__):
         return None
@@ -173,7 +171,6 @@ async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypat
     await run.check(await run.add("new"))
 
 
-@pytest.mark.extended
 async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.begin(200)
     hosts = [await run.add(name) for name in "xy"]
@@ -191,7 +188,6 @@ async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.check(hosts[0])
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize(("late", "version"), [(ObjectKind.MANIFEST, 3), (ObjectKind.TRANSITION, 2)])
 async def test_a_host_copies_from_its_site_although_records_arrive_late(run, monkeypatch, late, version):
     await run.begin(1000)

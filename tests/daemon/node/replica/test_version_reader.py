@@ -69,6 +69,7 @@ async def read(node, manifest, **options):
     return None if missing else bytes(got[0])
 
 
+@pytest.mark.extended
 async def test_each_version_comes_from_the_nearest_copy_that_is_right(fleet):
     head, before = fleet.head, [received(node, "wan") for node in (fleet.head, fleet.host)]
     for version, name in fleet.names.items():
@@ -82,6 +83,7 @@ async def test_each_version_comes_from_the_nearest_copy_that_is_right(fleet):
     assert await head.driver.peers.blocks.read(fleet.names[4], 0) is None, "the head passes on no wrong byte"
 
 
+@pytest.mark.extended
 async def test_a_downloaded_block_is_the_memory_that_was_verified_and_cannot_be_changed(fleet, monkeypatch):
     hashed, got, digest = [], {}, block_transfer.digest
     monkeypatch.setattr(block_transfer, "digest", lambda body: hashed.append(body) or digest(body))
@@ -93,6 +95,7 @@ async def test_a_downloaded_block_is_the_memory_that_was_verified_and_cannot_be_
     assert np.shares_memory(np.frombuffer(got[0], np.uint8), np.frombuffer(hashed[0], np.uint8))
 
 
+@pytest.mark.extended
 async def test_empty_copies_in_the_site_neither_hide_a_good_one_nor_are_asked_again(fleet, monkeypatch):
     reader, asked = fleet.head.node.replicas["s"].reader, []
     copies = [Copy(fleet.names[4], Distance.SITE, name) for name in ("empty", "empty too", "good")]
@@ -107,6 +110,7 @@ async def test_empty_copies_in_the_site_neither_hide_a_good_one_nor_are_asked_ag
     assert asked == [*copies, copies[2]]
 
 
+@pytest.mark.extended
 async def test_a_peer_that_cannot_read_says_so_and_a_slow_one_goes_last(fleet, monkeypatch):
     links, asked = {peer.node: peer.number for peer in fleet.head.driver.swarm.connected()}, []
     order, ranges = [links[each.driver.node] for each in (fleet.trainer, fleet.host)], fleet.head.driver.peers.ranges
@@ -123,6 +127,7 @@ async def test_a_peer_that_cannot_read_says_so_and_a_slow_one_goes_last(fleet, m
     assert (part.read(0, 10), len(asked)) == (DATA[1][:10], 1)
 
 
+@pytest.mark.extended
 async def test_a_range_costs_only_its_own_bytes(fleet):
     await fleet.trainer.stop()
     reader, got, before = fleet.head.node.replicas["s"].reader, {}, received(fleet.head, "wan")
@@ -133,6 +138,7 @@ async def test_a_range_costs_only_its_own_bytes(fleet):
     assert received(fleet.head, "wan") - before == 2000, "the first range is in the head's own share"
 
 
+@pytest.mark.extended
 async def test_a_peer_that_sends_more_than_was_asked_is_disconnected(fleet):
     head = fleet.head
     fleet.host.driver.peers.ranges.serve = lambda peer, asked: peer.send(RangePiece(asked.request, 0, bytes(11)))
@@ -142,7 +148,7 @@ async def test_a_peer_that_sends_more_than_was_asked_is_disconnected(fleet):
     assert holder.number not in head.driver.peers.by_number
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("trainer", ["running", "gone"])
 async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypatch):
     head, host, history = fleet.head, fleet.host, fleet.head.node.service.history
@@ -170,6 +176,7 @@ async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypa
         assert {path.name: path.read_bytes() for path in checkout.files.iterdir()} == {"weights": DATA[3]}
 
 
+@pytest.mark.extended
 async def test_the_head_downloads_a_block_once_for_all_nodes_that_ask(fleet):
     relay, name, before = fleet.head.driver.peers.blocks.read, fleet.names[1], received(fleet.head, "wan")
     assert [*await asyncio.gather(relay(name, 0), relay(name, 0)), await relay(name, 0)] == [DATA[1]] * 3
@@ -185,6 +192,7 @@ async def test_a_late_read_that_a_close_ends_gives_no_bytes(monkeypatch):
     assert await reading is None
 
 
+@pytest.mark.extended
 async def test_a_rank_stops_waiting_for_a_recovery_that_a_newer_publish_has_replaced(fleet, monkeypatch):
     monkeypatch.setattr(ShareRecovery, "_from_own_share", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(sharded_session, "_PATIENCE_SHARE", 1e-6)

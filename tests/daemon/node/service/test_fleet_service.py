@@ -32,6 +32,7 @@ async def command(node, *arguments):
     return await asyncio.to_thread(CliRunner().invoke, main, line)
 
 
+@pytest.mark.extended
 async def test_an_empty_fleet_and_bad_arguments_fail(root):
     async with head_of(root) as head, AsyncClient(head.config.local.socket) as client:
         await head.publish("qwen", write_tree(root / "v1", model(1)))
@@ -45,6 +46,7 @@ async def test_an_empty_fleet_and_bad_arguments_fail(root):
             await client.wait_fleet("qwen", hosts=0)
 
 
+@pytest.mark.extended
 async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypatch):
     monkeypatch.setattr(fleet_calls, "LONG_POLL_S", 100 * MS)
     async with (
@@ -120,6 +122,7 @@ def test_a_long_problem_ends_at_a_word(problem, shown):
     assert registry.of("qwen")[0].problem == shown
 
 
+@pytest.mark.extended
 async def test_every_node_learns_the_turns_until_their_registrations_expire(root):
     turns = [Turn(stream="qwen", id=each, phase=Phase.WAITING, setup="b", failed="b", cause="no") for each in "12"]
     async with head_of(root) as head, member_of(head, root, "a") as a, member_of(head, root, "b") as b:

@@ -73,6 +73,7 @@ async def until_expired(host, version):
     await until(has_expired)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("source", ["slot", pytest.param("copy", marks=pytest.mark.extended)])
 async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_version(root, source, monkeypatch):
     async with head_of(root) as head, member_of(head, root, min_interval_s=0.0) as host:
@@ -95,6 +96,7 @@ async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_vers
         await until_expired(host, 3)
 
 
+@pytest.mark.extended
 async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, monkeypatch):
     monkeypatch.setattr(state, "MAX_HEADERS", 36)
     async with member_of(head, root, min_interval_s=0.0) as host:
@@ -112,6 +114,7 @@ async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, m
         await assert_gives(root, host, 24)
 
 
+@pytest.mark.extended
 async def test_two_new_epochs_on_a_full_disk_lose_no_held_version(root, head, monkeypatch):
     async with member_of(head, root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as host:
         await publish(root, head, [1, 2, 3], host)
@@ -127,6 +130,7 @@ async def test_two_new_epochs_on_a_full_disk_lose_no_held_version(root, head, mo
         await assert_gives(root, host, 2)
 
 
+@pytest.mark.extended
 async def test_a_lost_version_does_not_keep_all_later_steps(root, head, monkeypatch):
     async with member_of(head, root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as host:
         await publish(root, head, [1], host)
@@ -137,6 +141,7 @@ async def test_a_lost_version_does_not_keep_all_later_steps(root, head, monkeypa
         assert "it is lost" in host.node.service.status(STREAM).holds[0].problem
 
 
+@pytest.mark.extended
 async def test_a_host_syncs_its_slot_and_the_steps_back_only_while_it_has_a_hold(root, head, monkeypatch):
     written = Mock(wraps=writer.write_back)
     for module in writer, directories:
@@ -163,6 +168,7 @@ async def test_a_host_syncs_its_slot_and_the_steps_back_only_while_it_has_a_hold
         assert slot_syncs() == 2
 
 
+@pytest.mark.extended
 async def test_a_head_copies_a_held_version_at_once_and_goes_on_publishing(root, monkeypatch):
     copying, published, materialize = threading.Event(), threading.Event(), CheckoutBuilder._materialize
 
@@ -195,6 +201,7 @@ async def test_a_head_refuses_a_hold_that_would_take_the_room_of_its_publishes(r
     assert not head.node.service.status(STREAM).holds
 
 
+@pytest.mark.extended
 async def test_a_held_version_outlasts_slots_in_ram_without_any_peer(root, head, monkeypatch):
     async with member_of(head, root, retain_versions=1) as host:
         home, config = host.home, host.config

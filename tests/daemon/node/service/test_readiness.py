@@ -39,6 +39,7 @@ async def test_an_empty_stream_counts_only_when_named(head, member, root):
             await client.ready("Qwen/Qwen3-8B")
 
 
+@pytest.mark.extended
 @each_step
 async def test_a_probe_tolerates_the_lag_that_it_names(head, member, root, monkeypatch):
     for step in range(4):

@@ -38,6 +38,7 @@ def stored(node):
         return stored(node)
 
 
+@pytest.mark.extended
 async def test_delete_respects_leases_frees_every_node_and_is_not_undone(own_fleet, checkpoint, tmp_path):
     head, reader, offline = own_fleet.head, own_fleet.add("reader", "a"), own_fleet.add("offline", "b")
     own_fleet.publish(checkpoint, "qwen")
@@ -66,6 +67,7 @@ async def test_delete_respects_leases_frees_every_node_and_is_not_undone(own_fle
     assert (reused["epoch"], reused["version"]) == (3, 2)
 
 
+@pytest.mark.extended
 async def test_reusing_the_name_does_not_undo_a_deletion_on_a_host_that_was_offline(head, root, checkpoint, tmp_path):
     async with member_of(head, root) as host:
         client = Client(host.config.local.socket)
@@ -107,6 +109,7 @@ def test_nodes_agree_on_a_deletion_in_every_order_of_arrival():
         gossip.learn(ObjectKind.STREAM, sign(StreamRecord("s", 4, public, deleted=True), key))
 
 
+@pytest.mark.extended
 async def test_an_unfollowed_stream_can_be_freed_and_followed_again(head, root, checkpoint):
     async with member_of(head, root) as host:
         client = Client(host.config.local.socket)
@@ -127,6 +130,7 @@ async def test_an_unfollowed_stream_can_be_freed_and_followed_again(head, root, 
         assert files_of((await host.committed("run-a", 1)).path) == files_of(checkpoint)
 
 
+@pytest.mark.extended
 async def test_a_stream_whose_folder_was_unusable_is_followed_once_it_is_fixed(head, member, checkpoint):
     obstacle = member.config.storage.slot_dir / "qwen"
     obstacle.touch()
@@ -136,6 +140,7 @@ async def test_a_stream_whose_folder_was_unusable_is_followed_once_it_is_fixed(h
     assert files_of((await member.committed("qwen", 1)).path) == files_of(checkpoint)
 
 
+@pytest.mark.extended
 async def test_a_stream_over_the_limit_is_refused_until_one_is_deleted(head, checkpoint):
     def learn(*fields):
         head.driver.swarm.gossip.learn(ObjectKind.STREAM, sign(StreamRecord(*fields), head.identity.ca_key))

@@ -19,6 +19,8 @@ from patchswarm.protocol.sharding.records import Grant, Mode, PartReceipt
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.protocol.wire.signatures import peek, sign
 
+pytestmark = pytest.mark.extended
+
 DATA = np.random.default_rng(0).bytes(9000)
 LAYOUT = Layout((File("weights", (Region(Role.BLOB, Kind.BYTES, len(DATA)),)),)).encode()
 

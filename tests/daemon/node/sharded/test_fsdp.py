@@ -82,6 +82,7 @@ def two(running_cluster):
         yield ranks
 
 
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kind", ["dense", "moe"])
 @pytest.mark.parametrize("world", [2, 4])
 def test_each_node_keeps_its_part_and_the_host_gets_what_save_pretrained_writes(cluster, two, four, world, kind):
@@ -219,6 +220,7 @@ def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cl
         assert four.run(jobs.restart_with_columns, stream, plain, quantize_like=served)[0].patch_bytes == 0
 
 
+@pytest.mark.slow
 def test_every_rank_refuses_a_rotated_checkpoint_and_is_warned_of_an_unrelated_one(cluster, four):
     pytest.importorskip("compressed_tensors")
     jobs.torch.manual_seed(0)
@@ -305,6 +307,7 @@ def test_saved_checkpoints_are_published_on_the_head_as_small_patches_after_a_ga
     assert_logged(four, results[2])
 
 
+@pytest.mark.slow
 def test_a_rank_that_dies_in_a_background_exchange_is_named_on_the_others(cluster, alone):
     with cluster.ranks(0, 1, 2, 2) as ranks:  # it has a neighbour, and peers over gloo
         ranks.run(jobs.start_shards, "swapping", alone["base"])
@@ -392,6 +395,7 @@ def test_a_change_on_one_rank_is_noticed_while_the_others_reuse_their_plans(clus
     assert two.run(jobs.publish, layout_change=True)[0].version == 4
 
 
+@pytest.mark.slow
 def test_another_world_size_continues_the_stream(cluster, two, four):
     for versions, ranks in zip((2, 4, 6), (two, four, two), strict=True):
         ranks.run(jobs.start, "elastic")
@@ -403,6 +407,7 @@ def test_another_world_size_continues_the_stream(cluster, two, four):
     assert cluster.head.client.wait_fleet("elastic", 6, hosts="all", until="committed", timeout_s=PATIENCE_S).total == 1
 
 
+@pytest.mark.slow
 def test_ordinary_and_sharded_publishes_alternate(cluster, four):
     base, head = cluster.folder(), cluster.head.client
     four.run(jobs.start, "mixed")
@@ -469,6 +474,7 @@ def test_a_replaced_node_or_lost_chunks_cause_no_snapshot_while_a_host_is_curren
         assert snapshots() == [1, 5]
 
 
+@pytest.mark.slow
 def test_a_host_on_the_released_commit_follows(cluster, four):
     old = cluster.add("old", "elsewhere", start=False)
     (old.home / "config.toml").write_text(
@@ -484,6 +490,7 @@ def test_a_host_on_the_released_commit_follows(cluster, four):
     old.stop()
 
 
+@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("rank", "message"),
     [slow(1, "Hello"), slow(0, "Granted"), slow(1, "Joined"), (1, "Freed"), (1, "Sealed"), (0, "Commit"), (0, "Done")],
@@ -600,6 +607,7 @@ torch.distributed.destroy_process_group()
     cluster.check_result(cluster.head.client.versions("torchrun")[0], reference=tmp_path / "saved")
 
 
+@pytest.mark.slow
 def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, four, tmp_path):
     cluster, stream, mirror = running_cluster, "snapshots", {"url": f"file://{tmp_path}"}
     cluster.renew(mirror=mirror)

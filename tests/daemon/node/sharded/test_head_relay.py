@@ -11,7 +11,7 @@ from support.timing import until
 from patchswarm.daemon.node.replica import bootstrap
 from patchswarm.protocol.scheduler import head_relay
 
-pytestmark = pytest.mark.virtual_clock
+pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
 
 
 async def publish(head, trainer, data):
@@ -44,7 +44,6 @@ async def test_a_host_follows_a_trainer_node_that_nobody_can_dial(head, root, mo
         assert not head.node.replicas["s"].slots.slots()
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("kept", ["chunks", "only its slot"])
 async def test_a_late_host_gets_the_part_of_a_lost_trainer_node_from_another_host(head, root, monkeypatch, kept):
     data = next(steps())

@@ -27,6 +27,8 @@ from patchswarm.daemon.node.pki.stored import read_gossip
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.wire.manifest import SERIAL_BITS, Head
 
+pytestmark = pytest.mark.extended
+
 TRAINER = """
 import sys, patchswarm
 print(patchswarm.Client().publish(sys.argv[1], stream="s", allow_incomplete=True).patch_bytes, flush=True)
@@ -97,7 +99,6 @@ def test_the_last_host_does_not_count_on_a_trainer_node_that_has_handed_off(own_
     assert not leaves(run.hosts[0])
 
 
-@pytest.mark.extended
 def test_a_damaged_copy_does_not_count(own_fleet, tmp_path):
     run = Run(own_fleet, tmp_path)
     (host,) = run.hosts
@@ -114,7 +115,7 @@ def test_a_damaged_copy_does_not_count(own_fleet, tmp_path):
     run.reports(None, None, None)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_released_node_counts_as_a_copy_while_it_runs(own_fleet, tmp_path):
     run = Run(own_fleet, tmp_path, 3)
     released, first, last = run.hosts
@@ -157,7 +158,7 @@ def test_a_revoked_node_gets_no_answer(own_fleet, tmp_path):
     assert ask() == {}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_train_fails_if_the_hosts_vanish_after_a_requeue_and_its_home_gives_the_version(own_fleet, tmp_path):
     run = Run(own_fleet, tmp_path)
     wipe(run.trainer)
@@ -176,7 +177,6 @@ def test_train_fails_if_the_hosts_vanish_after_a_requeue_and_its_home_gives_the_
     own_fleet.check(new, "s", 3, run.truth[3])
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("pinned", [1, 2])
 def test_a_new_host_serves_a_rollback_to_the_pin_after_all_others_are_gone(own_fleet, tmp_path, pinned):
     run = Run(own_fleet, tmp_path)

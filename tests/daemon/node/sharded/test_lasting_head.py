@@ -38,6 +38,8 @@ from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.wire.enrollment import decode_token, encode_token
 
+pytestmark = pytest.mark.extended
+
 TRAINER = """
 import os, signal, sys, numpy, patchswarm
 assert "PATCHSWARM_JOIN_TOKEN" not in os.environ
@@ -213,7 +215,7 @@ def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, t
     node.stop()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient_peers")
 def test_a_trainer_outlasts_a_restore_of_its_far_head_which_takes_no_copy(own_fleet, tmp_path):
     fleet, head = own_fleet, own_fleet.head
@@ -243,7 +245,7 @@ def test_a_trainer_outlasts_a_restore_of_its_far_head_which_takes_no_copy(own_fl
     assert sum(path.stat().st_size for path in (head.home / "chunks").glob("*/*")) < 1e6
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_train_keeps_the_daemon_until_the_last_step_has_left(fleet):
     host, token = fleet.nodes["host"], fleet.head.invite("--publish", "last")
     line = [*host.program, "train", "--dir", fleet.root / "local", "--listen", "127.0.0.1:0"]
@@ -306,7 +308,6 @@ def test_a_job_passes_over_a_damaged_home_and_deletes_those_that_nothing_needs(f
     assert {path.name for path in folder.glob("*/")} == {"train-stranded-0", "train-recent-0", "train-busy-0"}
 
 
-@pytest.mark.extended
 def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(own_fleet, tmp_path, monkeypatch):
     head = own_fleet.head
     (node,) = joined(own_fleet, head.invite("--publish", "s"), "trainer")
@@ -330,7 +331,7 @@ def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(
         publish("third")
 
 
-@pytest.mark.extended
+@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("successor", ["new", "survivor"])
 @pytest.mark.usefixtures("patient_peers")
 def test_a_job_that_is_killed_with_its_last_step_costs_the_hosts_no_snapshot(own_fleet, tmp_path, successor):

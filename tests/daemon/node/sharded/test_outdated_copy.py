@@ -10,6 +10,7 @@ from patchswarm.daemon.node.net.view import View
 from patchswarm.daemon.node.sharded.trainer_node import TrainerNode
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("has_chunks", "key"), [(True, b"key"), (False, b"key"), (False, None)])
 async def test_the_heads_copy_is_freed_only_if_patches_can_replace_it(has_chunks, key):
     world = World()

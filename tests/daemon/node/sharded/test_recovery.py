@@ -160,6 +160,7 @@ def damage(node):
             file.write(b"rot")
 
 
+@pytest.mark.slow
 async def test_moved_ranks_and_other_world_sizes_find_their_shares_within_the_site(run, monkeypatch):
     monkeypatch.setattr(sharded_session, "_PATIENCE_SHARE", 1e-6)  # every stage outlasts several requests
     for names in ("Hba", "aH", "Hab", "Haa"):
@@ -168,6 +169,7 @@ async def test_moved_ranks_and_other_world_sizes_find_their_shares_within_the_si
     await run.check_files(run.host)
 
 
+@pytest.mark.slow
 async def test_new_nodes_make_their_shares_from_resumed_weights_and_the_steps_on_the_head(run):
     await run.step("Hab")
     await run.stop("ab")
@@ -229,6 +231,7 @@ async def test_a_share_that_was_made_wrongly_is_corrected_before_it_is_used(run,
     assert 0.1 < await run.step("Hac", resume=1) < 0.2, "one of six blocks is downloaded"
 
 
+@pytest.mark.slow
 async def test_a_share_is_read_after_a_job_that_failed_halfway_through_a_publish(run, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Part, "_report", Mock(side_effect=NoSpaceError("the disk is full")))
@@ -237,6 +240,7 @@ async def test_a_share_is_read_after_a_job_that_failed_halfway_through_a_publish
     assert await run.step("Hac") < 0.02
 
 
+@pytest.mark.slow
 async def test_steps_with_several_bands_lead_from_resumed_weights_too(run):
     run.nodes["H"].config.stream["s"] = schema.Stream(bands=4)
     await run.publish("Hab")
@@ -245,6 +249,7 @@ async def test_steps_with_several_bands_lead_from_resumed_weights_too(run):
     assert await run.step("Hac", resume=1) < 0.02
 
 
+@pytest.mark.slow
 async def test_the_head_deletes_its_copies_of_steps_that_no_longer_fit(run, monkeypatch):
     monkeypatch.setattr(step_copies, "STEPS_SHARE", 2.5 * (await run.publish("Hab")).patch_bytes / SIZE)
     for _ in range(2):
@@ -255,6 +260,7 @@ async def test_the_head_deletes_its_copies_of_steps_that_no_longer_fit(run, monk
     await run.check_files(late)
 
 
+@pytest.mark.slow
 async def test_a_new_epoch_continues_with_a_step(run):
     def lose_share_and_rotate(head):
         shutil.rmtree(share_of(head).resolve().parent)  # as a reboot does
@@ -265,6 +271,7 @@ async def test_a_new_epoch_continues_with_a_step(run):
     assert run.host.driver.swarm.gossip.head("s").epoch == 2
 
 
+@pytest.mark.slow
 async def test_bytes_that_nobody_has_are_sent_whole_with_a_warning(run):
     await run.stop("b")
     await run.host.stop()
@@ -278,6 +285,7 @@ async def test_bytes_that_nobody_has_are_sent_whole_with_a_warning(run):
     await run.check_files(late)
 
 
+@pytest.mark.slow
 async def test_the_search_for_the_ranks_version_ends_where_the_retained_steps_do(run, monkeypatch):
     async def patch_to(supply, manifest, real=PatchSupply.patch_to):
         if (version := supply._driver.view.manifest(manifest).version) <= 3:
@@ -294,6 +302,7 @@ async def test_the_search_for_the_ranks_version_ends_where_the_retained_steps_do
     assert awaited == [3]
 
 
+@pytest.mark.slow
 async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_it(root, jobs, monkeypatch):
     async with Run(root, jobs) as run:
         head = run.nodes["H"] = await run.enter_async_context(head_of(root, min_interval_s=0.0))
@@ -320,6 +329,7 @@ async def test_ranks_wait_for_a_replaced_head_and_publish_again_what_died_with_i
         assert run.nodes["H"].snapshots("s") == [1]
 
 
+@pytest.mark.slow
 async def test_a_growing_side_file_and_another_split_stay_pending(root, jobs, monkeypatch):
     async with Run(root, jobs) as run:
         await run.start()
@@ -336,6 +346,7 @@ async def test_a_growing_side_file_and_another_split_stay_pending(root, jobs, mo
             assert len(list(opened.path.glob("*.safetensors"))) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bits", "has_host"), [(11, False), (16, True)], ids=["like BF16", "incompressible"])
 async def test_three_shares_are_enough(jobs, monkeypatch, bits, has_host):
     monkeypatch.setattr("patchswarm.daemon.node.node.Space", partial(Space, margin_bytes=0))
@@ -354,6 +365,7 @@ async def test_three_shares_are_enough(jobs, monkeypatch, bits, has_host):
             await run.check_files(late)
 
 
+@pytest.mark.slow
 def test_old_files_are_repaired_in_place_and_the_doubt_names_one_tensor(root):
     """The only host repairs a flipped bit, although the head has no copy."""
 

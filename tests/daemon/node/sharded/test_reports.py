@@ -57,6 +57,7 @@ def test_reports_reach_the_leader_as_views_and_an_earlier_one_as_bytes():
     assert repr(pickle.loads(dumps(sent))) == repr([REPORT, "text", b"", b"second"])
 
 
+@pytest.mark.extended
 @given(st.integers(0, len(REPORT)), st.integers(0, 2), st.binary(max_size=5))
 def test_a_damaged_report_is_judged_like_any_other_message(at, removed, added):
     data = REPORT[:at] + added + REPORT[at + removed :]

@@ -15,6 +15,8 @@ from patchswarm.daemon.node.tensor_socket.connection import Connection
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.sharding.records import Mode
 
+pytestmark = pytest.mark.extended
+
 
 @contextlib.contextmanager
 def started(head, mode=Mode.SNAPSHOT):

@@ -5,6 +5,7 @@ import os
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
 from daemon.single import member_of
 from support.ranks.socket_ranks import Ranks, steps
 from support.timing import until
@@ -15,6 +16,7 @@ from patchswarm.daemon.trainer.transport import channel
 from patchswarm.daemon.trainer.transport.channel import Channel
 
 
+@pytest.mark.extended
 async def test_the_memory_of_a_sharded_publish_is_offered_again_but_never_to_two_connections(head, root):
     socket, data, mappings = head.config.local.socket, next(steps()), {}
 
@@ -31,6 +33,7 @@ async def test_the_memory_of_a_sharded_publish_is_offered_again_but_never_to_two
         await asyncio.to_thread(run, member.config.local.socket)
 
 
+@pytest.mark.extended
 async def test_processes_whose_ids_the_daemon_cannot_see_get_their_own_memory_again(head, monkeypatch):
     monkeypatch.setattr(server, "peer_credentials", lambda _: (0, os.getuid(), 0))
     monkeypatch.setattr(shared_memory.SharedMemory, "is_worth_keeping", property(bool, lambda *_: None), raising=False)

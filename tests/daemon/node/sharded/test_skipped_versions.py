@@ -16,8 +16,9 @@ from patchswarm.daemon.ipc.messages import NO_JOB, Keep, Kept
 from patchswarm.daemon.node.replica.bootstrap import LOOK_S, STRANDED_POLLS
 from patchswarm.daemon.trainer.transport.channel import Channel
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.extended
+
 @pytest.mark.parametrize(("rebuild", "is_read"), [("on-demand", False), ("on-demand", True), ("each-step", True)])
 def test_the_only_host_goes_on_from_a_skipped_version_by_steps_and_deltas(own_fleet, tmp_path, rebuild, is_read):
     head, data = own_fleet.head, dict(enumerate(itertools.islice(steps(), 4), 1))
@@ -67,7 +68,6 @@ def test_the_only_host_goes_on_from_a_skipped_version_by_steps_and_deltas(own_fl
     assert total(host, "received_bytes") < SIZE / 4
 
 
-@pytest.mark.extended
 def test_a_restarted_head_rolls_back_past_a_lost_version_by_a_step(own_fleet):
     head, data = own_fleet.head, list(itertools.islice(steps(), 3))
     host = add_host(own_fleet)
@@ -85,7 +85,6 @@ def test_a_restarted_head_rolls_back_past_a_lost_version_by_a_step(own_fleet):
         assert (lease.path / "weights").read_bytes() == data[0]
 
 
-@pytest.mark.slow
 def test_a_host_does_not_copy_the_shares_that_are_left_of_a_lost_version(own_fleet):
     host, data = own_fleet.add("host", own_fleet.head.site), steps()
     survivor, killed = joined(own_fleet, own_fleet.head.invite("--publish", "s"), "survivor", "killed")

@@ -22,6 +22,8 @@ from patchswarm.protocol.sharding.records import Mode
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY
 from patchswarm.protocol.wire.messages import NewChunks
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def fleet(head, root):
@@ -108,7 +110,6 @@ async def test_a_node_that_runs_out_of_indexes_has_the_patch_numbered_again(head
         assert (await fleet.commit(ranks)).patch_bytes < len(data) / 20
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("sealed", [False, True])
 async def test_an_abandoned_publish_leaves_no_chunks_and_the_next_is_small(head, fleet, sealed):
     versions = steps()

@@ -86,6 +86,7 @@ def pairs(tensors):
     return iter(tensors.items())
 
 
+@pytest.mark.extended
 async def test_versions_hold_the_weights_of_the_call_and_only_empty_files_are_staged(run):
     tensors, memories = state(), []
 
@@ -100,6 +101,7 @@ async def test_versions_hold_the_weights_of_the_call_and_only_empty_files_are_st
     assert pickle.loads(pickle.dumps(run.copy)).held_bytes() == 0
 
 
+@pytest.mark.extended
 async def test_the_copy_leaves_ram_whenever_that_becomes_scarce(run, monkeypatch):
     def squeeze():
         run.free_bytes = 1 << 20
@@ -123,6 +125,7 @@ async def test_the_copy_leaves_ram_whenever_that_becomes_scarce(run, monkeypatch
     assert (run.directories, run.copy.held_bytes()) == (3, 0)
 
 
+@pytest.mark.extended
 async def test_the_copy_outlasts_a_full_disk_a_lost_folder_and_a_broken_connection(run, monkeypatch):
     def full(_, path):
         path.write_bytes(b"a part")
@@ -146,6 +149,7 @@ async def test_the_copy_outlasts_a_full_disk_a_lost_folder_and_a_broken_connecti
     assert (run.directories, Channel.serve) == (0, serve)
 
 
+@pytest.mark.extended
 async def test_a_daemon_that_takes_no_files_asks_for_blocks_or_reads_staging(run, monkeypatch):
     receive = socket.recv_fds
     monkeypatch.setattr(socket, "recv_fds", lambda own, size, most: receive(own, size, most % host_copy.MAX_FILES))
@@ -156,6 +160,7 @@ async def test_a_daemon_that_takes_no_files_asks_for_blocks_or_reads_staging(run
     assert run.directories == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["a pipe", "too few", "out of order"])
 async def test_a_daemon_that_gets_wrong_descriptors_asks_for_blocks(run, monkeypatch, fault):
     def misled(channel, request, fill, files):
@@ -171,6 +176,7 @@ async def test_a_daemon_that_gets_wrong_descriptors_asks_for_blocks(run, monkeyp
         end.write(b"x")
 
 
+@pytest.mark.extended
 async def test_a_daemon_that_reads_on_after_a_failed_publish_never_sees_the_next_step(run, monkeypatch):
     def fail(_channel, _request, _fill, files):
         lent.extend(map(os.dup, files))
@@ -188,6 +194,7 @@ async def test_a_daemon_that_reads_on_after_a_failed_publish_never_sees_the_next
         os.close(each)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_first", [True, False])
 async def test_a_copy_that_is_freed_under_the_daemon_makes_no_version(run, monkeypatch, is_first):
     def open_and_empty(source):
@@ -212,6 +219,7 @@ async def test_a_refused_call_leaves_nothing_and_a_forked_child_frees_nothing(ru
     await run.step(state(), meanwhile=lambda: [host_copy._free(os.dup(x.fd), 0) for x in run.copy._files.values()])
 
 
+@pytest.mark.extended
 async def test_hooks_keep_blocking_where_a_copy_could_not_spill(run, root):
     await asyncio.to_thread(run.publisher.publish, state())
     assert suits_background(run.publisher)
@@ -240,6 +248,7 @@ async def test_a_dropped_publisher_frees_its_copy(run):
         gc.enable()
 
 
+@pytest.mark.extended
 async def test_a_version_that_lacks_something_gets_the_daemons_warning(run):
     await run.step(tensors := state())
     other = Publisher("s", client=run.client)

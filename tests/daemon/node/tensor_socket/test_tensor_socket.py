@@ -37,6 +37,7 @@ def files(slot):
     return {file.path: (slot.path / file.path).read_bytes() for file in slot.layout.files}
 
 
+@pytest.mark.extended
 async def test_nothing_is_staged_and_the_files_equal_staged_ones(head, root, monkeypatch):
     client, options = Client(head.config.local.socket), {"shard_bytes": 1 << 20, "piece_bytes": 100_000}
     (root / "no-staging").touch()
@@ -62,6 +63,7 @@ def test_a_range_may_begin_and_end_inside_an_element():
     assert tensors["permuted"].astype(np.float16).tobytes() in bytes(whole)
 
 
+@pytest.mark.extended
 async def test_a_trainer_that_fails_midway_leaves_no_version_and_can_retry_at_once(head, monkeypatch):
     publisher, read_into = Publisher("s", client=Client(head.config.local.socket)), DirectCheckpoint.read_into
 
@@ -93,7 +95,7 @@ async def test_another_user_needs_the_right_to_publish(root, monkeypatch):
             await asyncio.to_thread(Channel, config.local.socket, "s", 60)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("trainer_asks", [True, False], ids=["current trainer", "released trainer"])
 async def test_a_step_reads_every_block_once_and_without_python(head, monkeypatch, trainer_asks):
     publisher, tensors = Publisher("s", client=Client(head.config.local.socket)), state()
@@ -114,7 +116,7 @@ async def test_a_step_reads_every_block_once_and_without_python(head, monkeypatc
     assert bool(by_python) is not trainer_asks
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize(("dtype", "count"), [("F4", 4096), ("U8", 2048), ("BF16", 1024), ("I64", 256)])
 async def test_a_small_tensor_whose_sparse_record_would_be_too_large_arrives_whole(head, dtype, count):
     publisher, rng = Publisher("s", client=Client(head.config.local.socket)), np.random.default_rng(0)
@@ -124,6 +126,7 @@ async def test_a_small_tensor_whose_sparse_record_would_be_too_large_arrives_who
         assert data in b"".join(files(await head.committed("s", version)).values())
 
 
+@pytest.mark.extended
 async def test_a_trainer_that_fails_during_a_step_frees_the_encoder(head, monkeypatch):
     publisher = Publisher("s", client=Client(head.config.local.socket))
     await asyncio.to_thread(publisher.publish, state())

@@ -114,6 +114,7 @@ async def test_a_host_is_idle_only_when_the_router_has_received_the_last_byte(li
     assert await client_in.read() == response
 
 
+@pytest.mark.extended
 async def test_a_client_that_does_not_read_stalls_only_its_own_stream(link):
     (slow_in, _), (_, flood) = await link.connect()
     (client_in, _), (_, gateway_out) = await link.connect()

@@ -53,6 +53,7 @@ def tiles(tensor, ranks, rng, axis=-1):
     return held
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("quantize", [None, False, True])
 @pytest.mark.parametrize("name", ["fp8_compressed", "mxfp8", "nvfp4", "nvfp4_compressed", "mxfp4", "int4"])
 def test_shards_that_cut_groups_and_outgrow_a_global_scale(whole, served, name, quantize):
@@ -67,6 +68,7 @@ def test_shards_that_cut_groups_and_outgrow_a_global_scale(whole, served, name, 
     assert job.run() == bytes_of(reference.applied_to(export_of(trained)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["fp8", "mxfp8", "nvfp4", "mxfp4", "int4"])
 def test_shards_on_a_device_are_quantized_there(whole, served, name):
     reference = served(name)
@@ -79,6 +81,7 @@ def test_shards_on_a_device_are_quantized_there(whole, served, name):
     assert written == bytes_of(reference.applied_to(export_of({key: whole[key] for key in held})))
 
 
+@pytest.mark.extended
 def test_a_draft_layer_that_one_rank_trains_is_not_taken_from_the_served_checkpoint(whole, served):
     reference, trained = served("nvfp4"), {name: 2 * each for name, each in whole.items()}
     stages = [{QUERY: trained[QUERY]}, {name: trained[name] for name in (KEY, DRAFT, "norm")}]
@@ -86,6 +89,7 @@ def test_a_draft_layer_that_one_rank_trains_is_not_taken_from_the_served_checkpo
     assert job.run() == bytes_of(reference.applied_to(export_of(trained)))
 
 
+@pytest.mark.extended
 def test_the_output_of_a_conversion_counts_for_the_global_scale(whole, served):
     pytest.importorskip("torch.distributed.tensor")
     reference, (a, b) = served("nvfp4"), (3 * whole[QUERY]).chunk(2)
@@ -100,6 +104,7 @@ def test_the_output_of_a_conversion_counts_for_the_global_scale(whole, served):
     assert Job([export(0), export(1)]).run() == bytes_of(reference.applied_to(plain))
 
 
+@pytest.mark.extended
 def test_a_rank_takes_over_a_conversion_and_a_draft_layer_after_the_served_checkpoint_is_deleted(whole, served):
     pytest.importorskip("torch.distributed.tensor")
     references, plain = [first := served("int4"), Reference(first.directory)], export_of({QUERY: whole[QUERY]})
@@ -127,6 +132,7 @@ def test_a_rank_takes_over_a_conversion_and_a_draft_layer_after_the_served_check
         shutil.rmtree(first.directory, ignore_errors=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("gatherer", [None, 0])
 def test_stacked_experts_are_quantized_where_they_are(served, gatherer):
     folder, experts = served("mxfp4").directory, torch.randn(3, 64, 10)
@@ -137,6 +143,7 @@ def test_stacked_experts_are_quantized_where_they_are(served, gatherer):
     assert job.run() == bytes_of(reference.applied_to(export_of({"experts.down_proj": experts})))
 
 
+@pytest.mark.extended
 def test_stacked_experts_in_block_fp8_equal_those_that_are_stored_one_by_one(served):
     folder, experts = served("fp8").directory, torch.randn(2, 256, 200).bfloat16()
     values, scales = map(
@@ -150,6 +157,7 @@ def test_stacked_experts_in_block_fp8_equal_those_that_are_stored_one_by_one(ser
     assert job.run() == bytes_of(whole) == bytes_of(export_of(stored, dtype=None))
 
 
+@pytest.mark.extended
 def test_a_stack_that_is_sharded_by_expert_is_split_where_it_is(whole, served, tmp_path):
     pytest.importorskip("torch.distributed.tensor")
     stack = torch.randn(2, 8, 32).bfloat16()
@@ -180,6 +188,7 @@ def test_a_border_within_a_packed_element_is_refused(whole, served):
         Job(list(map(served("int4").applied_to, halves)))
 
 
+@pytest.mark.extended
 def test_a_value_that_is_not_finite_stops_every_rank(whole, served):
     reference = served("nvfp4")
     whole[QUERY][0, 90] = torch.inf

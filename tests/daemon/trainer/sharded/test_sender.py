@@ -15,6 +15,7 @@ from patchswarm.protocol.sharding.records import BATCH_BYTES, Mode
 from patchswarm.storage.shares.batches import BatchLayout
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("at_once", [1, 3, 4])
 def test_every_extent_is_where_the_daemon_expects_it(at_once):
     rng = np.random.default_rng(0)

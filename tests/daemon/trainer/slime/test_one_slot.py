@@ -12,6 +12,7 @@ from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.daemon.trainer.slime.reader import applied
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("run", [3], indirect=True)
 async def test_deltas_are_published_and_exported_without_blocking_the_slot(root, run, tmp_path):
     slime = Trainer(tmp_path / "deltas", run.bytes())

@@ -35,6 +35,7 @@ async def note(service, version, moment):
     service.told.note(STREAM, 1, version, "ab" * 16, moment)
 
 
+@pytest.mark.extended
 def test_the_first_event_is_the_present_state_and_changes_follow(api, events):
     name, status = next(events)
     assert (name, status["state"]) == ("status", "waiting")

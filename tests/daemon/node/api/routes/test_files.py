@@ -280,6 +280,7 @@ class TestImpatience:
     def local_config(self, local_config):
         return dataclasses.replace(local_config, read_timeout_s=0.2)
 
+    @pytest.mark.extended
     def test_a_reader_that_stalls_is_cut_and_lets_go_of_the_version(self, api):
         api.commit(1, more={"big.bin": BIG})
         connection = start_reading(api)
@@ -305,7 +306,7 @@ def test_a_file_cut_short_under_the_reader_cuts_the_connection(api):
     api.wait_for(lambda service: service.open_readers == 0)
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 def test_the_api_stops_though_callers_still_wait(api):
     """The fixture stops it, and fails when that takes too long or logs an error."""
     api.commit(1, more={"big.bin": BIG})

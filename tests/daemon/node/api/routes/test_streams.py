@@ -203,6 +203,7 @@ def test_a_label_that_nobody_published_is_a_problem_that_names_it(api):
     assert api.ask("GET", "/v1/streams/qwen/version?label=").problem == "invalid-request"
 
 
+@pytest.mark.extended
 def test_a_label_can_be_waited_for(api):
     api.commit(1, label="a")
     with ThreadPoolExecutor() as pool:
