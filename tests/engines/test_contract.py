@@ -3,12 +3,13 @@
 import pytest
 from engines.generation import PROMPT, generation_requests, result_of
 
+pytestmark = pytest.mark.extended
+
 models = pytest.importorskip("real_engines.models")
 
 SETUPS = ("dense", "noplugin")
 
 
-@pytest.mark.extended
 async def test_a_full_reload_equals_a_fresh_engine_and_keeps_its_name(rig):
     assert await rig.output(1) != rig.fresh
     await rig.restart_gateway(update="full")
@@ -34,7 +35,6 @@ async def test_every_generation_route_honours_constraints_and_is_labelled(rig):
             assert b'"weight_version_start":1,"weight_version_end":1' in answer.body, (path, answer.body)
 
 
-@pytest.mark.extended
 async def test_no_route_reuses_a_prefix_from_older_weights(rig):
     async def generate(requests):
         return {path: result_of((await rig.ask(path, body)).json()) for path, body in requests.items()}
@@ -56,7 +56,6 @@ async def test_no_route_reuses_a_prefix_from_older_weights(rig):
         assert [path for path in requests if new[path] == old[path]] == []
 
 
-@pytest.mark.extended
 async def test_a_version_with_foreign_tensor_names_is_refused(rig, tmp_path):
     before = await rig.output(1)
     tensors = models.read_tensors(rig.checkpoints.final)
@@ -72,7 +71,6 @@ async def test_a_version_with_foreign_tensor_names_is_refused(rig, tmp_path):
     assert await rig.output(4) == rig.fresh
 
 
-@pytest.mark.extended
 async def test_a_version_that_the_running_model_cannot_hold_is_refused(rig, tmp_path):
     before, first = await rig.output(1), rig.checkpoints.first
     tensors = models.read_tensors(first)
@@ -87,7 +85,6 @@ async def test_a_version_that_the_running_model_cannot_hold_is_refused(rig, tmp_
         assert (await rig.ask("/patchswarm/verify", {})).json()["ranks"][0]["checked"] >= len(tensors)
 
 
-@pytest.mark.extended
 async def test_clients_get_neither_the_key_nor_the_control_routes(rig):
     vllm = rig.engine.kind == "vllm"
     assert (await rig.gateway.ask("/v1/models" if vllm else "/flush_cache")).status == 401

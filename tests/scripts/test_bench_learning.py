@@ -27,6 +27,7 @@ def results():
     return Results({name: good_run(name) for name in RUNS})
 
 
+@pytest.mark.extended
 def test_kept_runs_are_drawn_without_training(results, tmp_path):
     file, picture = tmp_path / "runs.json", tmp_path / "curves.svg"
     file.write_bytes(msgspec.json.encode(results))

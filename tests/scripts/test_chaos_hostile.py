@@ -15,6 +15,8 @@ from wanlab.witness import Witnesses
 
 from patchswarm.protocol.swarm import message_limit
 
+pytestmark = pytest.mark.extended
+
 MIB = 2**20
 HONEST = 6
 
@@ -81,20 +83,17 @@ async def attacked(head, root, attack, condition):
     return attacker
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("attack", ["forge", "frames"])
 async def test_what_breaks_a_rule_gets_the_attacker_hung_up_on_and_shut_out(head, tmp_path, attack):
     attacker = await attacked(head, tmp_path / "x", attack, lambda attacker: attacker.hung_up >= 3)
     assert head.driver.handshaker.bans.is_banned(attacker._own.node_public_key, time.monotonic())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("attack", ["flood", "dribble", "gossip"])
 async def test_what_only_wastes_is_let_in(head, tmp_path, attack):
     await attacked(head, tmp_path / "x", attack, lambda _: head.driver.peers.by_number)
 
 
-@pytest.mark.extended
 async def test_who_reads_nothing_is_dropped(head, tmp_path, monkeypatch):
     keep_little(monkeypatch)
     monkeypatch.setattr(message_limit, "BURST", 1e12)  # else its pings are read so slowly that no answers pile up

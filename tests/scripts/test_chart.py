@@ -16,6 +16,8 @@ from patchswarm.daemon.serve.daemon import STOP_S as DAEMON_STOP_S
 from patchswarm.daemon.serve.engine import STOP_S as ENGINE_STOP_S
 from patchswarm.daemon.serve.placement import Placement
 
+pytestmark = pytest.mark.extended
+
 DEPLOY = CHART.parents[1]
 IMAGES = [(DEPLOY / "container" / name).read_text() for name in ("Containerfile", "Containerfile.engine")]
 POD = {
@@ -75,12 +77,10 @@ def selects(selector, labels):
     )
 
 
-@pytest.mark.extended
 def test_the_chart_passes_lint():
     assert "0 chart(s) failed" in helm("lint", "--strict", CHART, **LAYOUTS["everything"])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("layout", "version"), list(zip(LAYOUTS, ("1.37", "1.29", "1.33"), strict=True)))
 def test_every_object_is_valid(layout, version):
     checker = pytest.importorskip("kubernetes_validate")
@@ -175,7 +175,6 @@ def test_the_routers_claims_can_meet_the_minimum_of_a_storage_class():
     assert claim["spec"]["resources"]["requests"]["storage"] == "20Gi"
 
 
-@pytest.mark.extended
 def test_the_daemon_set_is_valid_and_releases_share_no_folder():
     checker, folders = pytest.importorskip("kubernetes_validate"), set()
     for namespace, release in ("a-b", "c"), ("a", "b-c"):
@@ -198,7 +197,6 @@ def test_text_stays_text():
     assert objects["ConfigMap", "run-trainer"]["data"]["PATCHSWARM_STREAM"] == "20270102"
 
 
-@pytest.mark.extended
 def test_releases_with_long_names_share_no_name_and_select_only_their_own_pods():
     one, other = (render(f"7b.{'x' * 49}{end}", "1" * 63, **LAYOUTS["everything"]) for end in "ab")
     assert not one.keys() & other.keys()

@@ -15,6 +15,8 @@ import pytest
 from support.checkpoints import model, tensor, write
 from workloads.trainer import Trainer, read_safetensors, to_bf16
 
+pytestmark = pytest.mark.extended
+
 DEMO = Path(demo.__file__)
 
 
@@ -31,7 +33,6 @@ def short_folder():
         yield Path(folder)
 
 
-@pytest.mark.extended
 def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(
     checkpoint, tmp_path, short_folder, monkeypatch, capsys
 ):
@@ -60,7 +61,6 @@ def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(
     assert not list(short_folder.iterdir())
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 def test_an_interrupted_demo_stops_its_daemons(checkpoint, short_folder, number):
@@ -136,7 +136,6 @@ def test_bf16_keeps_nan_and_infinity():
     assert [*map(hex, to_bf16(bits.view(np.float32)))] == ["0x7f80", "0xff80", "0x7fc0", "0xffff"]
 
 
-@pytest.mark.extended
 def test_a_step_changes_few_served_values_and_nothing_else(checkpoint, tmp_path):
     trainer = Trainer(checkpoint)
     for number in (1, 2):

@@ -73,6 +73,7 @@ def test_a_forked_daemon_inherits_from_the_test_and_not_from_the_server(daemon, 
     assert resource.prlimit(process.pid, resource.RLIMIT_MSGQUEUE)[0] == 0
 
 
+@pytest.mark.extended
 def test_forked_commands_draw_different_keys(root):
     made = [Node(root, name, "a").command("init", "--site", "a", "--listen", "127.0.0.1:1").stdout for name in "ab"]
     assert made[0].split()[1] != made[1].split()[1]

@@ -61,6 +61,7 @@ def unit_in(root):
     return root / "etc/systemd/system/patchswarm.service"
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/usr/bin/systemd-analyze").exists(), reason="systemd is not installed")
 def test_the_unit_is_valid_and_leaves_little_exposed(staged):
     subprocess.run(["systemd-analyze", "verify", unit_in(staged)], check=True)

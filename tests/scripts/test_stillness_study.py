@@ -11,6 +11,8 @@ from stillness import stillness_measure as measure
 from stillness import stillness_study as study
 from workloads import codec_data
 
+pytestmark = pytest.mark.extended
+
 
 def weights(shape=(256, 384), seed=0, spread=0.03):
     return np.random.default_rng(seed).normal(0, spread, shape).astype(np.float32)
@@ -124,7 +126,6 @@ def runs(monkeypatch):
     return [study.run(name, rate, (1, 2, 4)) for rate in (1e-6, 1e-4) for name in study.OPTIMIZERS]
 
 
-@pytest.mark.extended
 def test_the_steps_asked_for_are_looked_at(runs):
     for run in runs:
         assert [step.number for step in run.steps] == [1, 2, 4]
@@ -135,7 +136,6 @@ def test_the_steps_asked_for_are_looked_at(runs):
         assert run.matched["BF16"] < run.share("BF16")  # matched is at a fifth of the rate, these moved by all of it
 
 
-@pytest.mark.extended
 def test_every_run_has_a_row_in_every_table(runs, capsys):
     study.report(runs)
     printed = capsys.readouterr().out
@@ -145,7 +145,6 @@ def test_every_run_has_a_row_in_every_table(runs, capsys):
         assert len({len(row) for row in table[1:]}) == 1  # columns stand below each other
 
 
-@pytest.mark.extended
 def test_everything_is_told_as_json_and_drawn(runs, tmp_path):
     told = json.loads(json.dumps(study.document(runs)))
     assert told[0]["steps"][2]["hidden"]["BF16"]["changed"] == runs[0].steps[2].hidden["BF16"].changed

@@ -326,6 +326,7 @@ async def test_bytes_that_nobody_asked_for_are_not_kept(head, hostile):
     assert not list(head.home.chunks.rglob("*.chunk"))
 
 
+@pytest.mark.extended
 async def test_block_that_is_not_held_is_rejected(head, hostile, checkpoints):
     await hostile.greet()
     hostile.say(BlockRequest(1, NAME, 0), BlockRequest(2, NAME, 2**32 - 1))
@@ -333,6 +334,7 @@ async def test_block_that_is_not_held_is_rejected(head, hostile, checkpoints):
     assert await lives_on(head, checkpoints)
 
 
+@pytest.mark.extended
 async def test_certificates_that_are_none_end_nothing(head, hostile, checkpoints):
     """Also such as the library refuses with an error of its own: one message would have ended the daemon."""
     await hostile.greet()

@@ -107,6 +107,7 @@ async def join(token, root):
     await enrollment.join(token, Home.at(root), site="x", listen="")
 
 
+@pytest.mark.extended
 async def test_token_replayed_lets_nobody_in(head, root):
     token = head.invite()
     await join(token, root / "first")

@@ -36,6 +36,7 @@ def same_files(slot, directory):
     return files_of(slot.path) == files_of(directory)
 
 
+@pytest.mark.extended
 async def test_nobody_publishes_under_anothers_stream(head, checkpoints, member):
     with pytest.raises(RefusedError, match="no publisher key"):
         await member.publish("qwen", next(checkpoints))

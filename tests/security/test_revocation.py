@@ -64,6 +64,7 @@ def test_all_nodes_disconnect_within_seconds_of_a_virtual_clock():
     assert not any(thief.name in each.peers() for each in honest)
 
 
+@pytest.mark.extended
 async def test_revocation_survives_restarts_and_reaches_who_was_away(head, root, checkpoints):
     thief = await head.add("thief")
     await until(lambda: head.is_linked_to(thief))

@@ -82,6 +82,7 @@ def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_p
             assert secret not in titles
 
 
+@pytest.mark.extended
 async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, checkpoints, member):
     """Everything the head signs and everything a member stores of it, sealed or not."""
     await until(lambda: len(member.catalog.objects()) >= len(head.catalog.objects()))
@@ -97,6 +98,7 @@ async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, chec
         assert secret not in said + chunks + layout
 
 
+@pytest.mark.extended
 async def test_what_lies_in_a_cache_or_crosses_a_lane_cannot_be_read(head, checkpoints):
     """Sealed chunks hold no byte run of the weights, and open under no key but the transition's."""
     directory = next(checkpoints)

@@ -105,6 +105,7 @@ def test_a_failure_names_its_seed_and_sets_the_exit_code(monkeypatch, tmp_path, 
     assert list(json.loads((tmp_path / "found.json").read_text())["failures"]) == ["7", "8"]
 
 
+@pytest.mark.extended
 def test_a_run_leaves_the_real_clock_and_network_in_place():
     run_seed(0)
     assert admission.time is time

@@ -57,6 +57,7 @@ def on_a_terminal(*arguments, code=SHOW, awaited=()):
     return shown.decode()
 
 
+@pytest.mark.extended
 def test_stages_are_bars_on_a_terminal_that_vanish_at_the_end():
     shown = on_a_terminal()
     for stage in ("read", "encode", "send"):

@@ -151,6 +151,7 @@ def test_a_picture_of_several_versions_shows_them_over_time(steps, tmp_path, mon
     assert [len(axes.lines) for axes in drawn[1].axes[:4]] == [0, 2, 0, 1]
 
 
+@pytest.mark.extended
 def test_only_the_groups_that_change_most_are_drawn(tmp_path, monkeypatch):
     from matplotlib.figure import Figure
 

@@ -53,6 +53,7 @@ def test_every_dtype_is_written_bit_for_bit_in_place(backend, delta):
         assert bits(held[name]) == data, name
 
 
+@pytest.mark.extended
 def test_shares_of_all_ranks_make_the_whole(backend, delta):
     import itertools
 

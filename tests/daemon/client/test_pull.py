@@ -11,6 +11,8 @@ from support.checkpoints import files_of, model, write
 
 from patchswarm.daemon.errors import BadInputError
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def fleet(request):
@@ -31,7 +33,6 @@ def out(tmp_path):
     return tmp_path / "out"
 
 
-@pytest.mark.extended
 def test_an_empty_mount_point_is_filled(fleet, stream, source, out):
     private = ["unshare", "--mount", "--map-root-user"]
     if subprocess.run([*private, "true"], check=False).returncode:
@@ -50,7 +51,6 @@ def test_the_directory_keeps_its_identity_and_the_rest_of_a_killed_pull_is_clear
     assert (out.stat().st_ino, out.stat().st_mode) == (before.st_ino, before.st_mode)
 
 
-@pytest.mark.extended
 def test_a_second_pull_into_the_same_directory_is_refused(fleet, stream, source, out):
     descriptor = os.open(out, os.O_RDONLY)
     fcntl.flock(descriptor, fcntl.LOCK_EX)

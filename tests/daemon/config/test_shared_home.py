@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from click.testing import CliRunner
+from daemon.nodes import make_head
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm import AsyncClient
@@ -15,8 +16,6 @@ from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.errors import Exit, InUseError
 from patchswarm.daemon.runtime import home_holder
 from patchswarm.daemon.serve import daemon
-
-from .nodes import make_head
 
 pytestmark = pytest.mark.preload("patchswarm.daemon")
 

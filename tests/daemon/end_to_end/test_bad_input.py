@@ -17,6 +17,8 @@ from support.checkpoints import files_of, model, stepped, write
 from patchswarm.daemon.errors import Exit
 from patchswarm.storage.checkpoint.reader import Source
 
+pytestmark = pytest.mark.extended
+
 
 def refused(node, code, *arguments):
     """The one line on standard error of a command that must fail with `code`."""
@@ -54,19 +56,16 @@ def publish_refused(head, stream, directory, code=Exit.BAD_INPUT):
     return refused(head, code, "publish", directory, "--stream", stream, "--quiet")
 
 
-@pytest.mark.extended
 def test_a_missing_directory(head, stream, published, tmp_path):
     line = publish_refused(head, stream, tmp_path / "nowhere")
     assert str(tmp_path / "nowhere") in line
 
 
-@pytest.mark.extended
 def test_an_empty_directory(head, stream, published, tmp_path):
     (tmp_path / "empty").mkdir()
     assert str(tmp_path / "empty") in publish_refused(head, stream, tmp_path / "empty")
 
 
-@pytest.mark.extended
 def test_a_file_in_place_of_a_directory(head, stream, published):
     assert "config.json" in publish_refused(head, stream, published / "config.json")
 
@@ -116,7 +115,6 @@ def overlapping_tensors(path):
     with_header(path, {"a": ("F32", [4], [0, 16]), "b": ("F32", [4], [8, 24])}, 24)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "damage",
     [
@@ -138,14 +136,12 @@ def test_a_damaged_safetensors_file(head, stream, published, tmp_path, damage):
     assert "model.safetensors" in publish_refused(head, stream, bad)
 
 
-@pytest.mark.extended
 def test_a_link_that_leads_nowhere(head, stream, published, tmp_path):
     bad = write(tmp_path / "bad", model(seed=9, layers=1))
     (bad / "tokenizer.json").symlink_to(tmp_path / "gone")
     assert "tokenizer.json" in publish_refused(head, stream, bad)
 
 
-@pytest.mark.extended
 async def test_a_directory_that_the_trainer_is_still_writing(root, monkeypatch):
     def write_then_check(source, check=Source.check_unchanged):
         if source.directory == bad:
@@ -165,7 +161,6 @@ async def test_a_directory_that_the_trainer_is_still_writing(root, monkeypatch):
         assert files_of((await host.committed("s", 2)).path) == files_of(following)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("number", ["0", "1"])
 def test_a_version_that_does_not_rise(head, stream, published, number):
     line = refused(head, Exit.CONFLICT, "publish", published, "--stream", stream, "--version", number, "--quiet")
@@ -189,7 +184,6 @@ def test_an_unknown_stream(fleet, arguments):
     assert "no-such-stream" in line
 
 
-@pytest.mark.extended
 def test_an_unknown_version(fleet, stream, published, tmp_path):
     line = refused(
         fleet.head, Exit.NOT_FOUND, "pull", "--stream", stream, "--version", "77", "--out", tmp_path / "out", "--quiet"
@@ -198,7 +192,6 @@ def test_an_unknown_version(fleet, stream, published, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.extended
 def test_pulling_into_a_directory_that_holds_something(fleet, stream, published, tmp_path):
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "mine").write_text("mine")
@@ -207,13 +200,11 @@ def test_pulling_into_a_directory_that_holds_something(fleet, stream, published,
     assert (tmp_path / "out" / "mine").read_text() == "mine"
 
 
-@pytest.mark.extended
 def test_pulling_a_version_that_does_not_come_in_time(fleet, stream, published, tmp_path):
     arguments = ("pull", "--stream", stream, "--version", "9", "--wait", "0.1", "--out", tmp_path / "out", "--quiet")
     assert "9" in refused(fleet.head, Exit.TIMEOUT, *arguments)
 
 
-@pytest.mark.extended
 def test_publishing_on_a_rollout_host(fleet, stream, published):
     line = refused(fleet.nodes["west"], Exit.REFUSED, "publish", published, "--stream", stream, "--quiet")
     assert "publish on the head" in line
@@ -248,7 +239,6 @@ def test_an_expired_token(fleet, newcomer):
     assert "expired" in join_refused(newcomer, token, Exit.REFUSED)
 
 
-@pytest.mark.extended
 def test_a_token_of_another_cluster(fleet, newcomer, tmp_path):
     """A foreign head made it, but its address leads to ours."""
     foreign = Node(tmp_path, "foreign", "us-east/a")
@@ -258,7 +248,6 @@ def test_a_token_of_another_cluster(fleet, newcomer, tmp_path):
     assert "cluster" in line
 
 
-@pytest.mark.extended
 def test_a_token_that_was_used(fleet, newcomer, tmp_path):
     token = fleet.head.invite()
     first = Node(tmp_path, "first", "eu-west/b")
@@ -266,7 +255,6 @@ def test_a_token_that_was_used(fleet, newcomer, tmp_path):
     assert "used" in join_refused(newcomer, token, Exit.REFUSED)
 
 
-@pytest.mark.extended
 def test_a_head_that_nobody_reaches(newcomer, tmp_path):
     silent = Node(tmp_path, "silent", "us-east/a")
     silent.init()
@@ -291,14 +279,12 @@ def test_a_daemon_that_runs_already(fleet):
     assert fleet.head.client.ready()
 
 
-@pytest.mark.extended
 def test_a_port_in_use(node):
     host, port = node.address.split(":")
     with socket.create_server((host, int(port))):
         assert port in refused(node, Exit.IN_USE, "daemon")
 
 
-@pytest.mark.extended
 def test_a_socket_in_use(node):
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(node.home / "patchswarm.sock"))
@@ -306,7 +292,6 @@ def test_a_socket_in_use(node):
         assert "patchswarm.sock" in refused(node, Exit.IN_USE, "daemon")
 
 
-@pytest.mark.extended
 def test_a_socket_left_by_a_dead_daemon_is_replaced(node):
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(node.home / "patchswarm.sock"))
@@ -335,7 +320,6 @@ def test_a_folder_that_holds_something_else(tmp_path):
     assert [path.name for path in other.home.iterdir()] == ["thesis.tex"]
 
 
-@pytest.mark.extended
 def test_a_home_without_rights(node):
     line = [str(COMMAND), "daemon", "--home", str(node.home)]
     if os.geteuid() == 0:  # root without the right to pass over permissions
@@ -359,7 +343,6 @@ def test_a_config_with_a_misspelt_key(node):
     assert "config.toml" in line
 
 
-@pytest.mark.extended
 def test_a_command_without_a_daemon(node):
     for arguments in (
         ("status",),
@@ -374,7 +357,6 @@ def test_a_wrong_command_line(node):
     assert node.command("publish", expect=Exit.USAGE).returncode == 2
 
 
-@pytest.mark.extended
 def test_a_stream_that_nobody_announces_is_waited_for_and_the_ones_there_are_named(fleet, stream, published, tmp_path):
     line = refused(fleet.head, Exit.TIMEOUT, "pull", "--stream", "typo", "--out", tmp_path / "out", "--wait", "0.2")
     assert re.search(r"'typo'.* 0\.2 s.*no copy of it", line)

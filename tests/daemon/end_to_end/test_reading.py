@@ -13,6 +13,8 @@ from support.timing import wait_until
 
 from patchswarm.daemon.ipc.errors import UnknownVersionError
 
+pytestmark = pytest.mark.extended
+
 SHARED = "shared"
 
 
@@ -45,7 +47,6 @@ def published(fleet, tmp_path_factory):
     return publish_two(fleet, SHARED, tmp_path_factory.mktemp("published"))
 
 
-@pytest.mark.extended
 def test_a_long_poll_returns_when_the_version_is_committed(fleet, stream, west, tmp_path):
     publish_two(fleet, stream, tmp_path)
     answers = []
@@ -58,7 +59,6 @@ def test_a_long_poll_returns_when_the_version_is_committed(fleet, stream, west, 
     assert json.loads(answer[2])["version"] == 3
 
 
-@pytest.mark.extended
 def test_a_wait_in_vain_is_a_problem_that_says_so(west, published):
     status, headers, body = get(west, f"/v1/streams/{SHARED}/version?min=9&wait=0.1")
     problem = json.loads(body)
@@ -68,7 +68,6 @@ def test_a_wait_in_vain_is_a_problem_that_says_so(west, published):
     assert "version 2" in problem["detail"]
 
 
-@pytest.mark.extended
 def test_a_client_can_wait_for_a_stream_before_its_first_version(fleet, stream, west, tmp_path):
     found = []
     waiter = threading.Thread(target=lambda: found.append(west.client.wait(stream, 1, 60)))
@@ -78,7 +77,6 @@ def test_a_client_can_wait_for_a_stream_before_its_first_version(fleet, stream, 
     assert [version.version for version in found] == [1]
 
 
-@pytest.mark.extended
 def test_a_lease_keeps_its_version_while_newer_ones_come(fleet, stream, west, tmp_path):
     published = publish_two(fleet, stream, tmp_path)
     with west.client.lease(stream) as lease:
@@ -118,7 +116,6 @@ def test_pull_copies_a_version_out(west, published, tmp_path):
     assert files_of(tmp_path / "out") == files_of(published[1])
 
 
-@pytest.mark.extended
 def test_pull_waits_for_a_version_to_come(fleet, stream, west, tmp_path):
     publish_two(fleet, stream, tmp_path)
     pulled = []
@@ -145,7 +142,6 @@ def test_versions_lists_them_newest_first(west, published):
     assert [version["label"] for version in listed] == ["step 2", "step 1"]
 
 
-@pytest.mark.extended
 def test_status_shows_streams_and_peers(fleet, west, published):
     wait_until(lambda: west.client.status(SHARED).state == "current")
     text = west.command("status").stdout
@@ -208,7 +204,6 @@ def test_health_and_readiness(west, published):
     assert get(west, "/readyz")[0] == 200
 
 
-@pytest.mark.extended
 def test_peers_over_http(fleet, west, published):
     status, _, body = get(west, "/v1/peers")
     assert status == 200

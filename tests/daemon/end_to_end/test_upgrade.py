@@ -21,6 +21,8 @@ from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.ipc.schemas import LeaseInfo, LeaseRequest, RenewRequest
 from patchswarm.storage.catalog.database import Catalog
 
+pytestmark = pytest.mark.extended
+
 COMMAND = Path(sys.executable).parent / "patchswarm"
 
 
@@ -49,7 +51,6 @@ def ask(node, method, path, body=None):
         return None if method == "DELETE" else read_json(response, LeaseInfo)
 
 
-@pytest.mark.extended
 def test_a_fleet_goes_to_a_later_version_and_back_and_keeps_versions_slots_and_leases(
     own_fleet, stream, tmp_path, later
 ):
@@ -117,7 +118,6 @@ def test_a_home_of_a_later_format_is_refused_by_every_command(home, command):
     assert re.search(rf"^{home.root}: home format 2.*format 1.*newer", refused(home, *command))
 
 
-@pytest.mark.extended
 def test_a_catalog_of_a_later_format_is_refused_and_not_taken_for_a_damaged_one(home):
     database = sqlite3.connect(home.catalog)
     database.execute("PRAGMA user_version = 99")
@@ -128,7 +128,6 @@ def test_a_catalog_of_a_later_format_is_refused_and_not_taken_for_a_damaged_one(
     assert "upgrade" in line
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("catalog", ["beside it", "lost"])
 def test_a_signed_log_of_a_later_format_is_refused_and_not_taken_for_a_damaged_one(home, catalog):
     if catalog == "lost":
@@ -141,7 +140,6 @@ def test_a_signed_log_of_a_later_format_is_refused_and_not_taken_for_a_damaged_o
     assert "later format: upgrade patchswarm" in refused(home, "daemon")
 
 
-@pytest.mark.extended
 def test_a_key_of_a_later_version_is_named_and_a_later_meaning_of_keys_is_refused(home, later):
     text = home.config.read_text()
     home.config.write_text(text.replace("[log]", "[log]\ncolour = true"))
@@ -150,7 +148,6 @@ def test_a_key_of_a_later_version_is_named_and_a_later_meaning_of_keys_is_refuse
     assert re.search(r"config_version 2.*reads 1.*upgrade", refused(home, "daemon"))
 
 
-@pytest.mark.extended
 def test_what_a_later_version_writes_by_itself_this_one_reads(tmp_path, later):
     """New keys stand in a new file with their defaults, and those are comments."""
     root = tmp_path / "h"

@@ -180,6 +180,7 @@ def test_a_cause_counts_each_tensor_once_over_stages_and_replicas():
     assert layout.patched_bytes == TOTAL - 3 * 64
 
 
+@pytest.mark.extended
 def test_a_report_is_small_for_150_000_tensors_with_scattered_experts():
     absent, own = Holding((64, 64), 4096), Holding((64, 64), 4096, ((0, ((1, 4096),)),), traced=True)
     placed = [random.Random(number).sample(range(384), 384 // 64) for number in range(66)]

@@ -92,6 +92,7 @@ async def test_block_scales_are_patched_and_verified(rig, convert, peaks, files)
     assert worker._map.verify(versions[2]).mismatched == ("1.scale",)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("delta_check", [False, True])
 @pytest.mark.parametrize(
     ("peak", "at"), [(120, (ROWS, 0)), (56, (ROWS, 0)), (448, (2 * ROWS - 1, 3)), (96, (ROWS + 1, 1))]

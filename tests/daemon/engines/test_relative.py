@@ -38,6 +38,7 @@ def threads(request, monkeypatch):
         monkeypatch.setattr(f"patchswarm.daemon.{module}.reader_threads", lambda _: request.param)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("threads")
 async def test_shards_casts_and_reloaded_tensors_follow_without_files(rig, device):
     versions = drifting(checkpoint, 4)
@@ -140,6 +141,7 @@ def all_bits(rig):
     return [each.model.bits() for each in rig.workers]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("threads")
 async def test_the_sums_of_all_ranks_prove_a_delta(parallel):
     await parallel.step()
@@ -232,6 +234,7 @@ async def test_a_mismatch_is_reported_although_the_delta_needs_the_files(rig, mo
         await rig.stage()
 
 
+@pytest.mark.extended
 async def test_a_wrong_shard_is_reported_although_the_delta_needs_the_files(parallel, monkeypatch):
     monkeypatch.setattr(worker.Worker, "_reload_problem", lambda *_: "a module is too large to keep")
     assert await parallel.stage() is None

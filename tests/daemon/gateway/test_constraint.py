@@ -67,6 +67,7 @@ def test_headers_say_the_same_as_a_body(constraint):
     assert parse(msgspec.Raw(msgspec.json.encode(constraint)), headers) == constraint
 
 
+@pytest.mark.extended
 @given(
     st.recursive(
         st.none() | st.booleans() | st.floats() | st.integers() | st.text(),

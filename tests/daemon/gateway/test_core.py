@@ -128,6 +128,7 @@ def test_an_event_that_changes_nothing_wakes_nobody(state):
         assert e.handle(state, event, 1) == []
 
 
+@pytest.mark.extended
 def test_only_events_write_the_state_and_only_one_module_pauses_the_engine():
     names = {each.name for kind in (GatewayState, Stream, EngineProfile) for each in fields(kind)}
     writers, pausers, root = set(), set(), Path(gateway.__file__).parent

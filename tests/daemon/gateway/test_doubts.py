@@ -115,6 +115,7 @@ async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_stan
         await fleet.repaired(2)
 
 
+@pytest.mark.extended
 async def test_damage_that_a_rollback_repairs_reloads_the_engine_when_the_patch_proves_good(vllm):
     async with fleet_of(vllm, **EACH_STEP) as fleet:
         await fleet.commit(1)
@@ -135,6 +136,7 @@ async def test_damage_that_a_peers_request_meets_reloads_the_engine(vllm):
         await fleet.repaired(1)
 
 
+@pytest.mark.extended
 async def test_a_finding_outlasts_the_daemon_and_a_new_gateway_does_not_adopt_the_engine(vllm):
     async with fleet_of(vllm) as fleet:
         await fleet.load_damaged()
@@ -181,6 +183,7 @@ async def test_a_program_gets_no_delta_for_weights_that_it_loaded_before_a_findi
         assert list(await client.delta(STREAM, 2)) == ["experts"]
 
 
+@pytest.mark.extended
 async def test_the_export_after_a_finding_is_a_full_checkpoint(vllm):
     def export():
         with Exporter(Client(fleet.socket), STREAM, fleet.root / "out", Options()) as exporter:

@@ -8,6 +8,8 @@ from daemon.engines.sharded_model import Deriving, ModelWorker, checkpoint, save
 
 from daemon.gateway import host
 
+pytestmark = pytest.mark.extended
+
 
 async def test_the_delta_check_waits_for_a_step_that_changes_a_weight(serve, step, head, root, monkeypatch):
     refreshed = []
@@ -20,7 +22,6 @@ async def test_the_delta_check_waits_for_a_step_that_changes_a_weight(serve, ste
         assert (await step(gateway, 3)).checked
 
 
-@pytest.mark.extended
 async def test_an_engine_with_a_stale_module_reloads_nothing_for_it(serve, step, head, root, vllm):
     vllm.workers = [ModelWorker(Deriving(rank, checkpoint(9))) for rank in (0, 1)]
     async with serve() as gateway:

@@ -273,6 +273,7 @@ async def test_a_doubt_on_another_host_of_the_engine_reloads_it_once(leader, nod
     assert [move.version for move in (await leader.at(2)).moves] == [1, 1, 2]
 
 
+@pytest.mark.extended
 async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(leader, node, second, hashed):
     await both(node, second, 1)
     await leader.at(1)

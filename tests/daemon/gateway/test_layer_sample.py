@@ -99,6 +99,7 @@ def chosen(model, tensors, changed=None):
     return LayerSample(LayerKinds(model, mapped, range(0)), set(changed or tensors))
 
 
+@pytest.mark.extended
 def test_of_sixty_equal_layers_the_last_and_one_other_are_enough():
     sample = chosen(Deep(0, tensors := weights(1, 60), table), tensors)
     assert sample.prefixes == {"", "layers.58", "layers.59"}

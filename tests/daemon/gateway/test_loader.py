@@ -195,7 +195,7 @@ async def test_a_half_applied_delta_is_reloaded_before_the_engine_resumes(serve,
     assert (vllm.count("/resume"), changes[-1]) == (1, "/resume")
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["too dense", "missing.sock"])
 async def test_an_unavailable_delta_is_noticed_before_the_pause(serve, step, monkeypatch, root, cause):
     if cause == "too dense":
@@ -209,6 +209,7 @@ async def test_an_unavailable_delta_is_noticed_before_the_pause(serve, step, mon
     assert cause in report.reason
 
 
+@pytest.mark.extended
 async def test_a_restarted_gateway_continues_with_deltas(serve, step):
     async with serve() as gateway:
         await step(gateway, 1)
@@ -269,6 +270,7 @@ async def test_a_changed_config_is_refused_and_reported_until_the_engine_restart
         assert (await gateway.at(2)).streams[0].refusal == ""
 
 
+@pytest.mark.extended
 async def test_a_version_that_was_published_while_no_gateway_ran_is_a_delta(serve, step, head, root):
     async with serve() as gateway:
         await step(gateway, 1)

@@ -16,10 +16,11 @@ from patchswarm.daemon.gateway.update.loader import Loader, VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
 from patchswarm.daemon.ipc.errors import NotRunningError
 
+pytestmark = pytest.mark.extended
+
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 
 
-@pytest.mark.extended
 async def test_a_load_takes_the_files_as_they_are_and_no_request_gets_their_version(idle, monkeypatch):
     await idle.miss(2, 3)
     before, reload, plan, answers = idle.slot_files(), Loader.reload, Loader.plan_without_files, []
@@ -51,7 +52,6 @@ async def test_the_files_are_rebuilt_first_if_deltas_cannot_follow_the_load(idle
     assert idle.moves() == [(2, "full")]
 
 
-@pytest.mark.extended
 async def test_a_failed_catch_up_is_followed_by_a_load_of_the_current_version(idle, monkeypatch):
     await idle.miss(2)
     monkeypatch.setattr(idle.vllm.workers[1], "_commit", lambda _command: 1 / 0)
@@ -69,7 +69,6 @@ async def test_a_refused_catch_up_is_followed_by_a_load_of_the_current_version(i
     assert idle.moves() == [(1, "full"), (2, "full")]
 
 
-@pytest.mark.extended
 async def test_a_new_config_during_the_load_does_not_keep_the_engine_from_the_version_before_it(idle, monkeypatch):
     await idle.miss(2)
     reload = Loader.reload
@@ -85,7 +84,6 @@ async def test_a_new_config_during_the_load_does_not_keep_the_engine_from_the_ve
     idle.assert_holds(2)
 
 
-@pytest.mark.extended
 async def test_a_daemon_that_restarts_as_the_engine_comes_up_costs_no_second_load(idle, monkeypatch):
     idle.weights = partial(weights, symmetric=True)
     await idle.miss(2)

@@ -40,6 +40,7 @@ async def test_a_partly_loading_engine_is_never_paused_or_ready(serve, head, vll
     assert vllm.count("/pause") == 0
 
 
+@pytest.mark.extended
 async def test_nor_is_it_taken_over_from_a_gateway_that_did_not_notice(serve, head, vllm, root, monkeypatch):
     vllm.workers = [Older(Model(0, checkpoint(9))) for _ in range(2)]
     await head.publish(host.STREAM, save(root / "1", weights(1)))
@@ -51,6 +52,7 @@ async def test_nor_is_it_taken_over_from_a_gateway_that_did_not_notice(serve, he
         assert not gateway.status.ready
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("holdings", [(), (Holdings("AAAA"),)])
 async def test_a_rank_with_another_plugin_release_is_not_taken_for_a_gap(serve, step, vllm, holdings):
     vllm.workers[1] = Older(Model(1, checkpoint(9)))
@@ -87,6 +89,7 @@ async def test_the_layout_follows_the_delta_check_and_costs_other_steps_nothing(
         assert (gateway.status.layout, gateway.status.moves) == (layout, [])
 
 
+@pytest.mark.extended
 async def test_a_layout_that_cannot_be_read_fails_no_load(serve, step, vllm):
     handle = vllm.workers[0].handle
     vllm.workers[0].handle = lambda message: handle("?" if "holdings" in message else message)
@@ -96,6 +99,7 @@ async def test_a_layout_that_cannot_be_read_fails_no_load(serve, step, vllm):
         assert (gateway.status.ready, gateway.status.layout) == (True, None)
 
 
+@pytest.mark.extended
 async def test_checksums_show_a_change_in_a_tensor_that_cannot_be_compared(serve, step, vllm):
     async def checksums():
         return (await gateway.ask("/patchswarm/verify?checksums=true", {})).json()["ranks"][1]["checksums"]

@@ -42,6 +42,7 @@ def test_an_answer_with_meta_info_has_them_there(answer, meta, separators):
     assert stamped(answer, separators) == {**answer, "meta_info": {**meta, **MARKS}}
 
 
+@pytest.mark.extended
 @given(st.lists(objects), layouts)
 def test_a_batch_has_them_in_every_answer(answers, separators):
     assert len(stamped(answers, separators)) == len(answers)

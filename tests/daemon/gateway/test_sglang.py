@@ -227,6 +227,7 @@ async def test_in_place_a_version_change_in_mid_answer_is_visible(gateway, node,
     assert (meta["weight_version"], meta["weight_version_start"], meta["weight_version_end"]) == ("1", 1, 2)
 
 
+@pytest.mark.extended
 @simulated
 async def test_who_holds_a_version_back_for_too_long_is_cut(open_serving, node, sglang):
     gateway = await open_serving(sglang)

@@ -13,6 +13,8 @@ from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.slices import breathe
 from patchswarm.daemon.gateway.update import loader
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def calibrations(monkeypatch, vllm):
@@ -31,7 +33,6 @@ def calibrations(monkeypatch, vllm):
     return paused
 
 
-@pytest.mark.extended
 async def test_calibration_continues_after_the_engine_has_resumed(serve, step, calibrations):
     async with serve() as gateway:
         reports = [await step(gateway, version) for version in (1, 2)]
@@ -52,7 +53,6 @@ async def test_after_a_late_failure_the_engine_stays_paused_for_the_next_calibra
     assert (calibrations[0], calibrations[-2:]) == (False, [True, True])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("finder", ["calibration", "rank"])
 async def test_prefixes_of_weights_that_were_found_wrong_are_flushed_before_the_reload(
     serve, head, root, vllm, calibrations, monkeypatch, finder

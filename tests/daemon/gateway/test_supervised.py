@@ -87,6 +87,7 @@ async def test_an_engine_that_loaded_something_else_is_reloaded_before_it_serves
     assert await host.methods_until(1) == ["full"]
 
 
+@pytest.mark.extended
 async def test_an_engine_whose_lease_was_lost_is_reloaded(host):
     await host.publish(1)
     await host.start(weights(1))
@@ -106,6 +107,7 @@ async def test_a_version_that_leaves_a_weight_unloaded_is_refused(host):
     assert host.updater.served is None
 
 
+@pytest.mark.extended
 async def test_a_new_template_of_the_same_size_is_not_slipped_in_by_a_delta(host):
     await host.begin(chat_template="one")
     await host.publish(2, chat_template="one")
@@ -182,6 +184,7 @@ async def test_a_turn_that_a_long_update_has_outlasted_is_asked_for_again(host, 
     assert (await outdated).startswith("version 2 needs a restart")
 
 
+@pytest.mark.extended
 async def test_an_update_that_has_waited_through_a_whole_restart_goes_on(host, monkeypatch):
     await host.begin()
     hashed = asyncio.Event()

@@ -100,6 +100,7 @@ async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, v
     assert [worker.model.bits() for worker in vllm.workers] == [Model(rank, weights(1)).bits() for rank in (0, 1)]
 
 
+@pytest.mark.extended
 async def test_an_update_asks_for_the_condition_once_and_compares_nothing_that_is_not_due(serve, step, vllm):
     async with serve(watch_s=600, delta_check=False) as gateway:
         await step(gateway, 1)

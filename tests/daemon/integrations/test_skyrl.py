@@ -251,6 +251,7 @@ def built(base, settings=None, **options):
     return trainer, made.get_inference_client()
 
 
+@pytest.mark.extended
 def test_each_weight_sync_publishes_the_policy_with_the_users_options(head, tmp_path):
     models = pytest.importorskip("real_engines.models")
     trainer, client = built(models.write_model(tmp_path / "base"), keep=["model.norm.*"])

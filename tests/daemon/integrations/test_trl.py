@@ -103,6 +103,7 @@ def test_saved_masters_are_warned_of(head, grpo):
     assert "FP32 master weights" in callback.publisher.last.warnings[0]
 
 
+@pytest.mark.extended
 def test_the_documented_recipe_builds_a_trainer(grpo, base):
     page = (Path(__file__).parents[3] / "docs" / "frameworks" / "trl.md").read_text()
     names, plain = {}, grpo(PatchswarmCallback("qwen"), 1)

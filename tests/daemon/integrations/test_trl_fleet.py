@@ -29,7 +29,7 @@ from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.integrations import trl_async, trl_grpo
 from patchswarm.integrations.trl import PatchswarmCallback, RolloutError
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks' own
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the frameworks' own
 trl, datasets, torch = (pytest.importorskip(name) for name in ("trl", "datasets", "torch"))
 transformers, safetensors = pytest.importorskip("transformers"), pytest.importorskip("safetensors.torch")
 task = pytest.importorskip("demo_rl.tool_task")
@@ -142,7 +142,6 @@ def sessions(engine):
     return [headers["x-session-id"] for headers in engine.headers]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("fleet", [1000], indirect=True)
 async def test_grpo_runs_every_turn_on_one_host_with_its_true_version(fleet, model, tmp_path):
     observer, batches, journal = Observer(fleet), [], tmp_path / "journal"
@@ -320,7 +319,6 @@ def ready(monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.integrations.endpoint.Connection.wait_ready", lambda _: asyncio.sleep(0))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("blocking", [True, False])
 def test_async_versions_are_the_streams_until_somebody_else_publishes(head, ready, model, tmp_path, blocking):
     other = Publisher(STREAM, client=head.client)
@@ -338,7 +336,6 @@ def test_async_versions_are_the_streams_until_somebody_else_publishes(head, read
         sync(trainer, 12)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("blocking", [True, False])
 def test_numbers_that_a_new_head_skips_make_no_sample_stale(head, ready, model, tmp_path, blocking):
     trainer = async_trainer(model, tmp_path, None, config={"max_staleness": 2}, publish_options={"blocking": blocking})
@@ -358,7 +355,6 @@ def test_numbers_that_a_new_head_skips_make_no_sample_stale(head, ready, model, 
     assert oldest == [(2, 0), (6, 1), (7, 2), (8, 6)]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("free_bytes", "lag", "blocks"), [(1 << 40, 1, False), (1 << 30, 1, True), (1 << 40, 0, True)])
 def test_async_steps_are_published_in_the_background_if_that_helps_and_fits(
     head, ready, model, tmp_path, monkeypatch, free_bytes, lag, blocks

@@ -17,7 +17,7 @@ from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.integrations import trl_async, trl_grpo
 from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback, RolloutError
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks' own
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the frameworks' own
 trl, datasets, torch = (pytest.importorskip(name) for name in ("trl", "datasets", "torch"))
 transformers, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
 task = pytest.importorskip("demo_rl.tool_task")
@@ -179,7 +179,6 @@ CASES = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("case", CASES)
 def test_requests_batches_gradients_and_metrics_equal_trls(head, server, case):
     theirs, sent = train_on_own_vllm(server, *CASES[case])
@@ -193,7 +192,6 @@ def test_requests_batches_gradients_and_metrics_equal_trls(head, server, case):
     assert bool(declared.settings.sampling_mask) == ("sampling_mask" in theirs["batches"][0])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("top_k", "spare"), [(0, 3), (9, 0)])
 def test_tool_episodes_equal_trls_although_we_ask_only_for_the_tokens_that_fit(head, server, top_k, spare):
     server.calls_tools = True
@@ -209,7 +207,6 @@ def test_tool_episodes_equal_trls_although_we_ask_only_for_the_tokens_that_fit(h
     assert server.take() == [each for each in sent if each["max_tokens"]]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("tools", [False, True])
 def test_a_released_script_keeps_its_uncorrected_loss_and_is_told_once(head, server, caplog, tools):
     server.calls_tools, config = tools, {"max_steps": 2, "max_completion_length": 80, "cast_lm_head_to_fp32": True}
@@ -222,7 +219,6 @@ def test_a_released_script_keeps_its_uncorrected_loss_and_is_told_once(head, ser
     assert (declared.binding, declared.settings.fp32_head) == (False, True)
 
 
-@pytest.mark.extended
 def test_max_tokens_limits_a_released_scripts_whole_episode(head, server, caplog):
     server.calls_tools, config = True, {"max_completion_length": 200, "generation_kwargs": {"max_tokens": 70}}
     released(trl.GRPOTrainer, server, config, [task.PROMPTS[1]] * 2).train()
@@ -232,7 +228,6 @@ def test_max_tokens_limits_a_released_scripts_whole_episode(head, server, caplog
     assert "all turns together" in caplog.text
 
 
-@pytest.mark.extended
 def test_a_released_script_needs_only_the_other_class(head, server, caplog):
     trainer = released(trl_grpo.FleetGRPOTrainer, server, {})
     assert_same(train(trainer), train_on_own_vllm(server, {})[0])
@@ -240,7 +235,6 @@ def test_a_released_script_needs_only_the_other_class(head, server, caplog):
     assert "FleetRollout" not in caplog.text
 
 
-@pytest.mark.extended
 def test_an_evaluation_outside_training_publishes_first_and_needs_the_candidates(head, server, caplog):
     trainer = grpo(trl_grpo.FleetGRPOTrainer, server, {"top_k": 9}, hosts=None)
     vars(trainer.model.generation_config).update(do_sample=True, presence_penalty=1.5, min_p=0.1, max_new_tokens=3)
@@ -308,7 +302,6 @@ async def async_step(trainer):
     return batch, loss, gradients, {k: v for k, v in trainer._metrics["train"].items() if "perf/" not in k}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("top_k", [0, 9])
 async def test_async_requests_batches_and_loss_equal_trls(server, top_k):
     server.calls_tools, results, sent = True, [], []

@@ -200,6 +200,7 @@ def test_code_comes_through_the_pipe_if_the_cache_is_read_only(tiny, opened, tmp
         store_all([Variant(module.quadruple, INT)])
 
 
+@pytest.mark.extended
 def test_a_call_waits_neither_for_the_background_nor_for_another_call(tiny, opened, children, call):
     module = tiny()
     loader = opened([Variant(module.double, INT)])

@@ -146,6 +146,7 @@ async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet,
     assert fleet.listed == ["quick", "slow", "late"]  # "dead" may still be paused
 
 
+@pytest.mark.extended
 async def test_an_update_does_not_wait_for_a_host_that_has_left(fleet, monkeypatch):
     monkeypatch.setattr(fan_out, "STRAGGLER_S", 2 * PATIENCE_S)
     staying, _ = await fleet.join("staying"), await fleet.join("leaving")

@@ -92,6 +92,7 @@ async def test_constraints_and_labels_survive_and_lagging_hosts_cause_retries(si
     assert (refused.status, refused.json()["type"]) == (409, "WeightVersionNotReady")
 
 
+@pytest.mark.extended
 async def test_sessions_stay_when_a_host_joins_and_move_when_theirs_dies(site):
     a, b, c = [await site.gateway(1) for _ in range(3)]
     haproxy, client = await site.router([a, b])
@@ -109,7 +110,7 @@ async def test_sessions_stay_when_a_host_joins_and_move_when_theirs_dies(site):
     assert await places() == moved
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "haproxy_version"), [("127.0.0.1", None), ("localhost", RELAYED)])
 @pytest.mark.parametrize("fault", ["removed", "engine dies"])
 async def test_a_running_request_survives(site, fault, name, haproxy_version):
@@ -167,6 +168,7 @@ async def test_an_haproxy_started_from_the_printed_configuration_is_managed(site
         await process.wait()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("chunked", [False, True])
 async def test_the_attempts_of_a_request_of_any_size_add_up_to_its_wait(stub, chunked):
     async def pieces(size):
@@ -240,6 +242,7 @@ async def test_a_prompt_too_large_to_retry_waits_as_long_as_it_asks(site):
     assert time.monotonic() - start_s >= 1.5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("header", ["X-Session-Id", "X-SMG-Routing-Key"])
 async def test_a_session_keeps_its_gateway_as_its_prompts_grow_until_that_one_lags(site, header):
     old, new = await site.gateway(1), await site.gateway(2)
@@ -393,6 +396,7 @@ def test_a_worker_cannot_hold_what_haproxy_would_misread(changes):
         replace(Worker("http://a:1", "a", "127.0.0.1", 1, tls=False), **changes)
 
 
+@pytest.mark.extended
 async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_stops(site):
     gateway = await site.gateway(1)
     haproxy, client = await site.router([gateway])
@@ -404,6 +408,7 @@ async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_
     assert (answer.status, answer.json()["error"]["type"]) == (503, "RouterStopping")
 
 
+@pytest.mark.extended
 async def test_a_router_with_a_shutdown_delay_answers_each_open_connection_once_more(stub, monkeypatch):
     async def ask(connection, path="/echo"):
         connection[1].write(f"HEAD {path} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
@@ -431,6 +436,7 @@ async def test_a_router_with_a_shutdown_delay_answers_each_open_connection_once_
         writer.close()
 
 
+@pytest.mark.extended
 async def test_a_port_in_use_is_an_error():
     config = RouterConfig(listen=("127.0.0.1", free_port()))
     async with run_haproxy(config):

@@ -106,6 +106,7 @@ async def test_a_gateway_stops_only_when_its_client_has_the_last_byte(fleet, roo
             await until(stopping.done)  # although the client keeps its connection
 
 
+@pytest.mark.extended
 async def test_a_tls_connection_that_the_gateway_has_closed_keeps_its_tail(fleet, root, waits, monkeypatch):
     monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 1e-9)
     monkeypatch.setattr(delivery, "_sending", lambda _ports: set())  # as when a fast client empties the kernel's queue

@@ -63,6 +63,7 @@ def test_a_tls_server_waits_for_a_client_that_has_not_read(tmp_path, monkeypatch
             uvloop.run(run(listener, client))
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_daemon_that_hangs_does_not_use_up_the_grace_period():
     answer = asyncio.Future()

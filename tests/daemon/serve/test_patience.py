@@ -61,6 +61,7 @@ async def test_serve_waits_for_a_first_version_until_the_host_is_no_member(head,
         await lease(head.config.local.socket)
 
 
+@pytest.mark.extended
 async def test_serve_gives_up_on_a_rank_that_never_joins(head, root, monkeypatch):
     monkeypatch.setattr(weights, "NODE_LIMIT_S", 900)
     await head.publish("qwen", write_tree(root / "v1", model(1)))

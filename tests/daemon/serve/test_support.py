@@ -85,6 +85,7 @@ def test_aiter_is_on_for_the_values_that_turn_it_on_in_sglang(tmp_path, monkeypa
     assert ("--no-enable-dsa-fused-indexer" in installed(tmp_path, "sglang", "1.0.1").allowing(60).arguments) == is_on
 
 
+@pytest.mark.extended
 def test_sglangs_defaults_that_forbid_updates_are_off_unless_the_user_sets_them(tmp_path, monkeypatch):
     monkeypatch.setenv("SGLANG_USE_AITER", "1")
     monkeypatch.setenv("SGLANG_OPT_DEEPGEMM_HC_PRENORM", "1")

@@ -96,6 +96,7 @@ async def test_serve_joins_again_if_a_cleaner_has_been_at_its_home(head, root, m
         assert len(list(root.glob("host.damaged-*/catalog.sqlite"))) == 1
 
 
+@pytest.mark.extended
 async def test_no_reader_waits_in_silence_and_a_former_node_is_no_rollout_host(head, token, root):
     await head.publish("qwen", write_tree(root / "v1", model(1)))
     async with Single(*await joined(token, root)).running() as node, AsyncClient(node.config.local.socket) as client:

@@ -139,6 +139,7 @@ def check_ranks(folder, exports):
     return exports[0].quantization.basis.judge([each.result() for each in samples])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("transform", HARMED)
 def test_a_transform_is_refused_only_where_something_copied_depends_on_it(served, transform):
     weights, cause = new_weights(), "rotated" if "rotate" in transform.__name__ else "smoothed"
@@ -156,6 +157,7 @@ def test_a_refusal_counts_the_scales_of_all_layers(served):
         check(served(rotate_hidden(weights := new_weights())), weights)
 
 
+@pytest.mark.extended
 def test_a_trainer_may_go_far_from_the_dequantized_weights_of_a_transformed_checkpoint(served):
     folder = served(weights := smooth_norm(rotate_both(new_weights())))
     weights |= read_dequantized(folder, "nvfp4")
@@ -207,6 +209,7 @@ def test_weights_that_prove_nothing_leave_the_comparison_due(served, factor):
     assert "was not checked" in judged(weights)[0]
 
 
+@pytest.mark.extended
 def test_the_sample_is_joined_from_stages_shards_and_conversions(served):
     pytest.importorskip("torch.distributed.tensor")
     weights, output = new_weights(), key("o_proj")

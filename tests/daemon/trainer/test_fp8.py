@@ -12,6 +12,7 @@ from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.quantization.block_fp8 import dequantize, quantize
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 def test_values_and_scales_equal_those_of_transformers(publisher, head, tmp_path, kind):
     from safetensors.torch import load_file, save_file

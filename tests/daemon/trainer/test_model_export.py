@@ -63,6 +63,7 @@ def test_a_conversion_that_joins_tensors_is_computed(publisher, head, base, tmp_
     assert tensors_of(head.path()) == tensors_of(save_bf16(model, tmp_path / "truth"))
 
 
+@pytest.mark.extended
 def test_wrappers_leave_no_prefix(publisher, head, base):
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 

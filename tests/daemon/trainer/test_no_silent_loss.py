@@ -107,6 +107,7 @@ def test_a_value_does_not_overflow_fp16(publisher, head, tmp_path, route):
 # -- tensors that the model does not hold --
 
 
+@pytest.mark.extended
 def test_unloaded_tensors_are_carried_and_a_tied_copy_is_not(publisher, head, mtp, tmp_path):
     publisher.publish(mtp)
     model, original = step(load(mtp)), tensors_of(mtp)

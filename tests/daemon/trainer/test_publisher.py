@@ -181,6 +181,7 @@ def test_large_state_dicts_are_cut_into_shards_with_an_index(head, staging, rand
         }
 
 
+@pytest.mark.extended
 def test_a_stream_of_tensors_is_written_as_it_comes(publisher, head, random):
     """The giver may forget, or overwrite, each tensor when the next one is asked for."""
     buffer = np.empty(1000, np.float32)
@@ -376,6 +377,7 @@ def test_shares_are_disjoint_whole_and_about_as_large_as_each_other():
     assert max(sizes) - min(sizes) <= 7 * 8
 
 
+@pytest.mark.extended
 def test_the_publisher_and_the_hooks_import_neither_numba_nor_torch():
     hooks = ", ".join(f"patchswarm.integrations.{name}" for name in ("trl", "slime", "miles", "openrlhf", "verl"))
     program = f"from patchswarm import Publisher; import sys, {hooks}; print(*sys.modules)"

@@ -101,6 +101,7 @@ def test_other_weights_come_out_as_an_independent_quantizer_writes_them(publishe
         assert all(torch.equal(ours[key], theirs[key]) for key in ours)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["fp8", "fp8_compressed", "mxfp8_compressed", "nvfp4_compressed", "mxfp4", "int4"])
 def test_transformers_loads_a_version(publisher, head, tmp_path, name):
     torch.manual_seed(0)
@@ -341,6 +342,7 @@ def test_fused_projections_get_one_global_scale_and_a_trainer_s_own_calibration_
     assert f"{QUERY}.input_scale" in dropped
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("source", ["mapping", "folder"])
 def test_stacked_experts_are_split_as_the_served_checkpoint_has_them(publisher, head, model, served, tmp_path, source):
     publisher.publish_model(model, quantize_like=(reference := served("nvfp4")))
@@ -385,6 +387,7 @@ def test_an_unknown_format_is_refused_by_name(served, name, tensors, scheme, mes
         Reference(reference)
 
 
+@pytest.mark.extended
 def test_mistakes_are_named_and_publish_nothing(publisher, head, model, served, tmp_path, monkeypatch):
     reference, plain = served("mxfp4"), read_tensors(tmp_path / "plain")
     weight = f"{QUERY}.weight"

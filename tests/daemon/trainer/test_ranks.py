@@ -85,6 +85,7 @@ def test_a_rank_that_died_leaves_nothing_published_and_is_named(ranks, state, he
     assert left(staging) == []
 
 
+@pytest.mark.extended
 def test_a_rank_killed_while_it_writes_is_not_done(ranks, state, head, staging):
     """The killed process's file is there, of full size even: only the word that it is whole is missing."""
     program = """
@@ -215,7 +216,9 @@ def test_a_rank_cannot_replace_its_part_during_the_commit(ranks, head, staging, 
 
     for rank in (0, 1):
         stage_half(head, staging, rank, 1, "")
-    monkeypatch.setattr(ranks[0]._cache, "latest", stage_next_step)  # called once the markers have been read
+    monkeypatch.setattr(
+        ranks[0]._publish_stages.cache, "latest", stage_next_step
+    )  # called once the markers have been read
     ranks[0].commit(world=2, label="")
     assert {data for _, _, data in tensors_of(head.path()).values()} == {np.full(2, 1).tobytes()}
 
@@ -237,6 +240,7 @@ def test_ranks_must_agree_on_how_many_they_are(ranks):
         ranks[0].stage({"a": np.ones(2)}, rank=2, world=2, label="x")
 
 
+@pytest.mark.extended
 def test_the_commit_holds_the_whole_against_the_version_before(ranks, state, head, staging):
     stage(ranks, state, "step 1")
     ranks[0].commit(world=WORLD, label="step 1")

@@ -45,6 +45,7 @@ def test_a_background_error_is_raised_once_by_the_next_call(publisher, head, sta
     assert publisher.publish({"x": np.ones(2)}) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("committed", [True, False])
 def test_a_lost_connection_gives_exactly_one_version(head, staging, monkeypatch, committed):
     publisher = Publisher(STREAM, client=head.client, staging=staging, retry_s=PATIENCE_S)
@@ -83,6 +84,7 @@ def test_a_repeat_passes_over_the_numbers_that_a_new_head_skips(head, staging, m
     assert asked == [None, 2, 5]
 
 
+@pytest.mark.extended
 def test_retries_end(tmp_path, monkeypatch):
     monkeypatch.setenv("PATCHSWARM_SOCKET", str(tmp_path / "none"))
     with pytest.raises(NotRunningError):

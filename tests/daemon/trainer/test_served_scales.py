@@ -199,6 +199,7 @@ def test_the_daemon_is_asked_for_the_rule_until_a_publish_succeeds(publisher, he
     assert tensors_of(head.path(1)) == tensors_of(head.path(2)) == tensors_of(head.path(3))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", RELEASED)
 def test_a_stream_of_the_last_release_keeps_its_bytes_until_it_returns_to_the_served_checkpoint(
     restarted, head, served, tmp_path, name

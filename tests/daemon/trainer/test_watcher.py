@@ -163,6 +163,7 @@ async def test_a_refused_folder_does_not_hold_up_the_next(watch, head):
     assert head.labels() == ["step_2", "step_1"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("failure", [PublishBusyError("another is under way"), UnavailableError("starting")])
 async def test_what_will_pass_is_tried_again(watch, head, failure):
     watch.checkpoint("step_1")

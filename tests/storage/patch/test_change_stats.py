@@ -117,6 +117,7 @@ def test_tensors_may_stand_in_other_files(tmp_path):
     assert (found.changed, found.elements) == changed_in(before, after, before)
 
 
+@pytest.mark.extended
 def test_every_dtype_is_compared(tmp_path):
     random = np.random.default_rng(3)
     before = {f"t.{dtype}": tensor(dtype, (64, 32), random) for dtype in BITS}

@@ -128,7 +128,7 @@ def straddling(seed, moved=0):
     return {"model.safetensors": (length + 1).to_bytes(8, "little") + data[8 : 8 + length] + b" " + data[8 + length :]}
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("share", [0, 1])
 def test_values_that_lie_across_the_blocks_of_two_jobs_are_compared_by_the_job_that_writes_them(tmp_path, share):
     head = Head(tmp_path, one=straddling(1), two=straddling(1, 1) if share else straddling(2))

@@ -13,6 +13,8 @@ from patchswarm.storage.patch import logged_delta
 from patchswarm.storage.patch.tensor_delta import common_tensors, compare, write_delta
 from patchswarm.storage.slots import change_log
 
+pytestmark = pytest.mark.extended
+
 BITS = {"BF16": 16, "F32": 32, "F4": 4, "C64": 64, "F8_E4M3": 8, "I64": 64}
 
 
@@ -37,7 +39,6 @@ def elements(works):
     return [(c.tensor, *pair) for c in changes for pair in zip(c.positions.tolist(), c.values.tolist(), strict=True)]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("work_bytes", [4096, logged_delta.WORK_BYTES])
 def test_logs_give_every_changed_element_in_order(tmp_path, monkeypatch, work_bytes):
     monkeypatch.setattr(logged_delta, "WORK_BYTES", work_bytes)
@@ -62,7 +63,6 @@ def test_logs_give_every_changed_element_in_order(tmp_path, monkeypatch, work_by
         assert all(final[tensor][position] == value for tensor, position, value in superset)
 
 
-@pytest.mark.extended
 def test_the_history_is_bounded_and_ends_with_a_withdrawal(tmp_path, monkeypatch):
     monkeypatch.setattr(change_log, "MAX_STEPS", 2)
     slots = stream_of(tmp_path, 4).slots

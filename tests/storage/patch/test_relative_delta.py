@@ -72,6 +72,7 @@ def delta_of(layout, patches, folder):
     return mapped
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(120), deadline=None)
 @given(
     st.sampled_from(FORMATS),

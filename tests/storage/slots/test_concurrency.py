@@ -9,6 +9,8 @@ from support.timing import MS, wait_until
 from patchswarm.storage.errors import SlotGoneError, SlotsBusyError
 from patchswarm.storage.verify import block_digests
 
+pytestmark = pytest.mark.extended
+
 VERSIONS = 12
 ELEMENTS = 4000
 
@@ -68,7 +70,6 @@ class Readers:
                     self.released.wait(100 * MS)
 
 
-@pytest.mark.extended
 def test_readers_never_see_a_mix_of_two_versions(stream):
     with Readers(stream, 3) as readers:
         for version in range(2, VERSIONS + 1):

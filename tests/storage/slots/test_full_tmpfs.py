@@ -61,6 +61,7 @@ def test_a_step_in_place_needs_no_space_worth_the_name(small):
     stream.catalog.close()
 
 
+@pytest.mark.extended
 def test_one_slot_without_room_for_its_journal_keeps_the_old_version(small):
     stream = Stream(small.parent, count=1)
     for version in (1, 2):

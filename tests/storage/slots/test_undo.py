@@ -53,6 +53,7 @@ def test_an_update_takes_at_most_a_tenth_of_a_copy(stream, update, end):
     assert not list((stream.root / "home").glob(".undo*"))
 
 
+@pytest.mark.extended
 def test_a_slot_whose_overflow_journal_is_lost_is_not_served(stream):
     stream.add(2, model(2))
     stream.build(1, 2)

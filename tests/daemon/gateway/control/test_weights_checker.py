@@ -125,6 +125,7 @@ async def test_a_host_that_differs_from_its_snapshot_has_its_slots_hashed_if_it_
     assert repair.await_count == 2
 
 
+@pytest.mark.extended
 async def test_one_engine_that_does_not_hold_its_version_fails_the_check(fleet):
     fleet.hosts[1].engine.workers[1].model.experts.weight[2, 11, 15] += 1  # its snapshot has the same fault
     await fleet.begin()
@@ -150,6 +151,7 @@ async def test_one_host_cannot_fail_a_check_that_most_confirm(fleet):
     assert fleet.hosts[1].engine.workers[1].model.bits() == Model(1, weights(1)).bits()
 
 
+@pytest.mark.extended
 async def test_a_check_that_only_half_of_the_hosts_could_make_does_not_pass(fleet, monkeypatch):
     await fleet.begin()
     await fleet.publish(weights(1))
@@ -173,6 +175,7 @@ async def test_a_snapshot_outlives_a_caller_that_gives_up_and_serves_its_next_ca
     assert not engine.is_asked_for_checksums.is_set()
 
 
+@pytest.mark.extended
 async def test_nothing_passes_without_a_snapshot_an_update_or_a_tensor(fleet):
     for action in ("reset_tensors", "compare"):
         status, message = problem(await fleet.check(action))

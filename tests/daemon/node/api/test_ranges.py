@@ -70,6 +70,7 @@ def test_spaces_and_case_do_not_matter():
     assert choose_range(" Bytes = 2-3 ", 10) == (2, 4)
 
 
+@pytest.mark.extended
 @given(st.text(), SIZES)
 def test_any_header_gives_a_range_within_the_content_or_a_problem(header, size):
     for text in (header, "bytes=" + header):

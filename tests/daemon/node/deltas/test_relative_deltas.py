@@ -77,6 +77,7 @@ async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
             check_sums(check(fleet, delta, start, end), await fleet.client.sums(STREAM, end))
 
 
+@pytest.mark.extended
 async def test_a_waiting_readers_delta_is_made_before_the_commit_and_offered_after_it(monkeypatch):
     async with fleet_of("each_step") as fleet:
         made, make = [], fleet.replica.steps.make
@@ -91,6 +92,7 @@ async def test_a_waiting_readers_delta_is_made_before_the_commit_and_offered_aft
         assert ((await waiting).version, len(made)) == (2, 1)
 
 
+@pytest.mark.extended
 async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock(monkeypatch, fleet):
     go, finish, decoded = asyncio.Event(), VersionEncoder._finish, []
     decode = relative_steps.decode_steps
@@ -143,6 +145,7 @@ async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypat
         await fleet.client.delta(STREAM, 1, relative=True)
 
 
+@pytest.mark.extended
 async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_those_are_full_too(monkeypatch, fleet):
     for _ in range(2):
         await fleet.step()
@@ -175,6 +178,7 @@ async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch, fleet
         await fleet.client.delta(STREAM, 1, 2, relative=True)
 
 
+@pytest.mark.extended
 async def test_a_bypassed_pending_step_is_no_reason_for_doubt(fleet):
     await fleet.step()
     await fleet.client.delta(STREAM, 1, relative=True)
@@ -209,6 +213,7 @@ def test_an_older_daemon_is_named_as_the_cause(answer):
         raise answer
 
 
+@pytest.mark.extended
 async def test_both_deltas_between_two_versions_have_their_own_etag(fleet):
     await fleet.step()
     tags = set()
@@ -228,6 +233,7 @@ async def mapped(fleet, start):
         return delta, os.fstat(opened.descriptor).st_ino, Path(f"/proc/self/fd/{opened.descriptor}").readlink()  # noqa: ASYNC240
 
 
+@pytest.mark.extended
 async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it(fleet):
     for _ in range(4):
         await fleet.step()
@@ -240,7 +246,7 @@ async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it
     assert ready.size_bytes == (await fleet.client.delta(STREAM, 4, relative=True)).size_bytes
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("lack", ["nothing", "limit", "free memory", "a right guess"])
 async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, fleet, lack):
     await fleet.step()
@@ -254,6 +260,7 @@ async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, 
     check(fleet, delta, 1, 2)
 
 
+@pytest.mark.extended
 async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.node.deltas.delta_cache.EARLY_BYTES", 1)
     async with fleet_of() as fleet:
@@ -288,6 +295,7 @@ async def test_a_step_that_was_begun_ahead_stops_in_time(monkeypatch, fleet, the
     assert buffer.used_bytes <= 1000
 
 
+@pytest.mark.extended
 async def test_a_step_that_was_begun_ahead_is_decoded_afresh_after_any_error(monkeypatch, fleet):
     await fleet.step(2)
     steps, (start, patch), decode = fleet.replica.steps, fleet.replica.pending.steps, relative_steps.decode_steps
@@ -316,6 +324,7 @@ async def test_only_the_daemons_user_can_reopen_a_deltas_memory(fleet):
         assert os.fstat(opened.descriptor).st_mode & 0o777 == 0o600
 
 
+@pytest.mark.extended
 async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch, fleet):
     await fleet.step()
     inode = (await mapped(fleet, 1))[1]
@@ -325,6 +334,7 @@ async def test_the_memory_is_freed_once_the_readers_have_gone(monkeypatch, fleet
     await until(lambda: inode not in delta_memories())
 
 
+@pytest.mark.extended
 async def test_the_memory_is_freed_when_its_stream_stops(fleet):
     await fleet.step()
     inode, replica = (await mapped(fleet, 1))[1], fleet.replica
@@ -340,6 +350,7 @@ async def test_a_stream_that_stops_as_its_first_reader_comes_gives_back_its_shar
     assert not replica.steps.budget.streams
 
 
+@pytest.mark.extended
 async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.node.deltas.delta_cache.IDLE_S", 10 * MS)
     async with fleet_of() as fleet:

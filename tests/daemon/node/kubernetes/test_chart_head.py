@@ -280,6 +280,7 @@ async def test_a_token_that_cannot_be_made_neither_stops_backups_nor_piles_up_in
     assert "keys/ca.key" in release.saved()
 
 
+@pytest.mark.extended
 async def test_an_interrupted_restore_is_finished_and_keeps_what_only_the_old_home_has(release, monkeypatch):
     home, *_ = await release.prepare()
     with open_catalog(home) as catalog:

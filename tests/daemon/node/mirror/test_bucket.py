@@ -36,6 +36,7 @@ async def test_what_is_put_is_got_listed_and_deleted(bucket):
         await bucket.get("place/chunks/ab/abcd", 100)
 
 
+@pytest.mark.extended
 async def test_missing_objects_do_not_end_a_batch_of_deletes(bucket):
     for number in range(1, 40, 2):
         await bucket.put(f"place/{number}", b"x")
@@ -43,6 +44,7 @@ async def test_missing_objects_do_not_end_a_batch_of_deletes(bucket):
     assert await bucket.sizes("place") == {"39": 1}
 
 
+@pytest.mark.extended
 async def test_a_thousand_deletes_take_one_request(s3):
     bucket = Bucket(s3.mirror_url)
     for name in ("0", "1499", "kept"):

@@ -145,6 +145,7 @@ async def test_a_claim_whose_answer_was_lost_stays_open_only_to_its_own_home(hom
     assert not await gets(homes.fence(homes.restored()), 7)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_backup_from_between_a_claim_and_its_signature_does_not_reopen_the_number(homes, root):
     assert await gets(homes.fence(homes.first), 6)
@@ -152,6 +153,7 @@ async def test_a_backup_from_between_a_claim_and_its_signature_does_not_reopen_t
     assert not await gets(homes.fence(homes.restored()), 6)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_backup_from_before_the_fence_inherits_it_until_it_is_turned_off(homes, place):
     assert await gets(homes.fence(homes.first), 1)
@@ -256,6 +258,7 @@ async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(ho
     assert (place.folder / "index").read_bytes() == b"new"
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, root):
     (root / "moved").mkdir()
@@ -288,6 +291,7 @@ async def test_only_a_fenced_head_waits_for_its_store(homes, root, place):
     assert not await gets(homes.fence(homes.restored()), 2, STREAM)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(homes, root, monkeypatch):
     async with homes.daemon(homes.first) as head:
@@ -393,6 +397,7 @@ async def test_an_old_head_deletes_nothing_after_a_takeover(homes, root, place):
     assert kept == [True]
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_an_old_head_enrolls_nobody_after_a_takeover(homes, root):
     async def enroll():

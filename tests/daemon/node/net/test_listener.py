@@ -123,6 +123,7 @@ async def test_an_endless_preamble_is_disconnected(port):
     assert port.lanes.empty()
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01\x02\x00\x01"], ids=["silence", "endless handshake"])
 async def test_a_stalled_client_is_disconnected(port, tmp_path, sent):

@@ -42,6 +42,7 @@ def test_a_host_joins_downloads_and_leaves_through_a_real_proxy(own_fleet, strea
     assert log.read_text().count(f"CONNECT {fleet.head.address}") > before
 
 
+@pytest.mark.extended
 def test_a_failed_join_mentions_the_option_if_the_environment_names_a_proxy(root, monkeypatch):
     head, host = Node(root, "head", "a"), Node(root, "host", "b")
     head.init()

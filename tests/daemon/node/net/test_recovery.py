@@ -15,6 +15,8 @@ from patchswarm.protocol.wire.manifest import Beacon
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 
+pytestmark = pytest.mark.extended
+
 SHIFTED_DAEMON = """
 import os, sys, time
 real, marker, shift_s = time.time, sys.argv.pop(1), float(sys.argv.pop(1))
@@ -24,7 +26,6 @@ main()
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("hours", "words", "restart"),
     [
@@ -59,7 +60,6 @@ async def test_a_heartbeat_from_a_wrong_clock_does_not_mask_later_ones(head, tmp
         assert gossip.beacons["s"][0].at == unix_s
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("first", ["refuses", "is silent"])
 async def test_a_name_whose_first_address_is_dead_connects(head, root, monkeypatch, first):
     port = int(head.config.node.listen.rpartition(":")[2])
@@ -77,7 +77,6 @@ async def test_a_name_whose_first_address_is_dead_connects(head, root, monkeypat
             assert [peer.remote for peer in member.driver.peers.by_number.values()] == [("127.0.0.1", port)]
 
 
-@pytest.mark.extended
 async def test_a_stopped_host_leaves_the_counts_everywhere_and_is_assigned_nothing(head, member, root, tmp_path):
     async with member_of(head, root, "leaver", site="c") as leaver:  # neither member can dial the other
         await until(lambda: len(member.driver.swarm.presence.online()) == 3)
@@ -88,7 +87,6 @@ async def test_a_stopped_host_leaves_the_counts_everywhere_and_is_assigned_nothi
     assert [entry.site for entry in opening.roster] == ["b"]
 
 
-@pytest.mark.extended
 async def test_a_download_whose_origin_is_gone_says_so(head, member, tmp_path):
     member.driver.swarm.downloader.hold_off(float("inf"))
     await head.publish("s", write(tmp_path / "1", model()))

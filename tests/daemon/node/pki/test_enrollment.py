@@ -205,6 +205,7 @@ async def test_a_single_use_token_lets_one_node_in(head, home, tmp_path):
     assert re.search(r"token.*used already.*'patchswarm invite'", message)
 
 
+@pytest.mark.extended
 async def test_a_counted_token_lets_so_many_in_at_once(head, tmp_path):
     token = head.invite(uses=3)
     async with serving(head):
@@ -290,6 +291,7 @@ async def test_a_head_that_speaks_something_else_is_named(head, home):
         assert "patchswarm head" in await refused(head.invite(), home, UnreachableError)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_head_that_says_nothing_is_given_up_on(head, home):
 

@@ -106,6 +106,7 @@ async def test_a_record_is_dated_by_its_serial(head):
     assert abs((record.serial >> 24) - dt.datetime.now(dt.UTC).timestamp()) < 60
 
 
+@pytest.mark.extended
 async def test_a_node_that_was_away_for_days_finds_the_others_where_it_left_them(head, root, monkeypatch):
     """All it knew is out of date by then, and its only seed is gone: it still knows where others were."""
     other_address = f"127.0.0.1:{free_port()}"

@@ -239,6 +239,7 @@ async def test_no_answer_leads_a_reader_to_the_files_that_a_publish_overwrites(r
         assert (await service.lease(STREAM, (await waiting).version, 60)).version == 2
 
 
+@pytest.mark.extended
 async def test_a_full_poll_ends_without_the_overwritten_version_so_that_its_client_asks_again(rig, monkeypatch):
     for module in calls, node_service:
         monkeypatch.setattr(module, "LONG_POLL_S", 20 * MS)

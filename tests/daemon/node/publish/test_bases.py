@@ -14,6 +14,8 @@ from patchswarm.daemon.ipc.errors import UnknownVersionError
 from patchswarm.daemon.node.publish import snapshots
 from patchswarm.storage.patch.replay import Replay
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 async def cluster(root, request, monkeypatch):
@@ -27,7 +29,6 @@ async def rolled_back(cluster, version):
     return await cluster.served("head", (await asyncio.to_thread(cluster.client().rollback, STREAM, version)).version)
 
 
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("cluster", [{}, EACH_STEP], indirect=True)
 @pytest.mark.parametrize("lose", [shutil.rmtree, lambda base: write_tree(base, model(2))], ids=["deleted", "replaced"])
 async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
@@ -40,7 +41,6 @@ async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
     assert cluster.problems() == ""
 
 
-@pytest.mark.extended
 async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, root, monkeypatch):
     for step in (1, 2):
         await cluster.publish(model(1, step))
@@ -61,7 +61,6 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     assert await rolled_back(cluster, 2) == model(1, 1)
 
 
-@pytest.mark.extended
 async def test_a_base_that_was_only_touched_needs_no_snapshot(cluster, root):
     os.utime(root / "base" / "config.json", (1, 1))
     await cluster.publish(model(1, 1))

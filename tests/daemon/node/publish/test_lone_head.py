@@ -32,7 +32,7 @@ def signed_by(head):
     return {(each.version, each.attempt) for each in (*gossip.manifests.values(), *gossip.transitions.values())}
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("harm", [lose, damage])
 async def test_a_head_without_its_catalog_publishes_the_next_version_and_all_get_it(root, harm):
     async with head_of(root) as head:
@@ -51,6 +51,7 @@ async def test_a_head_without_its_catalog_publishes_the_next_version_and_all_get
             assert read_tree((await member.committed(STREAM, 4)).path) == model(1, 3)
 
 
+@pytest.mark.extended
 async def test_its_slots_may_be_gone_too(root):
     async with head_of(root) as head:
         for steps in range(2):

@@ -148,6 +148,7 @@ async def test_the_stored_recipe_grows_with_each_step_and_ends_with_a_lost_chunk
         assert view.stored_recipe(STREAM, gossip.head_digest(STREAM)) is None
 
 
+@pytest.mark.extended
 async def test_a_publish_that_fails_on_a_full_disk_is_not_found_after_a_reboot(rig, monkeypatch):
     async with rig.running() as head:
         files, forget = await step(rig), head.catalog.forget

@@ -194,6 +194,7 @@ async def test_a_full_disk_keeps_the_chain_of_a_baseline_in_ram_until_a_host_has
     await rig.survives(rig.cut())
 
 
+@pytest.mark.extended
 async def test_a_disk_that_is_too_small_is_named_and_recovers_with_room(rig):
     async with rig.running() as head:
         await rig.steps(2)
@@ -249,6 +250,7 @@ async def test_another_checkpoint_replaces_the_baseline_and_no_power_cut_takes_b
         await rig.survives(cut)
 
 
+@pytest.mark.extended
 async def test_a_baseline_leaves_ram_when_its_chain_is_lost(rig):
     rig.place, rig.disk.capacity_bytes = "ram", 10 * SIZE
     async with rig.running() as head:
@@ -259,6 +261,7 @@ async def test_a_baseline_leaves_ram_when_its_chain_is_lost(rig):
     await rig.survives(rig.cut())
 
 
+@pytest.mark.extended
 async def test_a_full_disk_keeps_the_old_chain_if_the_new_snapshot_is_incomplete(rig):
     rig.place, rig.disk.capacity_bytes = "ram", 10 * SIZE
     async with rig.running() as head:
@@ -333,6 +336,7 @@ async def test_a_chunk_that_the_head_has_downloaded_survives_a_power_cut(rig):
     assert head.store.get(name) == body
 
 
+@pytest.mark.extended
 async def test_a_synced_slot_of_a_host_can_be_verified_without_peers_after_a_power_cut(rig, monkeypatch):
     disk = rig.disks.add(rig.root / "member", 10 * SIZE)
     async with rig.running() as head, member_of(head, rig.root) as host:

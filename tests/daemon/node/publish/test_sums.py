@@ -73,6 +73,7 @@ async def test_a_base_has_sums_and_a_restarted_head_continues_from_them(root, su
     assert summed_in_full == [0]
 
 
+@pytest.mark.extended
 async def test_a_parent_without_sums_costs_one_full_sum(root, monkeypatch, summed_in_full):
     keep = PublishContext.keep_blob
     async with head_of(root) as head:
@@ -85,6 +86,7 @@ async def test_a_parent_without_sums_costs_one_full_sum(root, monkeypatch, summe
     assert summed_in_full[1:] == [len(sums_of_tree(tree)), 0]
 
 
+@pytest.mark.extended
 async def test_a_step_continues_from_the_sums_of_a_sharded_version(root, summed_in_full):
     versions, sections = steps(), {"stream": {STREAM: Stream(keep_replica=True)}}
     async with head_of(root, sections=sections) as head:
@@ -101,6 +103,7 @@ async def test_a_step_continues_from_the_sums_of_a_sharded_version(root, summed_
     assert summed_in_full == [0]
 
 
+@pytest.mark.extended
 async def test_tensors_from_a_trainers_memory_have_sums(head):
     publisher, weights = Publisher(STREAM, client=Client(head.config.local.socket)), np.ones(1_500_000, np.float32)
     for version in (1, 2):
@@ -109,6 +112,7 @@ async def test_tensors_from_a_trainers_memory_have_sums(head):
         check(head, version, read_tree((await head.committed(STREAM, version)).path))
 
 
+@pytest.mark.extended
 async def test_tensors_from_a_trainers_memory_can_be_a_base(head):
     publisher, weights = Publisher(STREAM, client=Client(head.config.local.socket)), np.ones(1_500_000, np.float32)
     for version in (1, 2):
@@ -121,6 +125,7 @@ async def test_tensors_from_a_trainers_memory_can_be_a_base(head):
     assert [each.kind for each in patches_to(head, 1) if each.attempt == manifests[each.target].attempt] == [Route.BASE]
 
 
+@pytest.mark.extended
 async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
     async with head_of(root, sections={"stream": {STREAM: Stream(anchor_every=1, full_every=2)}}) as head:
         await head.publish(STREAM, write_tree(root / "base", every_kind(0)), register_only=True)
@@ -132,6 +137,7 @@ async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
         check(head, 4, every_kind(0))
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("silent_damage")
 @pytest.mark.parametrize(("slots", "twin"), [(1, False), (2, False), (2, True)], ids=["only slot", "parent", "standby"])
 async def test_a_flipped_bit_on_the_head_does_not_reach_the_sums(root, slots, twin):

@@ -55,6 +55,7 @@ async def test_versions_rise_and_each_is_the_trainers_bytes(head, root):
     await until(lambda: not held(head))
 
 
+@pytest.mark.extended
 async def test_a_step_that_changes_everything_is_cut_as_finely_as_a_full_transition(head, root):
     """As an adapter's are: in one chunk, each link would carry it after the other."""
     made = [

@@ -48,6 +48,7 @@ async def applied(member, chunks=1):
     assert early_build_of(member).attempt
 
 
+@pytest.mark.extended
 async def test_a_patch_is_applied_during_encoding_and_committed_with_its_manifest(head, member, root, almost):
     await ready(head, member, root, almost)
     publishing = asyncio.create_task(head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1))))
@@ -73,6 +74,7 @@ async def test_a_first_version_is_applied_during_encoding(head, member, root, al
     assert read_tree((await member.committed(STREAM, 1)).path) == model(1, 0)
 
 
+@pytest.mark.extended
 async def test_an_abandoned_publish_is_rolled_back(head, member, root, almost, monkeypatch):
     await ready(head, member, root, almost)
     with monkeypatch.context() as patched:

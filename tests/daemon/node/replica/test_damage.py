@@ -75,7 +75,7 @@ async def pair_of(monkeypatch):
 # deltas
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("source", "dtype", "version", "at", "bit"),
     [
@@ -149,6 +149,7 @@ async def test_sums_that_miss_a_wrong_block_narrow_no_doubt(pair_of):
         assert locate(files, [1], digests_and_sums(files, 1)[1], 1) == ANYWHERE
 
 
+@pytest.mark.extended
 async def test_the_rollback_of_an_early_build_leaves_loaded_damage_to_be_found(pair_of):
     pair = await pair_of()
     await pair.read(pair.version)
@@ -171,6 +172,7 @@ async def test_the_rollback_of_an_early_build_leaves_loaded_damage_to_be_found(p
     assert pair.replica.slots.doubts.covering((1, 1)).tensors == ("w0",)
 
 
+@pytest.mark.extended
 async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restart(pair_of):
     pair = await pair_of()
     pair.replica._may_begin = lambda _: False  # a rollback that copies extents would move the damage
@@ -191,6 +193,7 @@ async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restar
     assert pair.replica.slots.doubts.covering((1, 1)).tensors == ("w0",)
 
 
+@pytest.mark.extended
 async def test_a_wrong_block_that_a_peer_has_met_is_not_forgotten_in_a_restart(pair_of):
     pair = await pair_of(slots=1)
     await pair.read(pair.version)

@@ -94,6 +94,7 @@ async def test_readers_of_several_pending_versions_are_served_in_order(pair):
     assert await asyncio.gather(pair.read(4), pair.read(), pair.read(2)) == [4, 5, 2]
 
 
+@pytest.mark.extended
 async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, monkeypatch):
     await pair.step()
     lease = await pair.service.lease(STREAM, None, 600)
@@ -115,6 +116,7 @@ async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
     assert pair.service.status(STREAM).files.rebuild_reason == "the files were 3 versions behind"
 
 
+@pytest.mark.extended
 async def test_a_gap_in_the_version_numbers_causes_a_rebuild_before_older_releases_forget_the_slot(pair, root):
     pair.host.driver.view.has_old_followers = lambda _: True
     await pair.step()
@@ -135,6 +137,7 @@ async def test_a_new_epoch_causes_a_rebuild(pair):
     assert pair.service.status(STREAM).files.rebuild_reason == "a new epoch began"
 
 
+@pytest.mark.extended
 async def test_a_rebuild_begins_while_its_journal_still_fits(pair, monkeypatch):
     await pair.step(3)
     free_bytes = 5 * pair.replica.pending.size_bytes
@@ -229,6 +232,7 @@ async def test_a_host_that_was_offline_follows_a_chain_that_starts_below_its_slo
             assert await pair.read() == 10
 
 
+@pytest.mark.extended
 async def test_only_a_broken_pending_chain_is_a_reason_to_copy_a_peers_files(pair, monkeypatch):
     await pair.step(3)
     nodes = pair.host.driver.swarm.gossip.nodes
@@ -241,6 +245,7 @@ async def test_only_a_broken_pending_chain_is_a_reason_to_copy_a_peers_files(pai
         assert joining._is_stuck()
 
 
+@pytest.mark.extended
 async def test_a_reader_of_relative_deltas_ends_the_pause_that_spares_the_disk(root, monkeypatch):
     monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
     async with head_of(root) as head, member_of(head, root) as host:
@@ -291,6 +296,7 @@ async def test_a_pending_patch_that_gives_wrong_bytes_is_put_in_doubt_and_reache
     assert pair.service.status(STREAM).current.version == 3
 
 
+@pytest.mark.extended
 async def test_a_power_cut_finds_the_chunks_the_journal_and_the_files_on_disk_in_time(pair, monkeypatch):
     await pair.step()
     events = []

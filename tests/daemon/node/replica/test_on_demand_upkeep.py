@@ -19,6 +19,7 @@ from patchswarm.protocol.chain.planner import ChainPlanner
 from patchswarm.storage.slots.writer import SlotWriter
 
 
+@pytest.mark.extended
 async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_sweep(root, monkeypatch):
     async with head_of(root) as head, member_of(head, root) as host:
         pair = Pair(head, host, root)
@@ -45,6 +46,7 @@ async def test_an_early_build_is_rolled_back_once_its_step_is_pending(head, root
         await until(lambda: not (replica.slots.directory / ".building").exists())
 
 
+@pytest.mark.extended
 async def test_a_head_without_pending_steps_also_tells_a_waiting_reader_of_its_files(head, root):
     await (pair := Pair(head, head, root)).step()
     replica = pair.replica
@@ -88,6 +90,7 @@ async def test_left_over_steps_are_kept_until_a_lost_chunk_is_back_whatever_the_
                 assert files_of(opened.path) == pair.truth[4]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lacking", ["data"], indirect=True)
 async def test_left_over_steps_are_no_longer_fetched_once_the_host_has_passed_them(lacking, monkeypatch):
     monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])
@@ -99,6 +102,7 @@ async def test_left_over_steps_are_no_longer_fetched_once_the_host_has_passed_th
         assert not again.node.replicas[STREAM].pending.awaits_chunks
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lacking", ["index"], indirect=True)
 async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, monkeypatch):
     monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])
@@ -113,7 +117,7 @@ async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, mon
         assert not pending._is_retained(replace(step, parts=(*step.parts, idle_part)))
 
 
-@pytest.mark.extended_after(2)
+@pytest.mark.extended
 @pytest.mark.parametrize("follow", ["*", "other"])
 @pytest.mark.parametrize("lacking", ["layout", "digests", "index"], indirect=True)
 async def test_a_sweep_runs_despite_lost_metadata_and_spares_all_steps_that_have_an_index(lacking, monkeypatch, follow):
@@ -130,6 +134,7 @@ async def test_a_sweep_runs_despite_lost_metadata_and_spares_all_steps_that_have
         assert not orphans & set(again.store.names())
 
 
+@pytest.mark.extended
 async def test_a_pin_waits_for_the_rebuild_that_overwrites_the_only_slot(root, monkeypatch):
     async with (
         head_of(root) as head,

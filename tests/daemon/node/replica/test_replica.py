@@ -62,6 +62,7 @@ async def test_after_a_commit_the_previous_slot_becomes_the_standby(head, member
     assert read_tree(twin.path) == model(1, 1)
 
 
+@pytest.mark.extended
 @each_step
 async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member):
     await travels(head, member, 0)
@@ -95,6 +96,7 @@ async def test_after_a_long_chain_the_standby_slot_is_copied(head, member):
     assert applied == list(range(2, steps + 2))
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @each_step
 async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member):
@@ -107,6 +109,7 @@ async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head
     assert following.bad == set(), "the patch was not at fault"
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @each_step
 async def test_truncated_slots_do_not_block_the_next_version(head, member):
@@ -118,6 +121,7 @@ async def test_truncated_slots_do_not_block_the_next_version(head, member):
     assert member.driver.swarm.downloader.planner.following[STREAM].bad == set(), "the patch was not at fault"
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @each_step
 async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, member):
@@ -179,8 +183,8 @@ async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, mem
     await member.node.service.release(STREAM, held.lease)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
-@pytest.mark.extended_after(1)
 @pytest.mark.parametrize("removed", ["*", "v*"])
 @each_step
 async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, removed):

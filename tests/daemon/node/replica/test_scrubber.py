@@ -78,7 +78,7 @@ async def repaired(single, directory):
     return True
 
 
-@pytest.mark.extended_after(1)
+@pytest.mark.extended
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
 async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root, tmp_path, harm, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.node.replica.monitor.AUDIT_S", math.inf)

@@ -108,6 +108,7 @@ async def test_a_sweep_spares_a_trainers_part_of_a_publish_whose_outcome_it_has_
         assert again.store.names() == [own]
 
 
+@pytest.mark.extended
 async def test_metadata_without_data_is_deleted_with_the_steps_of_its_age(root):
     async with head_of(root, **EACH_STEP) as head, member_of(head, root, retain_versions=2) as host:
         for steps in range(5):

@@ -14,7 +14,7 @@ from patchswarm.daemon.node.service import served_streams, stream_lifecycle
 from patchswarm.daemon.node.service.served_streams import LINGER_S, ServedStreams
 from patchswarm.protocol.gossip.presence import downloads
 
-pytestmark = pytest.mark.virtual_clock
+pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
 
 
 def serving(*streams):
@@ -39,7 +39,6 @@ async def following(member):
     return start
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("storage", [EACH_STEP, {}])
 async def test_a_host_moves_to_another_stream_and_back(head, root, following, storage):
     await publish(head, root, 1, "qwen", "llama", "adapter")
@@ -76,7 +75,6 @@ async def test_a_host_moves_to_another_stream_and_back(head, root, following, st
         assert (await files("adapter", 2), await files("qwen", 3)) == (second, third)
 
 
-@pytest.mark.extended
 async def test_a_restart_and_a_lease_keep_a_stream_followed(head, root, following):
     await publish(head, root, 1, "qwen", "llama")
     async with following() as host:
@@ -92,7 +90,6 @@ async def test_a_restart_and_a_lease_keep_a_stream_followed(head, root, followin
         await until(lambda: served_streams.load(host.home.root) == ("llama",))
 
 
-@pytest.mark.extended
 async def test_a_host_with_a_hundred_adapters_is_no_relay_for_other_streams(head, following):
     names = ["qwen", *(f"adapter-{number}" for number in range(100))]
     async with following() as host:
@@ -102,7 +99,6 @@ async def test_a_host_with_a_hundred_adapters_is_no_relay_for_other_streams(head
         assert [each for each in [*names, "llama"] if downloads(nodes[node], each)] == names
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("follow", [("*",), ("qwen", "llama")])
 async def test_a_list_keeps_its_streams_and_a_barrier_waits_only_for_their_engines(head, root, following, follow):
     await publish(head, root, 1, "qwen", "llama")
@@ -124,7 +120,6 @@ async def test_a_list_keeps_its_streams_and_a_barrier_waits_only_for_their_engin
             await client.wait_fleet("llama", timeout_s=0)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["START_S", "LINGER_S"])
 async def test_a_barrier_waits_for_the_second_gateway_after_a_restart(head, root, following, monkeypatch, limit):
     monkeypatch.setattr(served_streams, limit, 600.0)
@@ -142,7 +137,6 @@ async def test_a_barrier_waits_for_the_second_gateway_after_a_restart(head, root
             await client.wait_fleet("qwen", timeout_s=0)
 
 
-@pytest.mark.extended
 async def test_a_host_adds_what_it_carries_and_keeps_its_exclusions(head, root, following, monkeypatch):
     monkeypatch.setattr(stream_lifecycle, "streams_to_carry", lambda *_: {"llama"})
     await publish(head, root, 1, "qwen", "llama")
@@ -153,7 +147,6 @@ async def test_a_host_adds_what_it_carries_and_keeps_its_exclusions(head, root, 
         assert host.driver.swarm.settings.follow == ("llama", "qwen")
 
 
-@pytest.mark.extended
 async def test_a_routers_own_node_holds_up_no_barrier(head, root):
     await publish(head, root, 1, "qwen")
     head.node.service.hosts.register("g", serving("qwen"))

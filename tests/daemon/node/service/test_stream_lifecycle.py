@@ -153,6 +153,7 @@ async def test_a_stream_over_the_limit_is_refused_until_one_is_deleted(head, che
     assert (await head.publish("qwen", checkpoint)).slot.version == 1
 
 
+@pytest.mark.extended
 async def test_a_node_advertises_every_stream(head, member):
     for number in range(MAX_STREAMS):
         member.driver.set_head(Head(f"{number:064}", 1, 2**62, bytes(32)))

@@ -55,7 +55,7 @@ def run(head, root, monkeypatch):
             run.may_send.set()
         assert run.publisher.flush() == staged.flush()
         assert files("s") == files("staged")
-        assert staged._dispatcher._copy.held_bytes() == 0
+        assert staged._publish_stages.dispatcher._copy.held_bytes() == 0
 
     monkeypatch.setattr(host_copy, "free_memory_bytes", lambda: run.free_bytes)
     monkeypatch.setattr(client, "publish", count("directories", publish))
@@ -212,6 +212,7 @@ async def test_a_copy_that_is_freed_under_the_daemon_makes_no_version(run, monke
     await run.step(state())
 
 
+@pytest.mark.extended
 async def test_a_refused_call_leaves_nothing_and_a_forked_child_frees_nothing(run):
     with pytest.raises(BadTensorError, match="comes twice"):
         await asyncio.to_thread(run.publisher.publish_async, [("a", np.ones(99_000))] * 2)

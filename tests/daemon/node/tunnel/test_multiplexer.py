@@ -160,6 +160,7 @@ async def test_connections_beyond_the_limit_are_refused(link, monkeypatch):
     assert (await reader.read()).startswith(b"HTTP/1.1 503 ")
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_silent_tunnel_is_closed_with_its_connections(link, monkeypatch):
     (client_in, _), _ = await link.connect()

@@ -141,6 +141,7 @@ def test_a_lease_that_was_lost_makes_the_next_whole(head, out, publish, monkeypa
         assert following.step(0).full
 
 
+@pytest.mark.extended
 def test_a_run_that_begins_anew_replaces_the_folders_of_the_old_one(head, run, out, publish, tmp_path):
     publish(run.base, "weight_v000000")
     with follower(head, out) as following:
@@ -158,6 +159,7 @@ def test_a_run_that_begins_anew_replaces_the_folders_of_the_old_one(head, run, o
     assert files_of(host.folder) == files_of(truth)
 
 
+@pytest.mark.extended
 def test_old_folders_go_when_full_ones_are_written(head, out, publish, run, tmp_path):
     with follower(head, out, full_every=2) as following:
         for _ in range(9):
