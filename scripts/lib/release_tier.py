@@ -52,6 +52,7 @@ class Table:
         entries: set[str] = set()
         for file in changed:
             entries.update(each for start, row in self.folders.items() if file.startswith(start) for each in row)
+            entries.update(name for name, suite in self.suites.items() if file in suite.run.split())
             if (path := PurePosixPath(file)).parts[0] == _TESTS:
                 entries.add(file if path.match("test_*.py") else str(path.parent))
         return entries
@@ -60,18 +61,25 @@ class Table:
         """Return the suites to run, in order. All test paths that still exist share one run of pytest."""
         paths = {PurePosixPath(each) for each in entries if each not in self.suites and (root / each).exists()}
         outermost = sorted(str(each) for each in paths if paths.isdisjoint(each.parents))
-        slow = Suite(f"scripts/test -m slow {shlex.join(outermost)} || (($? == {_NO_TESTS}))")
+        slow = Suite(f"scripts/test -m slow {shlex.join(outermost)}")
         return ({SLOW: slow} if paths else {}) | {name: each for name, each in self.suites.items() if name in entries}
 
 
 def changed_since(commit: str, root: Path) -> list[str]:
     """Return the files that differ from a commit, committed or not. A moved file counts at both places."""
-    listings = ["diff", "--name-only", "--no-renames", "-z", "--end-of-options", f"{commit}^{{commit}}", "--"]
-    untracked = ["ls-files", "--others", "--exclude-standard", "-z"]
-    found = (
-        subprocess.run(["git", *each], cwd=root, capture_output=True, check=True) for each in (listings, untracked)
-    )
-    return [os.fsdecode(file) for each in found for file in each.stdout.split(b"\0") if file]
+    changed = _files(root, "diff", "--name-only", "--no-renames", "--end-of-options", f"{commit}^{{commit}}", "--")
+    return changed + _files(root, "ls-files", "--others", "--exclude-standard")
+
+
+def tracked_below(path: str, root: Path) -> list[str]:
+    """Return the checkout's files at or below a path."""
+    is_inside = path and (root / path).resolve().is_relative_to(root.resolve())
+    return _files(root, "ls-files", "--", path) if is_inside else []
+
+
+def _files(root: Path, command: str, *arguments: str) -> list[str]:
+    listed = subprocess.run(["git", command, "-z", *arguments], cwd=root, capture_output=True, check=True).stdout
+    return [os.fsdecode(file) for file in listed.split(b"\0") if file]
 
 
 def run_all(plan: Mapping[str, Suite], root: Path) -> int:
@@ -85,6 +93,8 @@ def run_all(plan: Mapping[str, Suite], root: Path) -> int:
         began_s = time.monotonic()
         code = subprocess.run(["bash", "-c", suite.run], cwd=root, check=False).returncode
         outcome = f"failed with exit code {code}" if code else "passed"
+        if (name, code) == (SLOW, _NO_TESTS):
+            outcome = "found no slow test in these paths"
         results[name] = f"{outcome} after {time.monotonic() - began_s:.0f} s"
     print("", *(f"{name}: {result}" for name, result in results.items()), sep="\n")
     if any(each.startswith("failed") for each in results.values()):
@@ -95,22 +105,27 @@ def run_all(plan: Mapping[str, Suite], root: Path) -> int:
 def main(arguments: Sequence[str] | None = None, root: Path = ROOT) -> int:
     table = Table.load(root)
     parser = argparse.ArgumentParser("scripts/test_release", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="SUITE", help="run only these suites")
+    parser.add_argument("names", nargs="*", metavar="SUITE|PATH", help="a suite, or a path that stands for its suites")
     parser.add_argument("--since", metavar="COMMIT", help="run the suites of the folders that differ from this commit")
     parser.add_argument("--list", action="store_true", help="print the suites instead of running them")
-    options = parser.parse_args(arguments)
-    known = [SLOW, *table.suites]
-    if unknown := [each for each in options.names if each not in known]:
-        parser.error(f"there is no suite {unknown[0]!r}; choose from {', '.join(known)}")
-    entries = {_TESTS, *table.suites}
+    options = parser.parse_intermixed_args(arguments)
+    entries = set() if options.names or options.since is not None else {_TESTS, *table.suites}
+    for name in options.names:
+        if name == SLOW or name in table.suites:
+            entries.add(_TESTS if name == SLOW else name)
+        elif files := tracked_below(name, root):
+            entries |= table.entries_for(files)
+        else:
+            known = ", ".join([SLOW, *table.suites])
+            parser.error(f"{name!r} is neither a path nor one of the suites {known}; give a commit with --since")
     if options.since is not None:
         try:
-            entries = table.entries_for(changed_since(options.since, root))
+            entries |= table.entries_for(changed_since(options.since, root))
         except subprocess.CalledProcessError as error:
             parser.error(f"cannot compare with {options.since!r}: {error.stderr.decode(errors='replace').strip()}")
-    plan = {name: each for name, each in table.plan(entries, root).items() if name in (options.names or known)}
+    plan = table.plan(entries, root)
     if not plan:
-        print(f"no suite to run for what has changed since {options.since}")
+        print("no suite belongs to these files")
         return 0
     if options.list:
         print(*(f"{name:16}{suite.run}" for name, suite in plan.items()), sep="\n")

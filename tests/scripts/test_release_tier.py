@@ -33,6 +33,7 @@ def git(root, *words):
 @pytest.fixture
 def checkout(tmp_path):
     write(tmp_path, TABLE, SMALL)
+    write(tmp_path, ".gitignore", "ran")
     write(tmp_path, "scripts/test", '#!/bin/sh\necho "$@" >> ran\nexit "${TEST_EXIT:-0}"\n')
     (tmp_path / "scripts/test").chmod(0o755)
     for path in ("a/one.py", "b/two.py", "tests/a/deep/test_x.py", "tests/b/test_y.py", "tests/b/helper.py"):
@@ -77,6 +78,13 @@ def test_a_moved_file_counts_at_both_places_and_a_deleted_test_is_not_run(checko
     assert ran(checkout) == []
 
 
+def test_named_suites_and_paths_add_to_those_of_a_change(checkout):
+    assert main(["./a/"], checkout) == 0
+    write(checkout, "a/one.py", "changed")
+    assert main(["last", "--since", "HEAD"], checkout) == 0
+    assert ran(checkout) == ["-m slow tests/a", "first", "-m slow tests/a", "first", "last"]
+
+
 def test_a_failure_stops_no_later_suite_and_sets_the_exit_code(checkout, capsys):
     assert main([], checkout) == 1
     assert ran(checkout) == ["-m slow tests", "first", "last"]
@@ -98,7 +106,12 @@ def test_slow_tests_may_be_absent_but_may_not_fail(checkout, monkeypatch, pytest
 
 
 @pytest.mark.parametrize(
-    ("words", "said"), [(["frist"], "no suite 'frist'"), (["--since", "nowhere"], "cannot compare with 'nowhere'")]
+    ("words", "said"),
+    [
+        (["frist"], "'frist' is neither"),
+        (["/etc"], "'/etc' is neither"),
+        (["--since", "nowhere"], "cannot compare with 'nowhere'"),
+    ],
 )
 def test_a_wrong_name_is_refused(checkout, capsys, words, said):
     with pytest.raises(SystemExit, match="2"):
@@ -127,6 +140,19 @@ def test_every_package_has_later_tests_and_every_suite_is_in_a_tier():
     scripts = [path.relative_to(ROOT) for path in (ROOT / "scripts/suites").iterdir() if not path.suffix]
     slow_tests = (ROOT / "tests/scripts/test_e2e_engine.py").read_text()
     assert [path for path in scripts if f"{path}" not in commands + slow_tests] == []
+
+
+def test_a_change_to_a_suites_script_or_to_a_test_that_only_it_runs_selects_it():
+    table = Table.load(ROOT)
+    assert table.entries_for(["scripts/suites/verl"]) >= {"verl", "verl-megatron", "openrlhf"}
+    gated = [
+        path
+        for path in (ROOT / "tests").rglob("test_*.py")
+        if re.search(r"(run|by|for) '?scripts/suites/", path.read_text())
+    ]
+    files = [str(path.relative_to(ROOT)) for path in gated if path.name != "test_release_tier.py"]
+    assert len(files) > 12
+    assert [each for each in files if table.entries_for([each]).isdisjoint(table.suites)] == []
 
 
 def test_the_suites_name_only_tests_that_exist():

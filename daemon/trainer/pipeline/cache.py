@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+from ...ipc.schemas import PublishResult
 from .. import staging
 from ..layout_check import Known, Last, known_of, last_layout
 from ..outage import TRANSIENT, Patience
@@ -22,7 +23,7 @@ class StreamCache:
         self._patience = patience
         self._root = root
         self._is_root_given = root is not None
-        self._last: Last | None = None
+        self._last: dict[str, Last | None] = {}  # by stream, because copies of a publisher share its stages
 
     def is_staging_named(self) -> bool:
         """Return whether the user has chosen the staging root, by argument or in the environment."""
@@ -35,21 +36,25 @@ class StreamCache:
 
     def latest(self, target: Target) -> Known | None:
         """Return the latest version's tensors. In an outage that is waited out, the remembered ones stand in."""
+        stream = target.stream
+        self._last.setdefault(stream, None)
 
         def ask() -> None:
-            if (last := last_layout(target.client, target.stream, self._last)) is None or last is not self._last:
+            if (last := last_layout(target.client, stream, self._last[stream])) is None or last is not self._last[
+                stream
+            ]:
                 self._patience.require_caught_up()
-            self._last = last
+            self._last[stream] = last
 
         if waits := self._patience.limit_s > 0:
             self.staging_root(target)  # learn it while the daemon is up
-        if waits and self._last:
+        if waits and self._last[stream]:
             with contextlib.suppress(*TRANSIENT):
                 ask()
         else:
             self._patience.call(ask)
-        return None if self._last is None else self._last.known
+        return None if (last := self._last[stream]) is None else last.known
 
-    def remember(self, manifest: str, specs: Mapping[str, Spec]) -> None:
+    def remember(self, result: PublishResult, specs: Mapping[str, Spec]) -> None:
         """Note the tensors of a version that has just been published."""
-        self._last = Last(manifest, known_of(specs))
+        self._last[result.stream] = Last(result.manifest, known_of(specs))

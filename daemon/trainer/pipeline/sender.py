@@ -72,7 +72,7 @@ class CheckpointSender:
                 )
 
         result = self._repeat(send, request)
-        self._cache.remember(result.manifest, export.specs)
+        self._cache.remember(result, export.specs)
         return result, layout
 
     def send_directory(self, directory: Path, request: Request) -> PublishResult:
@@ -103,7 +103,7 @@ class CheckpointSender:
 
     def _finish(self, staged: Prepared, result: PublishResult) -> PublishResult:
         if isinstance(staged, Staged):
-            self._cache.remember(result.manifest, staged.specs)
+            self._cache.remember(result, staged.specs)
         return staged.finish(result)
 
     def _repeat(self, send: Callable[[int | None], PublishResult], request: Request) -> PublishResult:
