@@ -211,6 +211,22 @@ async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it
 
 
 @pytest.mark.extended
+async def test_two_holds_at_once_do_not_take_the_last_two_hosts(fleet, monkeypatch):
+    first, second = [await fleet.join() for _ in range(2)]
+    router, waiting, answered = await fleet.router(), [second], []
+    await router.using(2)
+
+    async def hold_the_other():
+        if waiting:
+            answered.append(await router.ask("/patchswarm/router/hold", {"host": waiting.pop().url, "version": 1}))
+
+    during_arrival(monkeypatch, hold_the_other)
+    await asyncio.to_thread(patchswarm.hold, router.url, first.url, 1, timeout_s=PATIENCE_S)
+    assert b"would leave no host for training" in answered[0].body
+    assert [(await each.ask("/patchswarm/hold")).json()["version"] for each in (first, second)] == [1, None]
+
+
+@pytest.mark.extended
 async def test_a_call_needs_the_control_right_and_outlasts_the_heads_restart(root):
     async with cluster_behind_nat(root) as cluster, router_of(cluster.head, STREAM) as router:
         await cluster.publish({"weights.txt": b"2"}, allow_incomplete=True)

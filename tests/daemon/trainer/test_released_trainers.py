@@ -103,7 +103,8 @@ def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
     modules = [importlib.import_module(each.name) for each in pkgutil.iter_modules(ipc.__path__, f"{ipc.__name__}.")]
     classes = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
     classes = [each for each in classes if each.__module__.startswith(ipc.__name__)]
-    classes = [each for each in classes if each.__name__ not in ("Accepted", "ObjectRequest")]  # no rank has these
+    never_sent = ("Accepted", "ObjectRequest", "_PublicClass")
+    classes = [each for each in classes if each.__name__ not in never_sent]
     sent = [*classes, Rule.SERVED, NoRule.NEW, Described({}, Rule.FRESH)]
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
     line = [*released_python(SIXTH), "-c", echo]

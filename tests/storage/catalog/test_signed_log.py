@@ -1,6 +1,7 @@
 """The signed log: what was signed is not forgotten with the catalog, whatever becomes of either."""
 
 import errno
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
@@ -196,6 +197,16 @@ def test_it_does_not_grow_for_ever(catalog, path, monkeypatch):
     again.close()
     lose(path)
     assert reopened(path)[1] == WHOLE
+
+
+def test_what_is_appended_after_a_compaction_is_in_the_new_log(tmp_path):
+    dropped, kept, later = (Entry(SETTING, name, b"value") for name in (b"dropped", b"kept", b"later"))
+    with closing(SignedLog(tmp_path / "log", Files())) as log:
+        log.replace([])
+        log.append([dropped, kept], sync=True)
+        log.replace([kept])
+        log.append([later], sync=True)
+        assert list(log.read().values()) == [kept, later]
 
 
 class FullDisk(Files):

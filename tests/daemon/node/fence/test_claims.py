@@ -247,14 +247,15 @@ async def test_the_loss_of_the_head_object_lets_no_old_head_in_and_proves_nothin
 
 
 @pytest.mark.virtual_clock
-async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(homes, place):
-    class Slow(Bucket):
-        async def swap(self, *arguments):
-            await homes.fence(homes.restored()).put(Bucket(self.url), "index", b"new")
-            return await super().swap(*arguments)
+@pytest.mark.parametrize("delayed", ["revision", "swap"])
+async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(homes, place, delayed):
+    async def after_a_takeover(*arguments):
+        await homes.fence(homes.restored()).put(Bucket(place.write), "index", b"new")
+        return await getattr(Bucket, delayed)(slow, *arguments)
 
+    setattr(slow := Bucket(place.write), delayed, after_a_takeover)
     with pytest.raises(BucketError, match="replaced"):
-        await homes.fence(homes.first).put(Slow(place.write), "index", b"old")
+        await homes.fence(homes.first).put(slow, "index", b"old")
     assert (place.folder / "index").read_bytes() == b"new"
 
 
