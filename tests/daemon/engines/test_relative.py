@@ -319,7 +319,6 @@ async def test_ranks_that_do_not_cover_a_tensor_prove_nothing(rig):
     assert "do not add up" in rig.files_reason
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("meanwhile", [False, True])
 async def test_a_pass_stays_valid_while_deltas_arrive_between_its_slices(rig, monkeypatch, meanwhile):
     for module, name, value in [(comparison, "STEP_ELEMENTS", 100), (comparison, "SLICE_S", 0), (table, "BATCH", 1)]:

@@ -16,8 +16,6 @@ from patchswarm.daemon.engines.worker import Worker
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.storage.slots.doubts import Damage
 
-pytestmark = pytest.mark.extended
-
 
 def flip(fleet, name):
     """Flip a bit at the end of a tensor or a side file."""
@@ -52,6 +50,7 @@ async def step(fleet, version):
     return sum(move.method == "full" for move in status.moves) - 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("rebuild", "name", "is_loaded", "reloads"),
     [
@@ -77,6 +76,7 @@ async def test_only_what_the_sums_cannot_vouch_for_costs_a_reload(vllm, rebuild,
         assert ("/reset_prefix_cache" in dict(fleet.vllm.calls)) == bool(reloads)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("rebuild", "slots"), [("on_demand", 1), ("each_step", 1), ("each_step", 2)])
 async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(vllm, rebuild, slots):
     async with fleet_of(vllm, rebuild=rebuild, slots=slots) as fleet:
@@ -90,6 +90,7 @@ async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(vllm, r
         assert fleet.holds(4)
 
 
+@pytest.mark.extended
 async def test_a_new_gateway_clears_the_doubt_of_an_engine_that_is_behind(vllm):
     async with fleet_of(vllm) as fleet:
         await start(fleet)
@@ -103,6 +104,7 @@ async def test_a_new_gateway_clears_the_doubt_of_an_engine_that_is_behind(vllm):
         assert (fleet.holds(2), fleet.replica.pending.base().version) == (True, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("is_loaded", "status"), [(False, 200), (True, 503)])
 async def test_an_answer_is_held_back_until_the_sums_have_decided(vllm, monkeypatch, is_loaded, status):
     go, clear_doubt = asyncio.Event(), Loader.clear_doubt
@@ -127,6 +129,7 @@ async def test_an_answer_is_held_back_until_the_sums_have_decided(vllm, monkeypa
         assert (await running).status == status
 
 
+@pytest.mark.extended
 async def test_no_prefix_outlives_wrong_weights_that_are_overwritten_before_their_check(vllm, monkeypatch):
     async def cache_version():
         return (await fleet.gateway.generate("/v1/completions", cache_salt="a")).headers["X-Weight-Version-Cache"]
@@ -165,6 +168,7 @@ async def test_an_engine_that_has_loaded_old_damaged_files_does_not_serve_them(v
         assert fleet.holds(2)
 
 
+@pytest.mark.extended
 async def test_an_engine_with_an_older_plugin_is_reloaded(vllm, monkeypatch):
     describe = Worker._describe
     monkeypatch.setattr(Worker, "_describe", lambda self: msgspec.structs.replace(describe(self), clears_doubts=False))

@@ -75,7 +75,6 @@ async def assert_untouched(gateway, engine, calls):
     assert (await gateway.ask("/v1/completions", {"model": "model", "prompt": "hi"}, headers=BEARER)).status == 200
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("secret", ["engine key", "token"])
 async def test_every_route_refuses_a_caller_without_the_secret(open_gateway, node, engine, secret):
     settings = {"access": Access(token=KEY)}

@@ -37,8 +37,6 @@ from patchswarm.daemon.serve.other_nodes import OtherNodes
 from patchswarm.daemon.serve.weights import lease_current
 from patchswarm.storage.errors import LoadInFullError
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 async def fleet(idle):
@@ -47,6 +45,7 @@ async def fleet(idle):
     return idle
 
 
+@pytest.mark.extended
 async def test_twenty_relative_deltas_write_no_file_and_a_flipped_element_is_found_and_repaired(fleet):
     (before,) = fleet.slot_files()
     for version in range(2, 22):
@@ -68,6 +67,7 @@ async def test_twenty_relative_deltas_write_no_file_and_a_flipped_element_is_fou
     assert fleet.gateway.status.verification.mismatches == 1
 
 
+@pytest.mark.extended
 async def test_a_wrong_element_under_a_delta_is_repaired_by_a_reload_without_hashing_the_slots(fleet, monkeypatch):
     monkeypatch.delattr(Group, "repair")
     await fleet.step(2)
@@ -80,6 +80,7 @@ async def test_a_wrong_element_under_a_delta_is_repaired_by_a_reload_without_has
     assert (await fleet.step(4)).relative
 
 
+@pytest.mark.extended
 async def test_sums_that_never_match_cost_two_reloads_and_then_the_files_are_used(fleet, monkeypatch):
     monkeypatch.setattr(proof, "combine", lambda _replies: proof.Verdict(mismatched=["embed"]))
     reports = [await fleet.step(version) for version in (2, 3, 4, 5)]
@@ -88,6 +89,7 @@ async def test_sums_that_never_match_cost_two_reloads_and_then_the_files_are_use
     assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
+@pytest.mark.extended
 async def test_the_delta_check_and_a_new_config_take_the_files_once_and_say_so(idle):
     await idle.start(delta_check=True)
     await idle.serving(1)
@@ -101,6 +103,7 @@ async def test_the_delta_check_and_a_new_config_take_the_files_once_and_say_so(i
     idle.assert_holds(10)
 
 
+@pytest.mark.extended
 async def test_the_delta_check_needs_no_absolute_delta_from_files_that_were_far_behind(idle, monkeypatch):
     monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
     await idle.start(delta_check=True)
@@ -149,6 +152,7 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
     await until(lambda: node.service.status(host.STREAM).files.version == 7)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("failure", "stops"), [(GroupRefusedError, [3]), (GroupNotReadyError, [2, 3])])
 async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(idle, monkeypatch, failure, stops):
     monkeypatch.setattr(catch_up, "_MIN_BEHIND_BYTES", 0)
@@ -171,6 +175,7 @@ async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(
     assert (moves[0].relative, moves[0].checked) == (True, True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("late", "expected"), [((), [(3, "delta"), (5, "delta"), (6, "delta")]), ((7, 8), [(3, "delta"), (8, "full")])]
 )
@@ -200,6 +205,7 @@ async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_w
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("logged_steps", "expected"), [(3, [(4, "delta"), (6, "delta"), (7, "delta")]), (0, [(4, "full"), (7, "full")])]
 )
@@ -217,6 +223,7 @@ async def test_such_an_engine_stops_where_the_files_are_and_gives_up_stops_that_
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
+@pytest.mark.extended
 async def test_an_engine_that_loads_every_version_in_full_stops_on_the_way_less_and_less_often(fleet, monkeypatch):
     service, reload, versions = fleet.member.node.service, Loader.reload, iter(range(2, 23))
 
@@ -245,6 +252,7 @@ async def test_an_engine_that_loads_every_version_in_full_stops_on_the_way_less_
     assert [each.version for each in fleet.gateway.status.moves] == [3, 7, 9, 13, 16, 18, 22]
 
 
+@pytest.mark.extended
 async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files_rebuilt(fleet, monkeypatch):
     fetch, failures = worker._fetch, [ConnectionLostError("restarting")] * 3
 
@@ -261,6 +269,7 @@ async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files
     assert (await fleet.step(3)).method == "full"
 
 
+@pytest.mark.extended
 async def test_a_mismatch_counts_although_another_rank_fails_first(fleet, monkeypatch):
     await fleet.step(2)
     first, second = fleet.vllm.workers
@@ -282,6 +291,7 @@ async def test_a_mismatch_counts_although_another_rank_fails_first(fleet, monkey
     fleet.assert_holds(5)
 
 
+@pytest.mark.extended
 async def test_an_engine_that_follows_by_absolute_deltas_is_verified_against_the_files(fleet, monkeypatch):
     monkeypatch.setattr(RelativeSteps, "make", Mock(side_effect=LoadInFullError("the patch has several bands")))
     assert (report := await fleet.step(2)).method == "delta"
@@ -290,12 +300,14 @@ async def test_an_engine_that_follows_by_absolute_deltas_is_verified_against_the
     assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
+@pytest.mark.extended
 async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatch):
     monkeypatch.setattr(fleet.vllm.workers[1], "_commit", lambda _command: 1 / 0)
     report = await fleet.step(2)
     assert (report.method, "loading version 2 failed" in report.files_reason) == ("full", True), report
 
 
+@pytest.mark.extended
 async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_without_them(idle):
     idle.weights = partial(weights, symmetric=True)  # a start is confirmed only if repacking changes no matrix
     await idle.publish(2)
@@ -317,6 +329,7 @@ async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_withou
     idle.assert_holds(4)
 
 
+@pytest.mark.extended
 async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_takes_a_new_config_back(
     idle, monkeypatch
 ):
@@ -336,6 +349,7 @@ async def test_a_stop_on_the_way_does_not_keep_an_engine_from_the_version_that_t
     idle.assert_holds(4)
 
 
+@pytest.mark.extended
 async def test_the_commands_tell_of_versions_without_files_and_only_readers_rebuild_them(idle, root):
     async def printed(line):
         done = await idle.member.command(*line.split(), f"--socket={idle.socket}")
@@ -358,6 +372,7 @@ async def test_the_commands_tell_of_versions_without_files_and_only_readers_rebu
 # deltas that reload take turns too
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_checked", [True, False])
 async def test_the_delta_check_and_repacked_tensors_wait_without_another_rebuild(idle, is_checked):
     await idle.start(delta_check=is_checked)

@@ -189,7 +189,6 @@ async def test_a_daemon_answers_and_warns_while_it_compiles(tiny, children, tmp_
     assert children.get().child.signals.get() == signal.SIGKILL
 
 
-@pytest.mark.extended
 def test_code_comes_through_the_pipe_if_the_cache_is_read_only(tiny, opened, tmp_path):
     module = tiny(preamble=READ_ONLY.format(pid=os.getpid()))
     opened([Variant(module.double, INT)])
@@ -200,7 +199,6 @@ def test_code_comes_through_the_pipe_if_the_cache_is_read_only(tiny, opened, tmp
         store_all([Variant(module.quadruple, INT)])
 
 
-@pytest.mark.extended
 def test_a_call_waits_neither_for_the_background_nor_for_another_call(tiny, opened, children, call):
     module = tiny()
     loader = opened([Variant(module.double, INT)])
@@ -316,7 +314,6 @@ def test_the_background_pauses_while_work_needs_the_quota(tiny, opened, children
         pass
 
 
-@pytest.mark.extended
 def test_daemons_that_share_a_cache_take_turns_in_the_background(tiny, opened, children, monkeypatch):
     variant, attempts, try_lock = Variant(tiny().double, INT), queue.SimpleQueue(), kernel_loader._try_lock
     monkeypatch.setattr(kernel_loader, "_try_lock", lambda fd: attempts.put(got := try_lock(fd)) or got)

@@ -123,7 +123,6 @@ async def test_a_pause_that_only_a_minority_accepts_succeeds_with_a_warning(flee
     assert warnings == [("not every gateway confirmed a call", "only a minority, 1 of 3")]
 
 
-@pytest.mark.extended
 async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet, monkeypatch):
     quick, slow = await fleet.join("quick"), await fleet.join("slow")
     fleet.add_dead_host()

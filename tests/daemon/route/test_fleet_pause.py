@@ -30,7 +30,7 @@ from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
 from patchswarm.protocol.wire.control import PauseState
 
-pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:unclosed (transport|<socket):ResourceWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore:unclosed (transport|<socket):ResourceWarning")
 
 
 @pytest.fixture(autouse=True)
@@ -107,6 +107,7 @@ async def call(router, path):
     assert answer.status == 200, answer.body
 
 
+@pytest.mark.extended
 async def test_gateways_converge_through_cuts_restarts_and_several_routers(fleet, monkeypatch):
     steady, flaky, first = await fleet.gateway(), await fleet.gateway(), await fleet.router()
 
@@ -151,6 +152,7 @@ async def test_gateways_converge_through_cuts_restarts_and_several_routers(fleet
     assert [await is_paused(each) for each in (steady, flaky, joined)] == [False] * 3
 
 
+@pytest.mark.extended
 async def test_a_restart_continues_a_direct_pause_and_an_older_record_does_not_end_it(fleet):
     caller, gateway = await fleet.caller(fleet.head), await fleet.gateway()
     older = caller.sign_pause(PauseState(caller.signed_key, host.STREAM, "", now_ms() - 1, now_ms(), None))
@@ -165,6 +167,7 @@ async def test_a_restart_continues_a_direct_pause_and_an_older_record_does_not_e
     assert not await is_paused(await fleet.gateway(gateway.port, gateway.engine))
 
 
+@pytest.mark.extended
 async def test_only_a_current_record_of_a_router_with_the_right_counts(fleet, root):
     gateway, own = await fleet.gateway(), await fleet.caller(fleet.head)
     member = await fleet.caller(await fleet.enter(member_of(fleet.head, root)))
@@ -273,6 +276,7 @@ async def test_the_quickest_gateways_do_not_decide_whose_calls_count(fleet):
         assert await update(Authorization="right") == (1, 1)
 
 
+@pytest.mark.extended
 async def test_a_pause_that_has_waited_for_a_redial_does_not_overtake_a_later_resume(fleet):
     gateway, router = await fleet.gateway(), await fleet.router()
 
@@ -285,6 +289,7 @@ async def test_a_pause_that_has_waited_for_a_redial_does_not_overtake_a_later_re
     assert ((await router.ask("/pause", {})).status, await is_paused(gateway)) == (409, False)
 
 
+@pytest.mark.extended
 async def test_a_gateway_with_absurd_answers_does_not_keep_the_others_paused(fleet):
     async def answer(_request):
         return web.json_response({"timeout_s": -1, "epoch": -1, "version": -1})
@@ -301,6 +306,7 @@ async def test_a_gateway_with_absurd_answers_does_not_keep_the_others_paused(fle
     assert not await is_paused(gateway)
 
 
+@pytest.mark.extended
 async def test_a_gateway_of_an_earlier_release_gets_the_missed_call_again(fleet):
     calls = []
 
@@ -323,6 +329,7 @@ async def test_a_gateway_of_an_earlier_release_gets_the_missed_call_again(fleet)
     assert calls == ["/pause", "/resume"]
 
 
+@pytest.mark.extended
 async def test_the_first_request_through_haproxy_pauses_a_gateway_that_has_lost_the_state(fleet, root, monkeypatch):
     require_haproxy()
     monkeypatch.setattr(fleet_pause, "ROUND_S", math.inf)

@@ -396,7 +396,6 @@ def test_a_worker_cannot_hold_what_haproxy_would_misread(changes):
         replace(Worker("http://a:1", "a", "127.0.0.1", 1, tls=False), **changes)
 
 
-@pytest.mark.extended
 async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_stops(site):
     gateway = await site.gateway(1)
     haproxy, client = await site.router([gateway])
@@ -408,7 +407,6 @@ async def test_a_request_that_outlasts_the_grace_period_is_told_that_the_router_
     assert (answer.status, answer.json()["error"]["type"]) == (503, "RouterStopping")
 
 
-@pytest.mark.extended
 async def test_a_router_with_a_shutdown_delay_answers_each_open_connection_once_more(stub, monkeypatch):
     async def ask(connection, path="/echo"):
         connection[1].write(f"HEAD {path} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
@@ -436,7 +434,6 @@ async def test_a_router_with_a_shutdown_delay_answers_each_open_connection_once_
         writer.close()
 
 
-@pytest.mark.extended
 async def test_a_port_in_use_is_an_error():
     config = RouterConfig(listen=("127.0.0.1", free_port()))
     async with run_haproxy(config):

@@ -18,7 +18,7 @@ from patchswarm.daemon.gateway.version_policy import Staleness
 from patchswarm.daemon.ipc.errors import UnavailableError
 from patchswarm.daemon.route import fan_out, forwarding, haproxy, main, placement
 
-pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:Sending a large body directly")]
+pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body directly")
 fleet = storing_fleet.fleet
 
 
@@ -27,6 +27,7 @@ def hold_back(gateway, monkeypatch):
     monkeypatch.setattr(gateway.updater.state, "may_update", lambda *_: False)
 
 
+@pytest.mark.extended
 async def test_every_router_takes_a_follow_up_to_the_host_that_has_the_response(fleet, root):
     hosts = [await fleet.join(), await fleet.join(tunneled=True)]
     first = await fleet.router()
@@ -65,6 +66,7 @@ async def test_every_router_takes_a_follow_up_to_the_host_that_has_the_response(
     await hosts[1].until(lambda status: not status.active_requests)
 
 
+@pytest.mark.extended
 async def test_ids_that_clients_choose_and_sessions_of_sglang_find_their_hosts(fleet):
     hosts, routers = [await fleet.join() for _ in range(3)], [await fleet.router() for _ in range(2)]
     for router in routers:
@@ -84,6 +86,7 @@ async def test_ids_that_clients_choose_and_sessions_of_sglang_find_their_hosts(f
     assert (await router.ask("/v1/responses", data=b'{"previous_response_id": "')).status == 400
 
 
+@pytest.mark.extended
 async def test_a_response_is_reached_on_a_lagging_host_and_is_gone_with_its_host(fleet, monkeypatch):
     lagging, _, router = await fleet.join(), await fleet.join(), await fleet.router(max_lag=0)
     await router.using(2)
@@ -99,6 +102,7 @@ async def test_a_response_is_reached_on_a_lagging_host_and_is_gone_with_its_host
     assert (gone.status, gone.json()["error"]["type"]) == (404, "HostGone")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("routed", ["a", "b"])
 async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_served(fleet, routed):
     hosts, router = [await fleet.join(**ADAPTERS) for _ in range(2)], await fleet.router(routed)
@@ -132,6 +136,7 @@ async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_serve
     assert await answers(router, "a") == {(hosts[0].url, "3")}
 
 
+@pytest.mark.extended
 async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempts(fleet):
     only, *others = [await fleet.join(**ADAPTERS) for _ in range(14)]
     router = await fleet.router("a")
@@ -147,6 +152,7 @@ async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempt
     assert await answers(router, "a", [1] * 28) == {(each.url, "2") for each in others}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["router", "gateway"])
 async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit, monkeypatch):
     staleness = Staleness(versions=int(limit == "gateway"))
@@ -170,6 +176,7 @@ async def test_a_host_that_lags_in_one_stream_serves_only_the_other(fleet, limit
     assert ((await running).status, (await pausing).headers["X-Patchswarm-Gateways"]) == (200, "2/2")
 
 
+@pytest.mark.extended
 async def test_a_pause_awaits_a_host_that_came_up_after_the_last_sync(fleet, monkeypatch):
     busy, idle = [await fleet.join(wait_on_update_calls=True) for _ in range(2)]
     await (router := await fleet.router()).using(2)
@@ -187,6 +194,7 @@ async def test_a_pause_awaits_a_host_that_came_up_after_the_last_sync(fleet, mon
     assert ((await running).status, (await pausing).headers["X-Patchswarm-Gateways"]) == (200, "2/2")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("routed", ["qwen", "later"])
 async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
     await fleet.join(tunneled=True, adapters={"later": "later"})
@@ -200,6 +208,7 @@ async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
     assert {version for _, version in await answers(router, "later")} == {"1"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("routed", ["qwen", "later"])
 async def test_a_request_waits_for_its_adapter_only_while_no_host_has_it(fleet, routed):
     troubled, sound = [await fleet.join(adapters={"later": "later"}) for _ in range(2)]
@@ -220,6 +229,7 @@ async def test_a_request_waits_for_its_adapter_only_while_no_host_has_it(fleet, 
         assert (each.status, f"http://{each.headers['X-Patchswarm-Gateway']}") == (200, sound.url)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["plain", "follow-up", "beside a failed host"])
 async def test_the_attempts_of_a_request_outlast_the_drain_of_its_adapter(fleet, case):
     busy, router = await fleet.join(**ADAPTERS, drain_s=3), await fleet.router("b")
@@ -237,6 +247,7 @@ async def test_the_attempts_of_a_request_outlast_the_drain_of_its_adapter(fleet,
     assert (await running).status == 503
 
 
+@pytest.mark.extended
 async def test_a_client_without_the_token_starts_no_search_of_the_fleet(fleet, monkeypatch):
     token, asked, send = "t" * 16, [], fan_out.FanOut.open
     hosts, router = [await fleet.join(access=Access(token=token)) for _ in range(5)], await fleet.router()
@@ -250,6 +261,7 @@ async def test_a_client_without_the_token_starts_no_search_of_the_fleet(fleet, m
         assert found.json()["host"] == each.engine.port
 
 
+@pytest.mark.extended
 async def test_the_held_bodies_have_a_common_limit(fleet, monkeypatch):
     monkeypatch.setattr(forwarding, "MAX_HELD_BYTES", 2_000_000)
     monkeypatch.setattr(forwarding, "_PARSED_BYTES", 1000)

@@ -105,7 +105,6 @@ def test_a_slow_comparison_continues_in_later_publishes_and_then_reads_nothing(b
     assert not warnings(step(model))
 
 
-@pytest.mark.extended
 def test_a_rank_compares_its_own_shards(base, warnings, caplog):
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.tensor import DTensor, Partial

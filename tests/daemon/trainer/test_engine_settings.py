@@ -44,7 +44,6 @@ def test_a_trainer_refuses_and_a_host_reports_what_is_not_in_the_list(value):
         assert Declaration.decode(text) == Declaration(binding=True, unknown=(name,))
 
 
-@pytest.mark.extended
 async def test_every_publish_carries_the_declaration_and_one_without_any_keeps_it(root, tmp_path, caplog):
     save_file(TENSORS, tmp_path / "model.safetensors")
 

@@ -79,7 +79,6 @@ def test_a_stream_with_attention_in_bf16_stays_so_until_its_layout_may_change(pu
         assert tensors_of(head.path()) == tensors_of(base)
 
 
-@pytest.mark.extended
 def test_keep_overrules_the_base_and_the_configuration_says_so(publisher, head, base):
     publisher.publish_model(save_fp8_base(base), fp8_block=BLOCK, keep=["*.0.mlp.up_proj.*"])
     assert tensors_of(head.path())["model.layers.0.mlp.up_proj.weight"][0] == "BF16"

@@ -113,7 +113,6 @@ def test_a_logger_combines_the_values_of_other_processes(run):
     assert collect(logger).items() >= expected.items()
 
 
-@pytest.mark.extended
 async def test_a_publisher_measures_its_own_calls(root, run, tmp_path):
     def train(client):
         publisher = Publisher("qwen", client=client, staging=tmp_path / "staging")  # so both calls use `client.publish`

@@ -387,7 +387,6 @@ def test_an_unknown_format_is_refused_by_name(served, name, tensors, scheme, mes
         Reference(reference)
 
 
-@pytest.mark.extended
 def test_mistakes_are_named_and_publish_nothing(publisher, head, model, served, tmp_path, monkeypatch):
     reference, plain = served("mxfp4"), read_tensors(tmp_path / "plain")
     weight = f"{QUERY}.weight"

@@ -25,7 +25,7 @@ from patchswarm.daemon.trainer.tensors.boxes import Box
 
 from support.trainers.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.preload("torch.distributed.fsdp")]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.preload("torch.distributed.fsdp")]
 
 RANK = """
 import os, sys, torch, torch.distributed as dist
@@ -65,6 +65,7 @@ publisher.publish_model(load_file(plain), dtype="bf16", fp8_block=16, layout_cha
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("release", [THIRD, SIXTH])
 @pytest.mark.parametrize("released_rank", [0, 1])
 def test_ranks_of_both_releases_publish_together(head, run_ranks, released_rank, release):
@@ -91,6 +92,7 @@ def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
         assert type(received[1].rounds[0].tasks[0].pieces[0]) is Piece
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("release", "by_token"), [(THIRD, False), (FIFTH, True), (SIXTH, True)])
 def test_a_released_rank_learns_of_the_other_ranks_daemons(release, by_token):
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
@@ -99,6 +101,7 @@ def test_a_released_rank_learns_of_the_other_ranks_daemons(release, by_token):
     assert pickling.loads(back) == Welcome(b"node", True, b"layout", 2, by_token)
 
 
+@pytest.mark.extended
 def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
     modules = [importlib.import_module(each.name) for each in pkgutil.iter_modules(ipc.__path__, f"{ipc.__name__}.")]
     classes = [each for module in modules for each in vars(module).values() if isinstance(each, type)]

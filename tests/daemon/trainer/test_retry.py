@@ -63,7 +63,6 @@ def test_a_lost_connection_gives_exactly_one_version(head, staging, monkeypatch,
     assert tensors_of(head.path())["x"][2] == np.ones(2).tobytes()
 
 
-@pytest.mark.extended
 def test_a_repeat_passes_over_the_numbers_that_a_new_head_skips(head, staging, monkeypatch):
     publisher, publish, asked = (
         Publisher(STREAM, client=head.client, staging=staging, retry_s=PATIENCE_S),
@@ -84,7 +83,6 @@ def test_a_repeat_passes_over_the_numbers_that_a_new_head_skips(head, staging, m
     assert asked == [None, 2, 5]
 
 
-@pytest.mark.extended
 def test_retries_end(tmp_path, monkeypatch):
     monkeypatch.setenv("PATCHSWARM_SOCKET", str(tmp_path / "none"))
     with pytest.raises(NotRunningError):

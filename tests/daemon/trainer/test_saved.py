@@ -23,7 +23,6 @@ def test_rounding_is_torchs_at_every_tie_and_special_value(source, target):
     assert torch.equal(got[~got.isnan()].view(torch.int16), expected[~got.isnan()].view(torch.int16))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("dtype", ["auto", "bf16", torch.bfloat16])
 def test_saved_masters_are_cast_with_their_index_and_config(publisher, head, tmp_path, dtype):
     publisher.publish(save_base(tmp_path / "base"))

@@ -15,8 +15,6 @@ from support.released import FIRST, SECOND, released_command
 from support.streams import model, read_tree
 from support.trainers.slime_fleet import Trainer
 
-pytestmark = pytest.mark.extended
-
 
 async def watched(cluster, *steps, ahead=0, **options):
     for step in steps:
@@ -45,6 +43,7 @@ async def test_a_backup_holds_the_state_of_a_watcher(cluster, monkeypatch):
     assert cluster.labels() == ["step_1", "step_2", "step_3", "step_4"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("release", [None, FIRST, SECOND])
 async def test_no_step_is_replayed_after_the_restore_of_an_older_backup(cluster, release):
     await cluster.join("host")
@@ -58,6 +57,7 @@ async def test_no_step_is_replayed_after_the_restore_of_an_older_backup(cluster,
     assert await cluster.served("host", 4) == model(1, 4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("label", ["{name}", "one run"])
 async def test_lost_state_replays_nothing_and_undoes_no_rollback(cluster, label):
     await watched(cluster, 1, 2, 3, label=label)
@@ -68,6 +68,7 @@ async def test_lost_state_replays_nothing_and_undoes_no_rollback(cluster, label)
     assert await watched(cluster, 4, label=label) == [("published", "step_4")]
 
 
+@pytest.mark.extended
 async def test_slime_deltas_go_on_where_the_stream_is_after_a_restore(cluster, root):
     tensors, random = checkpoints.model(layers=1, width=32), np.random.default_rng(0)
     trainer = Trainer(cluster.output, {name: each.data.tobytes() for name, each in tensors.items()})
@@ -96,6 +97,7 @@ async def test_another_run_with_the_same_folder_names_is_published(cluster):
     assert await cluster.served("head", 6) == model(1, 6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_epochs", [True, False], ids=["current state", "state of an older release"])
 async def test_a_deleted_stream_is_published_again_once(cluster, has_epochs):
     await watched(cluster, 1, 2)

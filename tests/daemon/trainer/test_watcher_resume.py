@@ -105,7 +105,6 @@ async def test_slime_resumes_from_its_export_and_never_from_the_old_base(cluster
             assert await cluster.served("host", first + 1) == files(tensors, f"truth-{first}")
 
 
-@pytest.mark.extended
 async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(cluster, root):
     for step in (1, 2):
         save(cluster, step, step)

@@ -119,7 +119,6 @@ def test_a_host_that_reports_from_a_new_start_is_not_listed_with_the_release_of_
     assert release(incarnation=b"an earlier start", serial=0) is None
 
 
-@pytest.mark.extended
 def test_nothing_is_sent_while_nobody_observes():
     world = start(3, observe=False)
     assert world.report_bytes == 0

@@ -103,7 +103,6 @@ def test_an_older_chain_stays_while_it_is_needed_and_a_long_one_is_checked_rarel
     assert versions(head) == [7, 8, 9]
 
 
-@pytest.mark.extended
 def test_a_publisher_that_never_makes_a_snapshot_fills_no_memory_and_is_still_followed(world, monkeypatch):
     monkeypatch.setattr(state, "MAX_HEADERS", 16)
     head, host = world.fleet(a=1)

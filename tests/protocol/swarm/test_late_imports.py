@@ -20,7 +20,6 @@ def test_each_chunk_enters_the_site_once(hosts, versions, chunks):
     assert needed <= world.asked_of["head"] <= 1.1 * needed
 
 
-@pytest.mark.extended
 def test_a_neighbor_that_downloads_nothing_loses_its_share():
     world, last, needed, (idle, *others) = late_site(3, 36, 1)
     idle.swarm.downloader.hold_off(world.now_s + 1000)

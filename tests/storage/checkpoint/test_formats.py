@@ -51,7 +51,6 @@ def test_torch_storages_get_their_names_and_kinds_without_unpickling(tmp_path, p
     assert not (tmp_path / "unpickled").exists()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("write", [write_gguf, write_torch])
 def test_a_damaged_or_truncated_file_is_still_covered_exactly(tmp_path, write):
     (path,) = write(tmp_path, 0).iterdir()

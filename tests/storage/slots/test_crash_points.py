@@ -34,8 +34,6 @@ from patchswarm.storage.slots.disk.integrity import SlotTree
 from patchswarm.storage.slots.disk.state import read_layout, read_state, write_state
 from patchswarm.storage.verify import block_digests
 
-pytestmark = pytest.mark.extended
-
 ELEMENTS = 3000
 TREES = {
     1: model(1, 0, elements=ELEMENTS),
@@ -300,6 +298,7 @@ def finish_and_restart(world, files, count):
     again.close()
 
 
+@pytest.mark.extended
 @everywhere
 @pytest.mark.parametrize("how", ["stop", "tear"])
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -325,6 +324,7 @@ def test_killed_at_any_call(root, beginnings, name, how, every):
         again.close()
 
 
+@pytest.mark.extended
 @everywhere
 @pytest.mark.parametrize("how", ["ENOSPC", "EIO"])
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -344,6 +344,7 @@ def test_any_call_may_fail(root, beginnings, name, how, every):
         finish_and_restart(world, files, count)
 
 
+@pytest.mark.extended
 @everywhere
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_the_file_system_is_full_from_any_call_on(root, beginnings, name, every):
@@ -371,6 +372,7 @@ def test_the_file_system_is_full_from_any_call_on(root, beginnings, name, every)
         finish_and_restart(world, files, count)
 
 
+@pytest.mark.extended
 @everywhere
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_power_lost_at_any_call(root, beginnings, name, every):
@@ -411,6 +413,7 @@ def test_power_lost_at_any_call(root, beginnings, name, every):
         again.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("name", ["step and twin", "one slot", "new layout"])
 def test_killed_in_the_middle_of_a_chunk(root, beginnings, monkeypatch, name, seed):

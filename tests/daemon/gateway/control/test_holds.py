@@ -30,8 +30,6 @@ from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.slots.doubts import Damage
 
-pytestmark = pytest.mark.extended
-
 
 class Held(PluginHost):
     async def call(self, version, **more):
@@ -68,6 +66,7 @@ async def fleet_of(root, vllm, rebuild="on_demand", **storage):
         yield fleet
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_a_hold_moves_both_ways_and_is_released_by_deltas(root, vllm, rebuild, monkeypatch):
     async with fleet_of(root, vllm, rebuild, retain_versions=2) as fleet:
@@ -111,6 +110,7 @@ async def test_a_hold_moves_both_ways_and_is_released_by_deltas(root, vllm, rebu
         assert (move.method, move.relative) == ("delta", rebuild == "on_demand")
 
 
+@pytest.mark.extended
 async def test_a_move_back_waits_for_running_requests_and_empties_the_prefix_cache(root, vllm):
     async with fleet_of(root, vllm) as fleet:
         await fleet.start(prefix_cache_age=8)
@@ -129,6 +129,7 @@ async def test_a_move_back_waits_for_running_requests_and_empties_the_prefix_cac
         assert vllm.count("/reset_prefix_cache") == flushes + 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_a_held_version_outlasts_its_records_and_every_restart(root, vllm, rebuild, monkeypatch):
     monkeypatch.setattr(state, "WINDOW", 6)
@@ -175,6 +176,7 @@ async def test_a_step_that_cannot_be_undone_is_preceded_by_a_copy_which_is_check
         assert (await fleet.hold(2), fleet.copies()) == ([(2, "delta")], ["1-1"])
 
 
+@pytest.mark.extended
 async def test_a_hold_outlasts_a_doubt_and_a_new_epoch_until_its_number_is_used_again(root, vllm):
     async with fleet_of(root, vllm) as fleet:
         await fleet.commit(4, 5)
@@ -193,6 +195,7 @@ async def test_a_hold_outlasts_a_doubt_and_a_new_epoch_until_its_number_is_used_
         fleet.assert_holds(5)
 
 
+@pytest.mark.extended
 async def test_without_room_a_hold_is_refused_or_the_files_wait_for_its_copy(root, vllm, monkeypatch):
     async with fleet_of(root, vllm, "each_step") as fleet:
         replica = fleet.member.node.replicas[host.STREAM]

@@ -125,7 +125,6 @@ async def test_a_host_that_differs_from_its_snapshot_has_its_slots_hashed_if_it_
     assert repair.await_count == 2
 
 
-@pytest.mark.extended
 async def test_one_engine_that_does_not_hold_its_version_fails_the_check(fleet):
     fleet.hosts[1].engine.workers[1].model.experts.weight[2, 11, 15] += 1  # its snapshot has the same fault
     await fleet.begin()
@@ -175,7 +174,6 @@ async def test_a_snapshot_outlives_a_caller_that_gives_up_and_serves_its_next_ca
     assert not engine.is_asked_for_checksums.is_set()
 
 
-@pytest.mark.extended
 async def test_nothing_passes_without_a_snapshot_an_update_or_a_tensor(fleet):
     for action in ("reset_tensors", "compare"):
         status, message = problem(await fleet.check(action))

@@ -86,7 +86,6 @@ async def test_a_restored_head_recognizes_its_own_versions_and_says_that_it_lack
         assert "publish it again" in problems
 
 
-@pytest.mark.extended
 def test_a_restore_that_is_killed_at_any_write_can_be_repeated(root, monkeypatch):
     head, home, left, replace = make_head(root / "head"), Home.at(root / "new"), [], os.replace
     (head.home.root / "watch").mkdir()

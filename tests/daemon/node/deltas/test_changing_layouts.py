@@ -18,8 +18,6 @@ from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.slots.writer import SlotWriter
 
-pytestmark = pytest.mark.extended
-
 NOTES = np.random.default_rng(0).bytes(6000)
 
 
@@ -46,6 +44,7 @@ async def step(fleet, change="side", tensors=None):
     assert await fleet.client.wait(STREAM, at_least=await publish(fleet, change, tensors), timeout_s=PATIENCE_S)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("change", ["side", "header", "order", "split"])
 async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_one_pass(change, monkeypatch):
     async with fleet_of() as fleet:
@@ -74,6 +73,7 @@ async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_o
         check(fleet, await fleet.client.delta(STREAM, 3, 9), 3, 9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("change", ["side", "split"])
 async def test_a_failed_pass_leaves_the_old_files(change):
     async with fleet_of() as fleet:
@@ -85,6 +85,7 @@ async def test_a_failed_pass_leaves_the_old_files(change):
         assert files_of(replica.pending.base().path) == files_of(fleet.root / "c2")
 
 
+@pytest.mark.extended
 async def test_a_host_that_rebuilds_at_each_step_gives_their_deltas_before_the_commit(monkeypatch):
     async with fleet_of("each_step") as fleet:
         await step(fleet, tensors={name: each for name, each in fleet.versions[1].items() if each.dtype == "BF16"})
@@ -105,6 +106,7 @@ async def test_a_host_that_rebuilds_at_each_step_gives_their_deltas_before_the_c
             assert files_of(slot.path) == files_of(fleet.root / f"c{start + 1}")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [4, 2])
 async def test_a_step_into_a_new_epoch_gives_a_relative_delta_even_if_its_number_is_lower(number):
     async with fleet_of() as fleet:
@@ -134,6 +136,7 @@ async def test_logs_from_the_same_number_in_another_epoch_are_not_used_for_a_lea
         check(fleet, await fleet.client.delta(STREAM, 2, 5), 2, 5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("rebuild", "relative"), [("on_demand", True), ("on_demand", False), ("each_step", False)])
 async def test_a_configured_limit_holds_for_every_delta_of_a_reader_that_loses_ground(rebuild, relative):
     async with fleet_of(rebuild) as fleet:

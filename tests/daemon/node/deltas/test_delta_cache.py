@@ -18,7 +18,7 @@ from patchswarm.storage.errors import LoadInFullError, SlotDamagedError
 from patchswarm.storage.patch.tensor_delta import write_delta
 from patchswarm.storage.slots.writer import SlotWriter
 
-pytestmark = [pytest.mark.extended, each_step]
+pytestmark = each_step
 
 
 def run_on(head, member, root):
@@ -41,6 +41,7 @@ async def two_held(fleet, *second):
     return publishing, member
 
 
+@pytest.mark.extended
 async def test_two_versions_that_are_held_are_compared(fleet):
     publishing, member = await two_held(fleet)
     delta = await read(member, 1, None)
@@ -49,6 +50,7 @@ async def test_two_versions_that_are_held_are_compared(fleet):
     assert await read(member, 2, 2) == {}
 
 
+@pytest.mark.extended
 async def test_a_delta_of_a_version_that_is_cut_short_while_it_is_made_goes_to_nobody(fleet, monkeypatch):
     _, member = await two_held(fleet)
     (file, *_) = sorted(member.node.replicas[STREAM].current().path.glob("*.safetensors"))
@@ -63,6 +65,7 @@ async def test_a_delta_of_a_version_that_is_cut_short_while_it_is_made_goes_to_n
         await read(member, 2, 1)  # no log leads backwards, so the slots are read
 
 
+@pytest.mark.extended
 async def test_a_version_that_has_no_slot_is_reached_along_its_transitions(fleet):
     """Both slots are leased, so versions 3 and 4 are in the chunk store only."""
     publishing, member = fleet
@@ -96,12 +99,14 @@ async def test_a_version_that_is_not_held_or_not_known_is_one_clear_error(fleet,
         await asyncio.to_thread(Client(member.config.local.socket).pull, STREAM, tmp_path / "out", 9)
 
 
+@pytest.mark.extended
 async def test_other_tensors_say_to_load_in_full(fleet):
     _, member = await two_held(fleet, model(1, layers=3))
     with pytest.raises(LoadInFullError, match=r"tensor 'layers\.3\.[a-z.]+'.* gone"):
         await read(member, 1, 2)
 
 
+@pytest.mark.extended
 async def test_it_is_made_once_for_all_who_ask_and_again_after_a_withdrawal(fleet, monkeypatch):
     publishing, member = await two_held(fleet)
     made = []
@@ -163,6 +168,7 @@ async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_er
         await read(member, 2, None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_deltas_need_no_lease_and_each_patch_is_decoded_once(slots, monkeypatch):
     decoded, read_chunk = [], SlotWriter.apply
@@ -182,6 +188,7 @@ async def test_deltas_need_no_lease_and_each_patch_is_decoded_once(slots, monkey
     assert len(decoded) == len(set(decoded)) > 0
 
 
+@pytest.mark.extended
 async def test_an_early_build_is_kept_between_the_end_of_its_patch_and_the_next_plan(head, member, root, monkeypatch):
     publishing, swarm = run_on(head, member, root), member.driver.swarm
     await member.committed(STREAM, await publishing.publish())

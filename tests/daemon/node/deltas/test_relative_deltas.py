@@ -47,7 +47,6 @@ async def fleet():
         yield running
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
     async with fleet_of(rebuild) as fleet:
@@ -118,7 +117,6 @@ async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock
     assert await fleet.client.next_delta(STREAM, 2, 0.01, relative=True) is None
 
 
-@pytest.mark.extended
 async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
     async with fleet_of(bands=4) as fleet:
         await fleet.step(tensors=fleet.versions[1] | {"more": weights((2000, 256), fleet.random)})
@@ -145,7 +143,6 @@ async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypat
         await fleet.client.delta(STREAM, 1, relative=True)
 
 
-@pytest.mark.extended
 async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_those_are_full_too(monkeypatch, fleet):
     for _ in range(2):
         await fleet.step()
@@ -213,7 +210,6 @@ def test_an_older_daemon_is_named_as_the_cause(answer):
         raise answer
 
 
-@pytest.mark.extended
 async def test_both_deltas_between_two_versions_have_their_own_etag(fleet):
     await fleet.step()
     tags = set()
@@ -260,7 +256,6 @@ async def test_a_delta_goes_to_disk_only_if_it_does_not_fit_memory(monkeypatch, 
     check(fleet, delta, 1, 2)
 
 
-@pytest.mark.extended
 async def test_the_next_step_is_decoded_while_a_reader_applies_the_last(monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.node.deltas.delta_cache.EARLY_BYTES", 1)
     async with fleet_of() as fleet:
@@ -295,7 +290,6 @@ async def test_a_step_that_was_begun_ahead_stops_in_time(monkeypatch, fleet, the
     assert buffer.used_bytes <= 1000
 
 
-@pytest.mark.extended
 async def test_a_step_that_was_begun_ahead_is_decoded_afresh_after_any_error(monkeypatch, fleet):
     await fleet.step(2)
     steps, (start, patch), decode = fleet.replica.steps, fleet.replica.pending.steps, relative_steps.decode_steps
@@ -350,7 +344,6 @@ async def test_a_stream_that_stops_as_its_first_reader_comes_gives_back_its_shar
     assert not replica.steps.budget.streams
 
 
-@pytest.mark.extended
 async def test_the_memory_of_a_refused_delta_is_freed(monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.node.deltas.delta_cache.IDLE_S", 10 * MS)
     async with fleet_of() as fleet:

@@ -259,7 +259,6 @@ async def test_a_delayed_write_of_the_old_head_does_not_replace_the_new_index(ho
     assert (place.folder / "index").read_bytes() == b"new"
 
 
-@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_backup_with_an_earlier_url_is_sent_to_the_new_mirror(homes, root):
     (root / "moved").mkdir()
@@ -292,7 +291,6 @@ async def test_only_a_fenced_head_waits_for_its_store(homes, root, place):
     assert not await gets(homes.fence(homes.restored()), 2, STREAM)
 
 
-@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_publish_whose_claim_fails_leaves_its_parent_and_its_number(homes, root, monkeypatch):
     async with homes.daemon(homes.first) as head:
@@ -363,7 +361,6 @@ async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, pla
     assert any(path.is_file() for path in homes.first.chunks.rglob("*"))
 
 
-@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place):
     for steps in 0, 1:

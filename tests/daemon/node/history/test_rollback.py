@@ -17,8 +17,6 @@ from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.ipc.errors import NotPublisherError, StorageFailedError, UnknownVersionError
 from patchswarm.protocol.wire.manifest import Route
 
-pytestmark = pytest.mark.extended
-
 
 class Run:
     """A training run whose checkpoints are deleted once they are published."""
@@ -60,6 +58,7 @@ def snapshots(node):
     return sorted(each.version for each in node.driver.view.complete("qwen") if each.kind is Route.FULL)
 
 
+@pytest.mark.extended
 def test_rollback_republishes_old_bytes_as_a_small_patch(fleet, stream, run, tmp_path):
     head, host = fleet.head, fleet.nodes["west"]
     for _ in range(5):
@@ -82,6 +81,7 @@ def test_rollback_republishes_old_bytes_as_a_small_patch(fleet, stream, run, tmp
     assert not [path for path in (head.home / "pins").rglob("*") if path.is_file()]
 
 
+@pytest.mark.extended
 async def test_a_host_fetches_the_patches_that_it_has_deleted(root, run):
     async with head_of(root, retain_versions=3) as head, member_of(head, root) as host:
         await run.publish(head, 8, host)
@@ -89,6 +89,7 @@ async def test_a_host_fetches_the_patches_that_it_has_deleted(root, run):
         await run.check(host, 6)
 
 
+@pytest.mark.extended
 async def test_a_snapshot_stays_as_long_as_a_retained_version_needs_it(root, run):
     async with head_of(root, retain_versions=3) as head:
         head.node.config = msgspec.structs.replace(head.config, stream={"qwen": Stream(anchor_every=0, full_every=5)})
@@ -105,6 +106,7 @@ async def test_a_snapshot_stays_as_long_as_a_retained_version_needs_it(root, run
             await call(head, "rollback", min({2, 3, 4} - in_slots))
 
 
+@pytest.mark.extended
 async def test_a_stream_that_began_with_a_base_rolls_back_from_it(head, run, tmp_path):
     await head.publish("qwen", run.step().rename(tmp_path / "base"), register_only=True)
     await run.publish(head, 4)
@@ -171,6 +173,7 @@ async def test_a_pin_whose_record_is_damaged_blocks_no_other_version_and_can_be_
     await run.check(head, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_again(head, run):
     await run.publish(head, 2)
@@ -185,6 +188,7 @@ async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_aga
     assert len(snapshots(head)) == 1
 
 
+@pytest.mark.extended
 async def test_retention_survives_records_that_expire_while_it_deletes(head, run, monkeypatch):
     await run.publish(head, 3)
     retention, patches = head.node._chores._retention, head.driver.swarm.downloader.inventory.patches

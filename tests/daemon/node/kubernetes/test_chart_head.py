@@ -143,7 +143,6 @@ async def test_a_half_spent_token_is_replaced_and_stays_valid(release, cause):
         assert old.invite in invites.usable(folder, now_s=time.time())
 
 
-@pytest.mark.extended
 async def test_changed_values_reach_the_home_and_the_tokens(release):
     (mirror := release.root / "mirror").mkdir()
     async with release.pod():
@@ -164,7 +163,6 @@ async def test_changed_values_reach_the_home_and_the_tokens(release):
         assert await release.publish(head) == 2
 
 
-@pytest.mark.extended
 async def test_a_home_from_the_plain_manifests_is_adopted(release):
     old, gone = make_head(release.root / "claim"), release.root / "gone"
     mirror = {"url": release.root.as_uri()}
@@ -175,7 +173,6 @@ async def test_a_home_from_the_plain_manifests_is_adopted(release):
         assert (head.config.mirror.url, head.driver.fence.is_on, gone.exists()) == (mirror["url"], False, False)
 
 
-@pytest.mark.extended
 async def test_no_second_cluster_is_made_or_saved(release):
     outage = iter([503, 403])
     release.refuses = lambda *_: next(outage, None)
@@ -208,7 +205,6 @@ async def test_a_head_publishes_without_the_api_server_and_its_successor_waits_f
         await until(lambda: "reached no node" in head.driver.swarm.unconfirmed())
 
 
-@pytest.mark.extended
 async def test_a_replaced_home_saves_nothing_and_takes_over_only_in_a_new_pod(release):
     async def replace_it():
         async with release.pod(pod="old") as old:
@@ -269,7 +265,6 @@ async def test_a_head_that_cannot_save_still_publishes(release, monkeypatch, fau
     assert release["head"][BACKUP] == before
 
 
-@pytest.mark.extended
 async def test_a_token_that_cannot_be_made_neither_stops_backups_nor_piles_up_invites(release, monkeypatch):
     foreign = Mock(streams={"s": Mock(publisher=bytes(32))}, nodes={})
     monkeypatch.setattr("patchswarm.daemon.node.pki.enrollment.read_gossip", lambda *_: foreign)
@@ -280,7 +275,6 @@ async def test_a_token_that_cannot_be_made_neither_stops_backups_nor_piles_up_in
     assert "keys/ca.key" in release.saved()
 
 
-@pytest.mark.extended
 async def test_an_interrupted_restore_is_finished_and_keeps_what_only_the_old_home_has(release, monkeypatch):
     home, *_ = await release.prepare()
     with open_catalog(home) as catalog:

@@ -30,7 +30,7 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.serialization import pack
 from patchswarm.protocol.wire.signatures import sign
 
-pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
+pytestmark = pytest.mark.virtual_clock
 
 STRANGER = Ed25519PrivateKey.generate()
 
@@ -95,6 +95,7 @@ def slow_state(monkeypatch):
     monkeypatch.setattr(writer, "_read", read)
 
 
+@pytest.mark.extended
 async def test_a_backup_from_before_the_rights_ended_tells_only_those_who_remain(heads, monkeypatch):
     tokens = {name: heads.invite() for name in ("valid", "spent", "withdrawn", "withdrawn elsewhere")}
     with monkeypatch.context() as patch:
@@ -119,6 +120,7 @@ async def test_a_backup_from_before_the_rights_ended_tells_only_those_who_remain
         await head_address.AddressReader()(head.driver.node, *readers["spent"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("expired_days", "found"), [(1, set()), (36, {0, 20})])
 async def test_a_recent_record_serves_unknown_members_unless_an_expired_node_may_have_it(heads, expired_days, found):
     readers, now_s = {}, int(time.time())
@@ -131,6 +133,7 @@ async def test_a_recent_record_serves_unknown_members_unless_an_expired_node_may
     assert await who_finds_the_replacement(heads, readers) == found
 
 
+@pytest.mark.extended
 async def test_the_node_of_a_revoked_issuing_key_gains_nothing_from_the_latest_record(heads):
     async with heads.running() as head:
         keys = {"revoked": enrolled_elsewhere(head, issuing := Ed25519PrivateKey.generate())}
@@ -172,6 +175,7 @@ def test_a_small_backup_of_90000_members_fits_a_secret_or_says_so(heads):
     assert "exceeds the 1 MiB" in command(heads, "backup", "--small", "-").stderr
 
 
+@pytest.mark.extended
 async def test_the_mirror_has_the_members_that_a_backup_of_the_same_age_lacks(heads):
     async with heads.running():
         readers = {"member": (holder(token := heads.invite())[0], await joined(heads, token))}
@@ -194,6 +198,7 @@ async def test_members_find_a_head_whose_disk_is_full(heads, monkeypatch):
     assert await who_finds_the_replacement(heads, readers) == {"member"}
 
 
+@pytest.mark.extended
 async def test_an_audit_repairs_the_object_without_reading_the_roster_again(heads, monkeypatch):
     monkeypatch.setattr(roster, "remaining", remaining := mock.Mock(wraps=roster.remaining))
     async with heads.running() as head:
@@ -204,6 +209,7 @@ async def test_an_audit_repairs_the_object_without_reading_the_roster_again(head
         assert remaining.call_count <= 2  # the head adds itself
 
 
+@pytest.mark.extended
 async def test_invite_warns_of_a_token_that_an_unfenced_mirror_lacks(heads):
     async def warns():
         return "cannot find a head that has moved" in (await asyncio.to_thread(command, heads, "invite")).stderr

@@ -31,13 +31,14 @@ from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 
-pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
+pytestmark = pytest.mark.virtual_clock
 
 
 async def job_number(head, name):
     return await head.node._remote_trainers._number(Enter(STREAM, name, 0), [name.encode()], publishes=True)
 
 
+@pytest.mark.extended
 async def test_tokens_revocations_and_jobs_survive_two_replacements(heads):
     used, withdrawn, withdrawn_later = heads.invite(), heads.invite(), heads.invite()
     heads.back_up()
@@ -91,6 +92,7 @@ async def test_grants_and_witnesses_survive_and_the_new_head_dials_a_later_host(
             assert new.driver.grants == (node,)
 
 
+@pytest.mark.extended
 async def test_a_backup_that_is_younger_than_the_mirror_keeps_its_withdrawal(heads):
     async with heads.running() as head:
         await head.driver.set_grants((bytes(32),))
@@ -105,6 +107,7 @@ async def test_a_backup_that_is_younger_than_the_mirror_keeps_its_withdrawal(hea
         assert head.driver.grants == ()
 
 
+@pytest.mark.extended
 async def test_an_outage_of_the_store_is_told_and_costs_no_token(heads, capsys):
     once, many = heads.invite(), heads.invite(uses=3)
     mirror_change(heads.home)
@@ -126,6 +129,7 @@ async def test_an_outage_of_the_store_is_told_and_costs_no_token(heads, capsys):
             await heads.join(once)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["unsigned", "renamed", "cut short"])
 async def test_no_old_token_is_admitted_until_the_heads_own_state_is_read(heads, fault):
     token = heads.invite(uses=3)
@@ -213,6 +217,7 @@ async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned
         await until(lambda: not objects())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["missing", "older"])
 async def test_a_lost_state_costs_no_pin_and_revives_no_token_silently(heads, root, monkeypatch, fault):
     token, state = heads.invite(), heads.place.folder / "state"
@@ -265,6 +270,7 @@ async def test_a_mirror_that_is_mounted_late_still_gives_its_tokens_and_pins(hea
             command()
 
 
+@pytest.mark.extended
 async def test_a_late_mirror_that_is_older_than_the_backup_revives_no_right(heads, root):
     folder = heads.place.folder
     async with heads.running() as head:
@@ -283,6 +289,7 @@ async def test_a_late_mirror_that_is_older_than_the_backup_revives_no_right(head
         assert not head.catalog.get(writer.VOUCHES)
 
 
+@pytest.mark.extended
 async def test_an_unfenced_mirror_gets_an_earlier_pin_only_when_it_is_pinned_again(heads, root):
     schema.change(heads.home, {"mirror": {"url": "", "fence": False}})
     async with heads.running() as head:
@@ -295,6 +302,7 @@ async def test_an_unfenced_mirror_gets_an_earlier_pin_only_when_it_is_pinned_aga
         await until(lambda: any(heads.place.folder.glob("pins/*/*-tables")))
 
 
+@pytest.mark.extended
 async def test_a_plain_restore_without_a_fence_does_not_need_the_store(heads):
     schema.change(heads.home, {"mirror": {"fence": False}})
     token = heads.invite()

@@ -205,7 +205,6 @@ async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(roo
         assert not list(cut_off.driver.swarm.connected())
 
 
-@pytest.mark.extended
 async def test_a_list_that_does_not_open_is_reported(root, place):
     head, member = await with_one_version(root, place)
     await publish_more(head, root, 1)
@@ -352,7 +351,6 @@ async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypa
     assert place.chunks
 
 
-@pytest.mark.extended
 async def test_a_head_restored_from_a_backup_learns_from_the_mirror_what_it_had_published(root, place):
     """Else it would sign another version under a number that is taken."""
     head, _ = await with_one_version(root, place)
@@ -427,7 +425,6 @@ LOSSES = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("frequent_listings")
 async def test_what_the_mirror_loses_is_uploaded_again_while_nothing_is_published(root, place):
     head, member = await with_one_version(root, place)
@@ -556,7 +553,6 @@ async def test_caches_must_revalidate_the_index_and_may_keep_chunks(root, s3, s3
     assert {"immutable" in cache_control(chunk_path(record, name)) for name in chunks} == {True}
 
 
-@pytest.mark.extended
 async def test_a_403_for_a_missing_object_counts_as_missing(root, s3):
     s3.hides_missing = True
     head, member = await with_one_version(root, Place(root, s3.mirror_url))
@@ -608,7 +604,6 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
         assert await published(head, root, 1) == 2
 
 
-@pytest.mark.extended
 async def test_a_wrong_bucket_is_named_before_any_stream_exists(root, s3):
     await bucket.Bucket(f"s3://{S3_BUCKET}").check()
     async with Single(*a_head(root, Place(root, "s3://wieghts"))).running() as head:
@@ -657,7 +652,6 @@ async def test_a_daemon_stops_although_a_chunk_arrives_from_the_mirror_just_then
         assert not running
 
 
-@pytest.mark.extended
 async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root, place):
     head, _ = await with_one_version(root, place)
     away = place.folder.rename(root / "away")
@@ -696,7 +690,6 @@ async def test_members_follow_the_url_of_the_head_under_one_key_and_write_to_no_
             await until(lambda: "mirror" not in node.problems())  # noqa: B023
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("lacks", ["obstore", "the directory"])
 async def test_an_inherited_mirror_that_is_out_of_reach_troubles_no_host(root, place, monkeypatch, lacks):
     _, (home, config) = await with_one_version(root, place)

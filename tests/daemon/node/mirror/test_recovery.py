@@ -38,7 +38,7 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import NotRetainedError
 
-pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
+pytestmark = pytest.mark.virtual_clock
 
 
 class Loss:
@@ -100,6 +100,7 @@ def refuse_puts(monkeypatch, part):
     return refused
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("since", ["a publish", "an offline CA", "a revocation", "half a change of key"])
 async def test_a_backup_from_before_the_first_publish_opens_the_mirror(root, place, loss, monkeypatch, since):
     if since == "an offline CA":
@@ -130,6 +131,7 @@ async def test_a_backup_from_before_the_first_publish_opens_the_mirror(root, pla
             await loss.check_new_host(head, 3, 2)
 
 
+@pytest.mark.extended
 async def test_a_backup_from_before_a_rotation_serves_the_stream_and_can_adopt_it(root, loss):
     await publish_more(loss.head, root, 0)
     rotation.rotate(loss.home, Identity.load(loss.home), loss.ca_key)
@@ -144,6 +146,7 @@ async def test_a_backup_from_before_a_rotation_serves_the_stream_and_can_adopt_i
         await loss.check_new_host(head, 3, 3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_made_again", [False, True])
 async def test_a_deleted_stream_does_not_come_back_with_a_backup(root, place, loss, is_made_again):
     await publish_more(loss.head, root, 0)
@@ -162,6 +165,7 @@ async def test_a_deleted_stream_does_not_come_back_with_a_backup(root, place, lo
             assert head.driver.swarm.gossip.next_epoch(STREAM) == 3
 
 
+@pytest.mark.extended
 async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_again(root, place, loss, monkeypatch):
     await publish_more(loss.head, root, 0)
     with monkeypatch.context() as patched:
@@ -203,6 +207,7 @@ async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(roo
         assert await published(head, root, 2) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("owns_it", [True, False])
 async def test_a_mirror_that_is_read_again_stays_unread_and_names_its_damage(root, place, loss, monkeypatch, owns_it):
     def note():
@@ -233,6 +238,7 @@ async def test_a_mirror_that_is_read_again_stays_unread_and_names_its_damage(roo
     assert [reason for is_mended, reason in reasons if is_mended] == [f"{place.write} has not been read yet"]
 
 
+@pytest.mark.extended
 async def test_a_stream_that_was_made_again_is_unread_until_its_new_index_is_read(root, place, loss, monkeypatch):
     await publish_more(loss.head, root, 0)
     loss.back_up()
@@ -257,6 +263,7 @@ async def test_a_stream_that_was_made_again_is_unread_until_its_new_index_is_rea
         await until(lambda: not swarm.downloader.mirror_fallback.unread())
 
 
+@pytest.mark.extended
 async def test_a_head_copies_no_version_below_its_high_water_mark(root, place, loss, monkeypatch):
     monkeypatch.setattr(backup, "note_signed", lambda catalog, stream, mark: catalog.raise_mark(stream, *mark))
     await publish_more(loss.head, root, 0)
@@ -274,6 +281,7 @@ async def test_a_head_copies_no_version_below_its_high_water_mark(root, place, l
         assert whole(root, 2, await host.committed(STREAM, 3))
 
 
+@pytest.mark.extended
 async def test_deleting_a_stream_frees_a_full_store(root, place, loss, monkeypatch):
     async with Single(*loss.head).running() as head:
         await mirrored_up_to(head, await published(head, root, 0))
@@ -287,6 +295,7 @@ async def test_deleting_a_stream_frees_a_full_store(root, place, loss, monkeypat
         await until(lambda: head.driver.swarm.gossip.deleted == {STREAM: 2})
 
 
+@pytest.mark.extended
 async def test_a_lost_recovery_object_is_written_again(root, place, loss):
     async with Single(*loss.head).running() as head:
         await mirrored_up_to(head, await published(head, root, 0))
@@ -297,6 +306,7 @@ async def test_a_lost_recovery_object_is_written_again(root, place, loss):
         assert whole(root, 0, await head.committed(STREAM, 1))
 
 
+@pytest.mark.extended
 async def test_the_mirror_keeps_a_snapshot_that_the_head_has_deleted(root, loss):
     async with Single(*loss.head).running() as head:
         await published(head, root, 0)

@@ -135,7 +135,6 @@ async def test_a_chunk_of_the_wrong_size_closes_the_connection(head, member, mon
     assert cut
 
 
-@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_chunks_go_over_tls_if_no_data_connection_can_be_dialed(head, root, monkeypatch):
     async def blocked(self, peer, offer):
@@ -174,7 +173,6 @@ async def refused(head, preamble):
     return end == b""
 
 
-@pytest.mark.extended
 async def test_a_data_connection_needs_an_offer_and_its_key(head, member):
     assert await refused(head, encode_preamble(bytes(16), bytes(32)))
     pool = head.driver.peers.pool
@@ -218,7 +216,6 @@ async def test_a_lossy_wan_path_gets_a_second_connection_and_a_local_one_does_no
     await until(lambda: len(connections_of(member)) == 2)
 
 
-@pytest.mark.extended
 async def test_loss_detected_at_both_ends_gives_two_connections_not_three(head, member, monkeypatch):
     monkeypatch.setattr(peers, "SECOND_CONNECTION_S", math.inf)
     monkeypatch.setattr(congestion, "NEAR_S", 0.0)

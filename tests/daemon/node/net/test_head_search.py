@@ -18,7 +18,7 @@ from patchswarm.daemon.node.pki import enrollment
 from patchswarm.protocol.wire.enrollment import decode_token
 from patchswarm.protocol.wire.manifest import Route
 
-pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
+pytestmark = pytest.mark.virtual_clock
 
 
 def invite(cluster, config=None):
@@ -38,6 +38,7 @@ async def move(cluster, file):
     return address
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way", ["mirror", "peer", "--address"])
 async def test_a_host_behind_nat_finds_the_head_and_gets_the_next_version_as_a_step(root, way, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.telemetry.logs.configure", lambda *_: None)

@@ -1,13 +1,11 @@
 """Reports of a lossy path between whole daemons."""
 
-import pytest
 from daemon.single import member_of
 from support.timing import until
 
 from patchswarm.daemon.node.net.data.congestion import LEAST_STRAY, Path
 
 
-@pytest.mark.extended
 async def test_loss_that_one_host_sees_is_known_at_both_ends_of_the_path_and_nowhere_else(root, head):
     async with (
         member_of(head, root, "there", site="there") as there,

@@ -396,7 +396,6 @@ async def test_a_peer_whose_data_connections_broke_is_offered_another():
     await wire.close()
 
 
-@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them():
     wire = await Wire("host:1").open()

@@ -111,7 +111,6 @@ async def test_another_issuer_refuses_single_use_altered_and_expired_tokens(head
     assert "expired" in await join(root / "x", encode_token(expired), expect=Exit.REFUSED)
 
 
-@pytest.mark.extended
 async def test_a_proof_holds_only_for_its_node_and_a_valid_key(head, standby):
     proof, members = issuers.proof_of(standby.identity), head.driver.swarm.gossip.members
     assert issuers.is_issuer(proof, standby.driver.node, members)
@@ -123,7 +122,6 @@ async def test_a_proof_holds_only_for_its_node_and_a_valid_key(head, standby):
     assert not issuers.is_issuer(proof, standby.driver.node, members)
 
 
-@pytest.mark.extended
 async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, root):
     token = await invite(head, "--uses=9")
     for name in ("one", "two"):

@@ -105,7 +105,6 @@ async def test_a_rebuild_from_the_base_fetches_a_lost_step_and_no_blocks(rig, mo
             assert not rig.patches(Route.FULL)
 
 
-@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_failed_rebuild_from_the_base_is_reported_and_hashes_the_base_once(rig, monkeypatch):
     async with rig.running():
@@ -333,7 +332,6 @@ async def test_a_copied_home_leaves_the_originals_ram_alone_and_a_deleted_home_f
     assert not list(rig.ram.iterdir())
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("bands", [1, 4])
 @pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
 async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use_it(rig, rebuild, bands):

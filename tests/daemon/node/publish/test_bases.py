@@ -14,8 +14,6 @@ from patchswarm.daemon.ipc.errors import UnknownVersionError
 from patchswarm.daemon.node.publish import snapshots
 from patchswarm.storage.patch.replay import Replay
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 async def cluster(root, request, monkeypatch):
@@ -29,6 +27,7 @@ async def rolled_back(cluster, version):
     return await cluster.served("head", (await asyncio.to_thread(cluster.client().rollback, STREAM, version)).version)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cluster", [{}, EACH_STEP], indirect=True)
 @pytest.mark.parametrize("lose", [shutil.rmtree, lambda base: write_tree(base, model(2))], ids=["deleted", "replaced"])
 async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
@@ -61,6 +60,7 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     assert await rolled_back(cluster, 2) == model(1, 1)
 
 
+@pytest.mark.extended
 async def test_a_base_that_was_only_touched_needs_no_snapshot(cluster, root):
     os.utime(root / "base" / "config.json", (1, 1))
     await cluster.publish(model(1, 1))
@@ -68,6 +68,7 @@ async def test_a_base_that_was_only_touched_needs_no_snapshot(cluster, root):
     assert cluster.head.snapshots() == []
 
 
+@pytest.mark.extended
 async def test_a_rollback_starts_from_a_pin_if_the_base_is_gone(cluster, root):
     await asyncio.to_thread(cluster.client().pin, STREAM, 1)
     for step in (1, 2):

@@ -51,7 +51,6 @@ async def test_a_head_without_its_catalog_publishes_the_next_version_and_all_get
             assert read_tree((await member.committed(STREAM, 4)).path) == model(1, 3)
 
 
-@pytest.mark.extended
 async def test_its_slots_may_be_gone_too(root):
     async with head_of(root) as head:
         for steps in range(2):

@@ -114,7 +114,6 @@ async def test_a_baseline_that_no_chain_restores_is_kept_as_the_only_copy(head, 
     runs.check_files(head)
 
 
-@pytest.mark.extended
 async def test_an_idle_share_gives_way_to_a_live_one(root, runs, monkeypatch):
     monkeypatch.setattr(
         "patchswarm.daemon.node.sharded.trainer_node._TIDY_S", math.inf

@@ -19,9 +19,10 @@ from patchswarm.protocol.scheduler.chunk_picker import Requester
 from patchswarm.protocol.swarm.effects import Dial
 from patchswarm.protocol.wire.manifest import Route
 
-pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
+pytestmark = pytest.mark.virtual_clock
 
 
+@pytest.mark.extended
 async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root, cluster):
     async def refuses(reason, *calls):
         await until(lambda: reason in cluster.problems())
@@ -131,6 +132,7 @@ async def test_the_head_of_a_sharded_stream_downloads_no_copy(cluster):
     assert await cluster.served("host", 2) == model(1, 1)
 
 
+@pytest.mark.extended
 async def test_a_host_that_reaches_only_the_restored_head_takes_the_steps_that_it_missed(cluster, monkeypatch):
     await cluster.join("trainer")
     await cluster.join("host")
@@ -179,6 +181,7 @@ async def test_a_restored_head_asks_for_a_snapshot_only_if_its_metadata_does_not
     assert kinds == ({Route.STEP} if arrives else {Route.STEP, Route.FULL})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("arrives", [True, False])
 async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_manifest_is_late(
     monkeypatch, arrives, cluster
@@ -201,6 +204,7 @@ async def test_a_restored_head_does_not_reuse_the_number_of_a_version_whose_mani
     assert await cluster.served("host", 3) == model(1, 2)
 
 
+@pytest.mark.extended
 async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after_the_backup(cluster):
     await cluster.join("host")
     await cluster.publish(model(1))

@@ -194,7 +194,6 @@ async def test_a_full_disk_keeps_the_chain_of_a_baseline_in_ram_until_a_host_has
     await rig.survives(rig.cut())
 
 
-@pytest.mark.extended
 async def test_a_disk_that_is_too_small_is_named_and_recovers_with_room(rig):
     async with rig.running() as head:
         await rig.steps(2)
@@ -224,7 +223,6 @@ async def test_a_publish_waits_for_a_snapshot_that_leaves_it_no_room(rig, monkey
     await rig.survives(cut)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("place", ["ram", "disk"])
 async def test_a_large_step_gets_room_and_survives_a_reboot(rig, place):
     rig.place = place
@@ -306,7 +304,6 @@ async def test_a_baseline_in_ram_that_nothing_can_repair_is_replaced_by_the_next
     await rig.survives(rig.cut())
 
 
-@pytest.mark.extended
 async def test_a_baseline_in_ram_keeps_its_chain_if_the_disk_could_never_take_it(rig):
     rig.place = "ram"
     for each in rig.tensors.values():

@@ -65,7 +65,6 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(he
         assert Route.FULL not in kinds
 
 
-@pytest.mark.extended
 async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is_made_all_the_same(root, monkeypatch):
     monkeypatch.setattr(snapshots, "_log", log := CapturingLogger())
     monkeypatch.setattr(snapshots, "BaseSource", missed := Mock(wraps=snapshots.BaseSource))
@@ -106,7 +105,6 @@ async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_th
         await until(lambda: head.snapshots() == [1, last.slot.version])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_snapshot_in_progress_survives_any_number_of_publishes(root, monkeypatch, slots):
     async def train():

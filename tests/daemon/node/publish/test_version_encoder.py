@@ -355,7 +355,6 @@ async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head
 
 
 @pytest.mark.virtual_clock
-@pytest.mark.extended
 @pytest.mark.parametrize("steps", [0, 1])
 async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root, steps):
     await publish(head, root, 0)

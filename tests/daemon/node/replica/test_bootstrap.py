@@ -13,8 +13,6 @@ from patchswarm.daemon.node.replica import bootstrap
 from patchswarm.storage.patch.encoder import PatchEncoder
 from patchswarm.storage.slots.partial_copy import DIRECTORY_NAME
 
-pytestmark = pytest.mark.extended
-
 BLOCKS = 8  # six of weights, and two side files
 
 
@@ -55,6 +53,7 @@ class Source(Training):
         await until(lambda: not (slot.path.parent / DIRECTORY_NAME).exists())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_a_join_converges_when_each_version_lasts_for_two_blocks(root, slots):
     async with head_of(root, **EACH_STEP | {"slots": slots}) as head:
@@ -82,6 +81,7 @@ async def test_a_join_resumes_after_a_restart_and_refetches_only_what_changed_sh
     assert sorted(block for block in source.served if block > 1) == list(range(2, BLOCKS))
 
 
+@pytest.mark.extended
 async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head, root):
     source = Source(head, root)
     await source.publish()

@@ -101,7 +101,6 @@ async def test_no_delta_is_made_from_a_flipped_bit(pair_of, source, dtype, versi
     assert [(each.tensors, each.files) for each in pair.service.status(STREAM).doubts] == [(("w0",), ())]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("version", [1, 2])
 async def test_no_exported_delta_is_made_from_a_flipped_bit(pair_of, version):
     pair = await pair_of(slots=3)
@@ -172,7 +171,6 @@ async def test_the_rollback_of_an_early_build_leaves_loaded_damage_to_be_found(p
     assert pair.replica.slots.doubts.covering((1, 1)).tensors == ("w0",)
 
 
-@pytest.mark.extended
 async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restart(pair_of):
     pair = await pair_of()
     pair.replica._may_begin = lambda _: False  # a rollback that copies extents would move the damage
@@ -193,7 +191,6 @@ async def test_a_mismatch_that_a_rollback_repairs_casts_its_doubt_after_a_restar
     assert pair.replica.slots.doubts.covering((1, 1)).tensors == ("w0",)
 
 
-@pytest.mark.extended
 async def test_a_wrong_block_that_a_peer_has_met_is_not_forgotten_in_a_restart(pair_of):
     pair = await pair_of(slots=1)
     await pair.read(pair.version)
@@ -297,7 +294,6 @@ async def test_a_flipped_bit_on_the_head_leaves_the_step_an_ordinary_one(pair_of
     await pair.read(pair.version)
 
 
-@pytest.mark.extended
 async def test_a_slot_that_no_peer_can_repair_is_fetched_again(pair_of, monkeypatch):
     pair = await pair_of(slots=1)
     delete_snapshot(pair.host)

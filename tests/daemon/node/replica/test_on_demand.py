@@ -25,7 +25,6 @@ from patchswarm.storage.slots.disk.journal import Journal
 from patchswarm.storage.slots.writer import SlotWriter
 
 
-@pytest.mark.extended
 async def test_a_head_keeps_its_files_current_and_the_host_tells_the_fleet_both_versions(pair):
     await pair.step(3)
     assert pair.head.node.service.status(STREAM).files is None
@@ -72,7 +71,6 @@ async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
     assert (pair.replica.pending.base().version, lengths, pair.replica.rebuilds.next_chain()) == (3, [2], None)
 
 
-@pytest.mark.extended
 async def test_a_pull_can_be_cancelled_during_a_rebuild(pair, root):
     await pair.step(3)
     lengths, go = hold_rebuilds(pair)

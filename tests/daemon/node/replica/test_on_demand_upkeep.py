@@ -19,7 +19,6 @@ from patchswarm.protocol.chain.planner import ChainPlanner
 from patchswarm.storage.slots.writer import SlotWriter
 
 
-@pytest.mark.extended
 async def test_the_pending_steps_of_a_stream_that_is_not_followed_survive_a_sweep(root, monkeypatch):
     async with head_of(root) as head, member_of(head, root) as host:
         pair = Pair(head, host, root)
@@ -102,7 +101,6 @@ async def test_left_over_steps_are_no_longer_fetched_once_the_host_has_passed_th
         assert not again.node.replicas[STREAM].pending.awaits_chunks
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("lacking", ["index"], indirect=True)
 async def test_steps_are_not_left_over_if_retention_has_deleted_one(lacking, monkeypatch):
     monkeypatch.setattr(ChainPlanner, "wanted", lambda _: [])

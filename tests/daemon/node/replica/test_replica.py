@@ -135,7 +135,6 @@ async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, membe
     await twin_made(member, 2)
 
 
-@pytest.mark.extended
 @pytest.mark.virtual_clock
 @each_step
 async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(head, member, monkeypatch):

@@ -20,8 +20,6 @@ from patchswarm.daemon.node.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 from patchswarm.storage.slots.writer import SlotWriter
 
-pytestmark = pytest.mark.extended
-
 
 @contextlib.asynccontextmanager
 async def fleet_of(*, bands=1, **storage):
@@ -59,6 +57,7 @@ def damage(member, steps, *, changed):
     return after
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_the_delta_comes_before_the_commit_and_the_commit_is_still_proven(slots, monkeypatch):
     async with fleet_of(slots=slots) as (steps, member, client):
@@ -107,6 +106,7 @@ async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_t
         )  # from a version that was never committed here
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("verify", ["background", "on_read"])
 @pytest.mark.parametrize("bands", [1, 4])
 @pytest.mark.parametrize("changed", [False, True])
@@ -134,6 +134,7 @@ async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, ba
         assert (await client.status(STREAM)).proven
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slots", [1, 2])
 async def test_on_read_hashes_nothing_until_the_files_are_read(slots, monkeypatch, tmp_path):
     async with fleet_of(slots=slots, verify="on_read") as (steps, member, client):
@@ -167,6 +168,7 @@ async def test_on_read_hashes_a_slot_before_a_delta_is_made_from_its_bytes():
         assert leads(await read(member, 1, 2), *steps.versions.values())
 
 
+@pytest.mark.extended
 async def test_on_read_still_hashes_every_slot_of_a_busy_stream_from_time_to_time():
     async with fleet_of(slots=2, verify="on_read") as (steps, member, _):
         builder = member.node.replicas[STREAM].builder

@@ -127,7 +127,6 @@ async def test_a_peer_that_cannot_read_says_so_and_a_slow_one_goes_last(fleet, m
     assert (part.read(0, 10), len(asked)) == (DATA[1][:10], 1)
 
 
-@pytest.mark.extended
 async def test_a_range_costs_only_its_own_bytes(fleet):
     await fleet.trainer.stop()
     reader, got, before = fleet.head.node.replicas["s"].reader, {}, received(fleet.head, "wan")
@@ -192,7 +191,6 @@ async def test_a_late_read_that_a_close_ends_gives_no_bytes(monkeypatch):
     assert await reading is None
 
 
-@pytest.mark.extended
 async def test_a_rank_stops_waiting_for_a_recovery_that_a_newer_publish_has_replaced(fleet, monkeypatch):
     monkeypatch.setattr(ShareRecovery, "_from_own_share", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr(sharded_session, "_PATIENCE_SHARE", 1e-6)

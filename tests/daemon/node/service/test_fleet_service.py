@@ -32,7 +32,6 @@ async def command(node, *arguments):
     return await asyncio.to_thread(CliRunner().invoke, main, line)
 
 
-@pytest.mark.extended
 async def test_an_empty_fleet_and_bad_arguments_fail(root):
     async with head_of(root) as head, AsyncClient(head.config.local.socket) as client:
         await head.publish("qwen", write_tree(root / "v1", model(1)))

@@ -114,7 +114,6 @@ async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, m
         await assert_gives(root, host, 24)
 
 
-@pytest.mark.extended
 async def test_two_new_epochs_on_a_full_disk_lose_no_held_version(root, head, monkeypatch):
     async with member_of(head, root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as host:
         await publish(root, head, [1, 2, 3], host)
@@ -201,7 +200,6 @@ async def test_a_head_refuses_a_hold_that_would_take_the_room_of_its_publishes(r
     assert not head.node.service.status(STREAM).holds
 
 
-@pytest.mark.extended
 async def test_a_held_version_outlasts_slots_in_ram_without_any_peer(root, head, monkeypatch):
     async with member_of(head, root, retain_versions=1) as host:
         home, config = host.home, host.config

@@ -24,7 +24,6 @@ async def test_only_a_head_is_ready_without_weights(head, root):
         assert "no weights yet" in await asyncio.to_thread(probe.ask, alone.config.local.socket, "readyz")
 
 
-@pytest.mark.extended
 async def test_an_empty_stream_counts_only_when_named(head, member, root):
     await head.driver.accept(ObjectKind.STREAM, sign(StreamRecord("qwne", 1, bytes(32)), head.identity.ca_key))
     await until(lambda: "qwne" in member.node.replicas)
@@ -40,7 +39,6 @@ async def test_an_empty_stream_counts_only_when_named(head, member, root):
             await client.ready("Qwen/Qwen3-8B")
 
 
-@pytest.mark.extended
 @each_step
 async def test_a_probe_tolerates_the_lag_that_it_names(head, member, root, monkeypatch):
     for step in range(4):

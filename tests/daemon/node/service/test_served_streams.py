@@ -14,7 +14,7 @@ from patchswarm.daemon.node.service import served_streams, stream_lifecycle
 from patchswarm.daemon.node.service.served_streams import LINGER_S, ServedStreams
 from patchswarm.protocol.gossip.presence import downloads
 
-pytestmark = [pytest.mark.extended, pytest.mark.virtual_clock]
+pytestmark = pytest.mark.virtual_clock
 
 
 def serving(*streams):
@@ -39,6 +39,7 @@ async def following(member):
     return start
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("storage", [EACH_STEP, {}])
 async def test_a_host_moves_to_another_stream_and_back(head, root, following, storage):
     await publish(head, root, 1, "qwen", "llama", "adapter")
@@ -120,6 +121,7 @@ async def test_a_list_keeps_its_streams_and_a_barrier_waits_only_for_their_engin
             await client.wait_fleet("llama", timeout_s=0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("limit", ["START_S", "LINGER_S"])
 async def test_a_barrier_waits_for_the_second_gateway_after_a_restart(head, root, following, monkeypatch, limit):
     monkeypatch.setattr(served_streams, limit, 600.0)
@@ -137,6 +139,7 @@ async def test_a_barrier_waits_for_the_second_gateway_after_a_restart(head, root
             await client.wait_fleet("qwen", timeout_s=0)
 
 
+@pytest.mark.extended
 async def test_a_host_adds_what_it_carries_and_keeps_its_exclusions(head, root, following, monkeypatch):
     monkeypatch.setattr(stream_lifecycle, "streams_to_carry", lambda *_: {"llama"})
     await publish(head, root, 1, "qwen", "llama")
@@ -156,6 +159,7 @@ async def test_a_routers_own_node_holds_up_no_barrier(head, root):
         assert (await client.wait_fleet("qwen")).total == 1
 
 
+@pytest.mark.extended
 def test_a_stream_is_abandoned_only_after_others_were_served_without_it():
     now_s = 0.0
     served = ServedStreams(lambda: now_s)

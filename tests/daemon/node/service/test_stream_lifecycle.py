@@ -140,7 +140,6 @@ async def test_a_stream_whose_folder_was_unusable_is_followed_once_it_is_fixed(h
     assert files_of((await member.committed("qwen", 1)).path) == files_of(checkpoint)
 
 
-@pytest.mark.extended
 async def test_a_stream_over_the_limit_is_refused_until_one_is_deleted(head, checkpoint):
     def learn(*fields):
         head.driver.swarm.gossip.learn(ObjectKind.STREAM, sign(StreamRecord(*fields), head.identity.ca_key))

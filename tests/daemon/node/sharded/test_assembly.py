@@ -19,8 +19,6 @@ from patchswarm.protocol.sharding.records import Grant, Mode, PartReceipt
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.protocol.wire.signatures import peek, sign
 
-pytestmark = pytest.mark.extended
-
 DATA = np.random.default_rng(0).bytes(9000)
 LAYOUT = Layout((File("weights", (Region(Role.BLOB, Kind.BYTES, len(DATA)),)),)).encode()
 
@@ -105,6 +103,7 @@ async def test_a_node_encodes_only_what_the_head_granted_it(head, member):
     await asyncio.to_thread(refusals)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize(("others", "reason"), [(1, "head's cluster"), (64, "the limit is 64")])
 async def test_unknown_and_too_many_nodes_are_refused_before_anything_is_encoded(head, others, reason):

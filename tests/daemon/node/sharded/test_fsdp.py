@@ -30,7 +30,7 @@ from support.ranks import sharded_jobs as jobs  # noqa: E402
 from support.trainers import fp8_bases  # noqa: E402
 from workloads.quantized_checkpoints import write_like, write_quantized  # noqa: E402
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server")]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("rank_server")]
 
 
 def slow(*values):
@@ -82,6 +82,7 @@ def two(running_cluster):
         yield ranks
 
 
+@pytest.mark.extended
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("kind", ["dense", "moe"])
 @pytest.mark.parametrize("world", [2, 4])
@@ -107,6 +108,7 @@ def test_each_node_keeps_its_part_and_the_host_gets_what_save_pretrained_writes(
     assert reached.total == 5 - world
 
 
+@pytest.mark.extended
 def test_replicas_are_encoded_once_and_an_unchanged_model_costs_nothing(cluster, four):
     four.run(jobs.start, "hybrid", replicas=2)
     result = cluster.step(four)
@@ -117,12 +119,14 @@ def test_replicas_are_encoded_once_and_an_unchanged_model_costs_nothing(cluster,
     cluster.check_result(again)
 
 
+@pytest.mark.extended
 def test_other_placements_and_whole_tensors_of_pipeline_and_expert_ranks(cluster, four):
     reference = cluster.folder()
     four.run(jobs.mixed_placements, "placements", reference)
     cluster.check_result(four.run(jobs.publish)[0], reference=reference)
 
 
+@pytest.mark.extended
 def test_fp8_equals_that_of_one_process(cluster, two):
     two.run(jobs.start, "fp8", "moe", engine_settings={"deep_gemm": False})
     result = two.run(jobs.publish, fp8_block=4)[0]
@@ -145,6 +149,7 @@ def alone(running_cluster):
     return folders
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("quantized", [False, True], ids=["bf16", "fp8"])
 @pytest.mark.parametrize("start", ["start", "start_in_two_dimensions", "start_stages", "start_shards"])
 def test_blocking_and_background_publishes_from_any_shards_equal_that_of_one_process(
@@ -165,6 +170,7 @@ def test_blocking_and_background_publishes_from_any_shards_equal_that_of_one_pro
     assert max(stored_bytes(node, stream) for node in cluster.trainers) < 0.3 * second.full_bytes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("start", ["start_built", "start_shards"])
 def test_shards_beside_an_fp8_base_give_that_base_with_its_partial_blocks(cluster, four, start):
     base, plain = cluster.folder(), cluster.folder()
@@ -177,6 +183,7 @@ def test_shards_beside_an_fp8_base_give_that_base_with_its_partial_blocks(cluste
         cluster.check_result(result, reference=base)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("start", ["start_built", "start_shards"])
 def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cluster, four, start):
     pytest.importorskip("compressed_tensors")
@@ -202,6 +209,7 @@ def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cl
         cluster.check_result(results[1], reference=lease.path)
 
 
+@pytest.mark.extended
 def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cluster, four):
     pytest.importorskip("compressed_tensors")
     jobs.torch.manual_seed(0)
@@ -241,6 +249,7 @@ def test_every_rank_refuses_a_rotated_checkpoint_and_is_warned_of_an_unrelated_o
         assert "not checked for smoothing or rotation, because a rank runs release 0.4.0" in result.warnings[0]
 
 
+@pytest.mark.extended
 def test_a_sharded_model_with_a_tied_head_gets_the_fp8_configuration_of_one_process(cluster, two):
     two.run(jobs.start, "tied")
     result = two.run(jobs.publish, fp8_block=4)[0]
@@ -271,11 +280,13 @@ def test_one_process_joins_its_shards_and_refuses_too_few(cluster, alone):
     cluster.check_result(publisher.last, reference=alone["fp8"])
 
 
+@pytest.mark.extended
 def test_a_replicated_model_is_published_in_the_background_by_the_rank_on_the_head(cluster, four, alone):
     four.run(jobs.start, "replicas", "moe", sharded=False)
     cluster.check_result(four.run(jobs.publish_async)[0], reference=alone["bf16"])
 
 
+@pytest.mark.extended
 def test_a_framework_that_gathers_by_itself_publishes_from_the_rank_on_the_head(four):
     assert four.run(jobs.publish_on_head, "iterated") == [(2, 1)] * 4
 
@@ -288,11 +299,13 @@ def assert_logged(ranks, result):
     assert logged["patchswarm/blocked_seconds"] > 0
 
 
+@pytest.mark.extended
 def test_a_sharded_publish_is_in_the_metrics(four):
     four.run(jobs.start, "measured")
     assert_logged(four, four.run(jobs.publish_async)[2])
 
 
+@pytest.mark.extended
 def test_saved_checkpoints_are_published_on_the_head_as_small_patches_after_a_gathered_start(cluster, four):
     four.run(jobs.start, "saves")
     output = cluster.folder()
@@ -318,6 +331,7 @@ def test_a_rank_that_dies_in_a_background_exchange_is_named_on_the_others(cluste
     assert len(cluster.head.client.versions("swapping")) == 1
 
 
+@pytest.mark.extended
 def test_a_background_publish_outlasts_a_restart_that_the_trainer_does_not_wait_for(cluster, two):
     two.run(jobs.start, "patient", retry_s=PATIENCE_S)
     cluster.step(two)
@@ -332,6 +346,7 @@ def test_a_background_publish_outlasts_a_restart_that_the_trainer_does_not_wait_
     cluster.check_result(result, reference=reference)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fp8_block", [None, 4])
 def test_tensors_that_no_rank_holds_come_from_the_base(cluster, two, fp8_block):
     base, stream = cluster.folder(), f"carried-{fp8_block}".lower()
@@ -346,6 +361,7 @@ def test_tensors_that_no_rank_holds_come_from_the_base(cluster, two, fp8_block):
         cluster.check_result(result, reference=lease.path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [(0, 0), (0, 0, 1, 1)], ids=["one-node", "two-nodes"])
 def test_ranks_may_share_a_daemon(cluster, nodes):
     with cluster.ranks(*nodes) as ranks:
@@ -357,6 +373,7 @@ def test_ranks_may_share_a_daemon(cluster, nodes):
     cluster.check_result(result, cluster.trainers[nodes[-1]])
 
 
+@pytest.mark.extended
 def test_a_job_with_one_daemon_gathers_and_says_so(cluster, alone):
     with RankPool([cluster.head.home, cluster.folder()]) as ranks:
         ranks.run(jobs.start, "gathered")
@@ -367,6 +384,7 @@ def test_a_job_with_one_daemon_gathers_and_says_so(cluster, alone):
         cluster.check_result(ranks.run(jobs.publish_async, fp8_block=4)[0], reference=alone["fp8"])
 
 
+@pytest.mark.extended
 def test_mistakes_are_explained_on_every_rank(cluster, two):
     two.run(jobs.local_expert_numbers, "mistakes")
     assert_failed(two.attempt(jobs.publish), "BadTensorError", "ranks 0 and 1")
@@ -383,6 +401,7 @@ def test_mistakes_are_explained_on_every_rank(cluster, two):
         assert_failed(headless.attempt(jobs.publish), "ShardedPublishError", "is the head")
 
 
+@pytest.mark.extended
 def test_a_change_on_one_rank_is_noticed_while_the_others_reuse_their_plans(cluster, two):
     two.run(jobs.start, "replanned", "moe")
     cluster.step(two)
@@ -433,6 +452,7 @@ def test_ordinary_and_sharded_publishes_alternate(cluster, four):
     wait_until(lambda: not any(stored_bytes(node, "mixed") for node in cluster.trainers))
 
 
+@pytest.mark.extended
 def test_a_damaged_share_is_made_again(cluster, four):
     four.run(jobs.start, "damaged")
     cluster.step(four)
@@ -448,6 +468,7 @@ def test_a_damaged_share_is_made_again(cluster, four):
     assert is_small(cluster.step(four))
 
 
+@pytest.mark.extended
 def test_a_replaced_node_or_lost_chunks_cause_no_snapshot_while_a_host_is_current(cluster, two):
     def snapshots():
         return sorted(patch.version for patch in patches(cluster.head, "replaced") if patch.kind == "full")
@@ -490,6 +511,7 @@ def test_a_host_on_the_released_commit_follows(cluster, four):
     old.stop()
 
 
+@pytest.mark.extended
 @pytest.mark.slow_after(2)
 @pytest.mark.parametrize(
     ("rank", "message"),
@@ -519,6 +541,7 @@ def test_a_rank_dies(cluster, world, rank, message):
     assert retry.version == 2 + committed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("rank", "message"),
     [
@@ -550,6 +573,7 @@ def test_a_daemon_dies(cluster, four, rank, message):
     assert retry.version == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("rank", "message"), [(1, "Filled"), slow(2, "Commit")])
 def test_retry_s_outlasts_a_restart_even_amid_an_exchange(cluster, four, rank, message):
     reference, node = cluster.folder(), cluster.trainers[2 - rank]
@@ -563,6 +587,7 @@ def test_retry_s_outlasts_a_restart_even_amid_an_exchange(cluster, four, rank, m
     cluster.check_result(results.result()[0], reference=reference)
 
 
+@pytest.mark.extended
 def test_a_silent_rank_times_out(cluster):
     with cluster.ranks(0, 1) as ranks:
         ranks.run(jobs.start, "silent")

@@ -27,8 +27,6 @@ from patchswarm.daemon.node.pki.stored import read_gossip
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.wire.manifest import SERIAL_BITS, Head
 
-pytestmark = pytest.mark.extended
-
 TRAINER = """
 import sys, patchswarm
 print(patchswarm.Client().publish(sys.argv[1], stream="s", allow_incomplete=True).patch_bytes, flush=True)
@@ -73,6 +71,7 @@ def leaves(host):
     return not (host.home / "keys").exists()
 
 
+@pytest.mark.extended
 def test_only_the_last_host_may_not_leave_though_none_sees_the_others(own_fleet, tmp_path):
     run = Run(own_fleet, tmp_path, 3, behind_nat=True)
     first, vanished, last = run.hosts
@@ -91,6 +90,7 @@ def test_only_the_last_host_may_not_leave_though_none_sees_the_others(own_fleet,
     assert not leaves(last)
 
 
+@pytest.mark.extended
 def test_the_last_host_does_not_count_on_a_trainer_node_that_has_handed_off(own_fleet, tmp_path):
     run = Run(own_fleet, tmp_path)
     run.reports(2, 2, None)
@@ -99,6 +99,7 @@ def test_the_last_host_does_not_count_on_a_trainer_node_that_has_handed_off(own_
     assert not leaves(run.hosts[0])
 
 
+@pytest.mark.extended
 def test_a_damaged_copy_does_not_count(own_fleet, tmp_path):
     run = Run(own_fleet, tmp_path)
     (host,) = run.hosts
@@ -144,6 +145,7 @@ def test_a_host_behind_nat_counts_by_its_record_only_briefly_and_under_a_release
         assert answers == [expected, None]
 
 
+@pytest.mark.extended
 def test_a_revoked_node_gets_no_answer(own_fleet, tmp_path):
     head, home = own_fleet.head, Home.at(own_fleet.add("host", "a", start=False).home)
     save_step(tmp_path, next(steps()))
@@ -177,6 +179,7 @@ def test_train_fails_if_the_hosts_vanish_after_a_requeue_and_its_home_gives_the_
     own_fleet.check(new, "s", 3, run.truth[3])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("pinned", [1, 2])
 def test_a_new_host_serves_a_rollback_to_the_pin_after_all_others_are_gone(own_fleet, tmp_path, pinned):
     run = Run(own_fleet, tmp_path)

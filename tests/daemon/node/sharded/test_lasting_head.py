@@ -38,8 +38,6 @@ from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.wire.enrollment import decode_token, encode_token
 
-pytestmark = pytest.mark.extended
-
 TRAINER = """
 import os, signal, sys, numpy, patchswarm
 assert "PATCHSWARM_JOIN_TOKEN" not in os.environ
@@ -69,6 +67,7 @@ def rights(host, stream):
     return {each["node"] for each in others if each["publishes"] == [stream]}
 
 
+@pytest.mark.extended
 def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tmp_path):
     head, host, data = fleet.head, fleet.nodes["host"], steps()
     token = head.invite("--publish", "s")
@@ -141,6 +140,7 @@ def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tm
         node.stop()
 
 
+@pytest.mark.extended
 def test_a_later_attempt_ends_the_publish_of_the_one_that_it_replaces(fleet):
     old, new = joined(fleet, fleet.head.invite("--publish", "tries"), "stale", "replacement")
 
@@ -165,6 +165,7 @@ def files_of_bytes(folder, data):
     return files_of(folder)
 
 
+@pytest.mark.extended
 def test_one_process_publishes_tensors_and_directories_as_small_patches(fleet, tmp_path, monkeypatch):
     host, (node,) = fleet.nodes["host"], joined(fleet, fleet.head.invite("--publish", "plain"), "plain")
     publisher, rng = Publisher("plain", client=node.client), np.random.default_rng(0)
@@ -308,6 +309,7 @@ def test_a_job_passes_over_a_damaged_home_and_deletes_those_that_nothing_needs(f
     assert {path.name for path in folder.glob("*/")} == {"train-stranded-0", "train-recent-0", "train-busy-0"}
 
 
+@pytest.mark.extended
 def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(own_fleet, tmp_path, monkeypatch):
     head = own_fleet.head
     (node,) = joined(own_fleet, head.invite("--publish", "s"), "trainer")
@@ -331,6 +333,7 @@ def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(
         publish("third")
 
 
+@pytest.mark.extended
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("successor", ["new", "survivor"])
 @pytest.mark.usefixtures("patient_peers")

@@ -15,8 +15,6 @@ from patchswarm.daemon.node.tensor_socket.connection import Connection
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.sharding.records import Mode
 
-pytestmark = pytest.mark.extended
-
 
 @contextlib.contextmanager
 def started(head, mode=Mode.SNAPSHOT):
@@ -55,6 +53,7 @@ async def test_only_runs_that_miss_the_queue_reach_the_event_loop(head, monkeypa
     assert len(relayed) == {"queue": 0, "released rank": 8, "closed queue": 4}[way]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("run", [m.Filled(0, 5, 0), m.Filled(0, 2**63), m.Filled(1000, 1, 0), m.Filled(1000)])
 async def test_a_run_that_does_not_fit_fails_every_rank_of_the_node(head, run):
     def publish():
@@ -67,6 +66,7 @@ async def test_a_run_that_does_not_fit_fails_every_rank_of_the_node(head, run):
     await asyncio.to_thread(publish)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", [lambda queue: queue.send(b""), lambda queue: queue.shutdown(socket.SHUT_WR)])
 async def test_a_rank_that_ends_a_thread_early_fails_every_rank_at_once(head, fault):
     def publish():

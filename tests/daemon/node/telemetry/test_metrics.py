@@ -1,6 +1,5 @@
 """What a node counts while versions travel."""
 
-import pytest
 from daemon.single import STREAM, head_of, member_of
 from prometheus_client.parser import text_string_to_metric_families
 from support.running import patient_peers
@@ -18,7 +17,6 @@ def measured(single):
     }
 
 
-@pytest.mark.extended
 async def test_a_version_that_travels_is_counted_on_both_ends_and_its_life_has_one_id(root, monkeypatch):
     patient_peers.apply(monkeypatch.setattr)  # a late chunk would arrive twice
     async with head_of(root) as head, member_of(head, root) as member:

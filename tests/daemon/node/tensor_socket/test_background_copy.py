@@ -125,7 +125,6 @@ async def test_the_copy_leaves_ram_whenever_that_becomes_scarce(run, monkeypatch
     assert (run.directories, run.copy.held_bytes()) == (3, 0)
 
 
-@pytest.mark.extended
 async def test_the_copy_outlasts_a_full_disk_a_lost_folder_and_a_broken_connection(run, monkeypatch):
     def full(_, path):
         path.write_bytes(b"a part")
@@ -149,7 +148,6 @@ async def test_the_copy_outlasts_a_full_disk_a_lost_folder_and_a_broken_connecti
     assert (run.directories, Channel.serve) == (0, serve)
 
 
-@pytest.mark.extended
 async def test_a_daemon_that_takes_no_files_asks_for_blocks_or_reads_staging(run, monkeypatch):
     receive = socket.recv_fds
     monkeypatch.setattr(socket, "recv_fds", lambda own, size, most: receive(own, size, most % host_copy.MAX_FILES))
@@ -194,7 +192,6 @@ async def test_a_daemon_that_reads_on_after_a_failed_publish_never_sees_the_next
         os.close(each)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("is_first", [True, False])
 async def test_a_copy_that_is_freed_under_the_daemon_makes_no_version(run, monkeypatch, is_first):
     def open_and_empty(source):
@@ -212,7 +209,6 @@ async def test_a_copy_that_is_freed_under_the_daemon_makes_no_version(run, monke
     await run.step(state())
 
 
-@pytest.mark.extended
 async def test_a_refused_call_leaves_nothing_and_a_forked_child_frees_nothing(run):
     with pytest.raises(BadTensorError, match="comes twice"):
         await asyncio.to_thread(run.publisher.publish_async, [("a", np.ones(99_000))] * 2)

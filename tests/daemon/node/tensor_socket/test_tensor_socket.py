@@ -126,7 +126,6 @@ async def test_a_small_tensor_whose_sparse_record_would_be_too_large_arrives_who
         assert data in b"".join(files(await head.committed("s", version)).values())
 
 
-@pytest.mark.extended
 async def test_a_trainer_that_fails_during_a_step_frees_the_encoder(head, monkeypatch):
     publisher = Publisher("s", client=Client(head.config.local.socket))
     await asyncio.to_thread(publisher.publish, state())

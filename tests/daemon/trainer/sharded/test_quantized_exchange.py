@@ -89,7 +89,6 @@ def test_a_draft_layer_that_one_rank_trains_is_not_taken_from_the_served_checkpo
     assert job.run() == bytes_of(reference.applied_to(export_of(trained)))
 
 
-@pytest.mark.extended
 def test_the_output_of_a_conversion_counts_for_the_global_scale(whole, served):
     pytest.importorskip("torch.distributed.tensor")
     reference, (a, b) = served("nvfp4"), (3 * whole[QUERY]).chunk(2)
@@ -104,7 +103,6 @@ def test_the_output_of_a_conversion_counts_for_the_global_scale(whole, served):
     assert Job([export(0), export(1)]).run() == bytes_of(reference.applied_to(plain))
 
 
-@pytest.mark.extended
 def test_a_rank_takes_over_a_conversion_and_a_draft_layer_after_the_served_checkpoint_is_deleted(whole, served):
     pytest.importorskip("torch.distributed.tensor")
     references, plain = [first := served("int4"), Reference(first.directory)], export_of({QUERY: whole[QUERY]})
@@ -188,7 +186,6 @@ def test_a_border_within_a_packed_element_is_refused(whole, served):
         Job(list(map(served("int4").applied_to, halves)))
 
 
-@pytest.mark.extended
 def test_a_value_that_is_not_finite_stops_every_rank(whole, served):
     reference = served("nvfp4")
     whole[QUERY][0, 90] = torch.inf

@@ -159,7 +159,6 @@ def test_a_run_that_begins_anew_replaces_the_folders_of_the_old_one(head, run, o
     assert files_of(host.folder) == files_of(truth)
 
 
-@pytest.mark.extended
 def test_old_folders_go_when_full_ones_are_written(head, out, publish, run, tmp_path):
     with follower(head, out, full_every=2) as following:
         for _ in range(9):
