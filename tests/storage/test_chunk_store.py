@@ -1,6 +1,7 @@
 """The chunk store gives out exactly the bytes that a name names, or says that it cannot."""
 
 import threading
+from types import SimpleNamespace
 
 import pytest
 from support.timing import PATIENCE_S
@@ -284,4 +285,22 @@ def test_a_chunk_that_is_damaged_later_is_not_given_out_and_is_reported(store, t
     monkeypatch.setattr(chunk_store, "TRUST_S", 0.0)
     with pytest.raises(ChunkCorruptError):
         use(store, NAME)
+    assert store.take_lost() == [NAME]
+
+
+@pytest.mark.parametrize("use", [ChunkStore.get, lambda store, name: store.open(name).close()], ids=["get", "open"])
+def test_a_chunk_in_constant_use_is_trusted_only_for_a_while_after_each_hashing(store, tmp_path, monkeypatch, use):
+    def use_at(periods):
+        monkeypatch.setattr(chunk_store, "time", SimpleNamespace(monotonic=lambda: periods * chunk_store.TRUST_S))
+        use(store, NAME)
+
+    monkeypatch.setattr(chunk_store, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    store.put(NAME, DATA)
+    use_at(0.5)
+    use_at(1)  # hashes it
+    the_file(tmp_path).write_bytes(DATA[::-1])
+    use_at(1.5)
+    use_at(1.9)
+    with pytest.raises(ChunkCorruptError):
+        use_at(2)
     assert store.take_lost() == [NAME]

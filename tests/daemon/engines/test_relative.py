@@ -171,6 +171,17 @@ async def test_a_flipped_element_at_a_changed_position_stops_the_delta(parallel,
     assert not await parallel.loader.holds(applied(0).manifest)
 
 
+@pytest.mark.parametrize("number", [0, 1])
+async def test_a_wrong_shard_stops_a_delta_that_changes_only_one_tensor_of_its_bucket(rig, number):
+    old, name = parallel_checkpoint(0), f"q.{number}.w"
+    ranks = [Parallel(0, rank, old) for rank in range(4)]
+    await rig.start([ModelWorker(each) for each in ranks], [old, old | {name: parallel_checkpoint(1)[name]}])
+    assert await rig.stage()
+    flip(ranks[1].q.weight[number])
+    with pytest.raises(loader.WeightsDifferError, match=r"q\.\*\.w"):
+        await rig.stage()
+
+
 def poll_before_each_command(rig):
     """Return the list that gains the workers' manifests at each poll."""
     seen, call_plugin = [], rig.call_plugin

@@ -79,6 +79,19 @@ def test_an_adapters_loss_stays_with_it_and_the_models_reaches_all(state):
     assert state.blocked.startswith("damaged")
 
 
+@pytest.mark.parametrize("by", ["daemon", "files"])
+@pytest.mark.parametrize("is_open", [True, False])
+@pytest.mark.parametrize(
+    "loss",
+    [e.lost("model", "no answer"), e.reported(Running("7", None)), e.described("vllm", Condition(asleep=True))],
+    ids=["lost", "replaced", "asleep"],
+)
+def test_weights_that_are_lost_while_in_doubt_need_a_flush_of_their_prefixes(state, loss, is_open, by):
+    cuts(state, e.doubted(by, is_open=True), e.doubted(by, is_open=is_open), loss)
+    assert (state.model.applied, state.doubters) == (None, frozenset())
+    assert state.needs_flush("model") == is_open
+
+
 def test_a_delta_does_not_bring_back_weights_that_were_lost_meanwhile(state):
     cuts(state, e.lost("model", "in doubt"), e.confirmed("model", identity(version("model", 2)), by_delta=True))
     assert (state.model.applied, state.model.lost) == (None, "in doubt")

@@ -28,7 +28,7 @@ from patchswarm.daemon.route.caller import Caller
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
-from patchswarm.protocol.wire.control import PauseState
+from patchswarm.protocol.wire.control import PauseState, peek_pause
 
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed (transport|<socket):ResourceWarning")
 
@@ -230,6 +230,28 @@ async def test_a_caller_without_the_token_changes_nothing_through_a_gateway_that
         assert (router.caller.pause, router.api.admits(str(gateway.port), (1, 1))) == (before, True)
         assert (await gateway.ask("/is_paused", headers=token)).json()["is_paused"] == paused
         assert (await router.ask("/pause", {}, headers=token)).headers["X-Patchswarm-Gateways"] == "2/2"
+
+
+async def test_each_call_outranks_the_last_record_whatever_the_clocks_say(fleet, monkeypatch):
+    other, began_ms = await fleet.caller(fleet.head), now_ms()
+    ahead = PauseState(other.signed_key, host.STREAM, "abort", began_ms + 60_000, began_ms, None)
+    records = [other.sign_pause(ahead)]
+
+    async def answer(request):
+        if record := request.headers.get(PAUSE_CALL_HEADER):
+            records.append(record)
+        return web.json_response({}, headers={PAUSE_HEADER: records[0]})
+
+    gateway = web.Application()
+    gateway.router.add_route("*", "/{path}", answer)
+    fleet.ports.append((await fleet.enter(TestServer(gateway))).port)
+    router = await fleet.router()
+    for path, clock_ms in ("/resume", 0), ("/pause", 70_000), ("/resume", 70_000), ("/pause", -1000):
+        monkeypatch.setattr(fleet_pause, "now_ms", lambda at_ms=began_ms + clock_ms: at_ms)
+        await call(router, path)
+        assert bool(peek_pause(router.caller.pause).mode) == (path == "/pause")
+    serials = dict.fromkeys(peek_pause(each).serial - began_ms for each in records)  # the router may repeat a call
+    assert list(serials) == [60_000, 60_001, 70_000, 70_001, 70_002]
 
 
 @pytest.mark.virtual_clock

@@ -1,8 +1,10 @@
 """Rollbacks go on working when the directory of `publish --base` is deleted or saved over."""
 
 import asyncio
+import errno
 import os
 import shutil
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from daemon.single import EACH_STEP
@@ -10,8 +12,9 @@ from support.daemons.homes import STREAM, Cluster
 from support.streams import model, write_tree
 from support.timing import MS, until
 
+from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.ipc.errors import UnknownVersionError
-from patchswarm.daemon.node.publish import snapshots
+from patchswarm.daemon.node.publish import bases, snapshots
 from patchswarm.storage.patch.replay import Replay
 
 
@@ -75,3 +78,23 @@ async def test_a_rollback_starts_from_a_pin_if_the_base_is_gone(cluster, root):
         await cluster.publish(model(1, step))
     shutil.rmtree(root / "base")
     assert await rolled_back(cluster, 2) == model(1, 1)
+
+
+@pytest.mark.parametrize("trouble", ["read error", "no digest table"])
+async def test_a_base_that_could_not_be_checked_is_usable_once_it_can_be(cluster, root, monkeypatch, trouble):
+    head, base = cluster.head, root / "base"
+    replica, manifest = head.node.replicas[STREAM], head.driver.view.records.head_digest(STREAM)
+
+    async def check():
+        """Only the catalog carries over from one check to the next, as across a restart."""
+        usable, lost = await bases.Bases(head.node._context, replica, Stream()).check()
+        return usable, list(lost)
+
+    with monkeypatch.context() as patch:
+        if trouble == "read error":
+            patch.setattr(bases, "verify_base", Mock(side_effect=OSError(errno.EIO, "Input/output error")))
+        else:
+            patch.setattr(type(replica.metadata), "digests_of", AsyncMock(return_value=None))
+        os.utime(base / "config.json", (1, 1))
+        assert await check() == ({}, [manifest])
+    assert await check() == ({manifest: base}, [])

@@ -1,5 +1,7 @@
 """A rollback without a slot encodes window by window, whatever the two versions' layouts are."""
 
+import asyncio
+
 import numpy as np
 import pytest
 from daemon.single import member_of
@@ -8,11 +10,13 @@ from support.streams import model, read_tree, safetensors_bytes, write_tree
 from support.timing import until
 
 from patchswarm.daemon.node.pki import rotation
+from patchswarm.daemon.node.publish.context import PublishContext
 from patchswarm.daemon.node.publish.rollback import RollbackStep
+from patchswarm.daemon.node.replica.building.patch_reader import chunk_names
+from patchswarm.storage.chunk_store import ChunkStore
 
-pytestmark = pytest.mark.extended
 
-
+@pytest.mark.extended
 async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root):
     random = np.random.default_rng(0)
     weights = {name: random.integers(0, 1 << 16, 5_000_001, np.uint16) for name in "ab"}
@@ -35,6 +39,7 @@ async def test_a_rollback_spans_windows_unaligned_blocks_and_layouts(head, root)
         assert read_tree((await host.committed("s", 3)).path) == wanted
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_after_it(cluster):
     await cluster.join("trainer")
@@ -57,3 +62,28 @@ async def test_a_head_needs_no_copy_for_a_rollback_in_a_new_epoch_or_a_restore_a
     await until(lambda: cluster.head.driver.swarm.gossip.head_digest(STREAM).hex() == result.manifest)
     await until(lambda: cluster.head.node.service.status(STREAM).state == "seeding")
     assert not cluster.head.node.replicas[STREAM].slots.slots()
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"), [(ChunkStore, "sync"), (PublishContext, "commit_without_slot")], ids=["chunks", "records"]
+)
+async def test_a_rollback_cancelled_while_it_persists_is_announced_with_its_chunks(head, monkeypatch, owner, method):
+    first = await head.publish_step(0, STREAM)
+    await head.publish_step(1, STREAM)
+    loop, persist, records = asyncio.get_running_loop(), getattr(owner, method), head.driver.view.records
+
+    def cancel_and_persist(*arguments):
+        loop.call_soon_threadsafe(task.cancel)
+        persist(*arguments)
+
+    async with head.node.publisher.reserve(STREAM) as reserved:
+        step = RollbackStep(head.node._context, reserved, head.node.replicas[STREAM].reader, first.slot.manifest, ())
+        task = asyncio.create_task(step.publish("back"))
+        monkeypatch.setattr(owner, method, cancel_and_persist)
+        with pytest.raises(asyncio.CancelledError):
+            await task
+    latest = records.manifests[records.head_digest(STREAM)]
+    assert (latest.version, latest.label) == (3, "back")
+    [patch] = [each for each in records.routes(STREAM) if each.version == 3]
+    assert patch.parts[0].count
+    assert set(chunk_names(head.store, patch)) <= set(head.store.names())

@@ -83,3 +83,12 @@ def test_a_hold_that_ends_before_retention_has_seen_it_keeps_the_steps_that_lead
     assert kept(tracker) == ([2], 3)
     clock.now_s += catch_up.PATIENCE_S
     assert kept(tracker) == ([], None)
+
+
+@pytest.mark.parametrize(
+    ("copy", "needed"), [((1, 2), [3, 4, 5]), ((1, 4), [5]), ((1, 5), []), (None, [6, 7])], ids=str
+)
+def test_a_held_version_needs_exactly_the_steps_from_its_copy_or_else_those_after_it(copy, needed):
+    held = catch_up.HeldVersion((1, 5), b"5", copy)
+    assert [each.version for each in steps(1, 7) if held.needs(each)] == needed
+    assert not any(held.needs(SimpleNamespace(order=each.order, kind=Route.FULL)) for each in steps(1, 7))

@@ -79,6 +79,29 @@ async def test_a_sweep_spares_the_heads_patches_whose_indexes_are_not_loaded(roo
         assert set(again.store.names()) == whole
 
 
+@pytest.mark.parametrize("index_is", ["missing", "torn"])
+async def test_a_sweep_deletes_nothing_until_a_pending_patchs_index_is_back(head, monkeypatch, index_is):
+    await head.publish_step(0)
+    await head.stop()
+    whole, orphans, sweep = set(head.store.names()), left_behind(head.home), retention.Retention.sweep
+    monkeypatch.setattr(SwarmDriver, "_open_index", AsyncMock())
+    monkeypatch.setattr(retention.Retention, "sweep", AsyncMock())  # only this test sweeps
+    async with head.again() as again:
+        [patch] = again.driver.view.records.routes(STREAM)
+        [(name, _)] = patch.parts[0].index.chunks
+        index, [file] = again.store.get(name), again.store.root.rglob(f"*{name.hex()[-32:]}")
+        if index_is == "torn":
+            file.write_bytes(index[:-1])
+        else:
+            file.unlink()
+        for _ in range(2):  # the first read removes a torn index
+            await sweep(again.node._chores._retention, at_once=True, pending=lambda: [patch])
+            assert set(again.store.names()) == (whole | orphans) - {name}
+        again.store.put(name, index)
+        await sweep(again.node._chores._retention, at_once=True, pending=lambda: [patch])
+        assert set(again.store.names()) == whole
+
+
 @pytest.mark.parametrize("kind", [ObjectKind.STREAM, ObjectKind.HEADER, ObjectKind.TRANSITION])
 async def test_a_sweep_waits_for_the_records_that_a_catalog_has_lost(root, kind):
     async with head_of(root) as head:
