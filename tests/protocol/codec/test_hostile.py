@@ -1,6 +1,6 @@
 """Whatever the bytes say, decoding stays inside the regions it was given and raises only the codec's own error.
 
-The default run tries 1500 mutated chunks; `-m slow` for a minute, and PATCHSWARM_FUZZ_SECONDS=3600 with it for longer.
+An ordinary run tries 1500 mutated chunks; `-m slow` for a minute, and PATCHSWARM_FUZZ_SECONDS=3600 with it for longer.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Killed, failing or out of power at any call to the system: what was committed stays, nothing torn is served.
 
 Each scenario is played once to count its calls, then again from a copy of the same beginning for each of them.
-The default run takes every few calls; `-m slow` takes them all.
+CI takes every few calls; `-m slow` takes them all.
 """
 
 import random
@@ -45,7 +45,7 @@ TREES = {
 TREES[6] = {**model(1, 5, elements=ELEMENTS), "config.json": b"{}", "tokenizer/merges.txt": b"ab", "new/file": b"new"}
 del TREES[6]["tokenizer/vocab.txt"]
 TRANSITIONS = {}
-SAMPLE = 23  # the default run plays about so many points of each scenario
+SAMPLE = 23  # CI plays about so many points of each scenario
 
 
 @pytest.fixture(scope="module")
