@@ -109,19 +109,19 @@ def world_of(request, plan, liars, seed):
     print(f"seed {seed}; lies: {liars}")
     failed = request.session.testsfailed
     root = Path(tempfile.mkdtemp(prefix="chaos-", dir=MEMORY if MEMORY.is_dir() else None))
-    begun = False
+    ended = False
     try:
         with running(plan) as lab:
             world = World(lab, root, liars, np.random.default_rng(seed))
             with world.swarm:
                 try:
                     world.begin([host.name for host in plan.hosts])
-                    begun = True
                     yield world
                 finally:
                     world.history.close()
+        ended = True
     finally:
-        if request.session.testsfailed > failed or not begun:
+        if request.session.testsfailed > failed or not ended:
             for log in sorted(root.glob("*.log")):
                 print(f"==== {log.name}\n{log.read_text()[-4000:]}")
         shutil.rmtree(root, ignore_errors=True)

@@ -122,7 +122,9 @@ class OwnRecord:
 
     def supersede(self, serial: int) -> None:
         """Make all future records newer than the one that another incarnation of this node signed with `serial`."""
-        self._serial = max(self._serial, serial + SUPERSEDE_S * _SERIALS_PER_START)
+        # `_serial_after` would drop a lead that reaches FUTURE_S, and peers would keep the other record until then.
+        latest = (int(time.time()) + FUTURE_S - 1) * _SERIALS_PER_START
+        self._serial = max(self._serial, serial, min(serial + SUPERSEDE_S * _SERIALS_PER_START, latest))
 
     @property
     def clock_stepped(self) -> bool:

@@ -218,5 +218,5 @@ class Channel:
             yield
         except OSError as error:
             self._broken = True
-            what = f"did not answer within {self._timeout_s} s" if isinstance(error, TimeoutError) else "disconnected"
+            what = f"did not answer within {self._timeout_s:g} s" if isinstance(error, TimeoutError) else "disconnected"
             raise ConnectionLostError(f"the daemon at {self._path} {what}") from None

@@ -514,10 +514,7 @@ def test_killed_at_any_call_of_rebuilding_the_catalog(root, beginnings, every):
 @pytest.fixture(scope="module")
 def real(root):
     """Folder with four versions of all-MiniLM-L6-v2 under AdamW, and their files."""
-    directory = minilm.cached()
-    if directory is None:
-        pytest.skip("needs all-MiniLM-L6-v2: scripts/lib/workloads/minilm.py")
-    trainer = Trainer(directory)
+    trainer = Trainer(minilm.download())
     trees = {}
     for version in (1, 2, 3, 4):
         trainer.step()
