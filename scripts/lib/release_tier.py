@@ -71,10 +71,10 @@ def changed_since(commit: str, root: Path) -> list[str]:
     return changed + _files(root, "ls-files", "--others", "--exclude-standard")
 
 
-def tracked_below(path: str, root: Path) -> list[str]:
+def files_below(path: str, root: Path) -> list[str]:
     """Return the checkout's files at or below a path."""
-    is_inside = path and (root / path).resolve().is_relative_to(root.resolve())
-    return _files(root, "ls-files", "--", path) if is_inside else []
+    is_inside = path and (root / path).exists() and (root / path).resolve().is_relative_to(root.resolve())
+    return _files(root, "ls-files", "--cached", "--others", "--exclude-standard", "--", path) if is_inside else []
 
 
 def _files(root: Path, command: str, *arguments: str) -> list[str]:
@@ -113,7 +113,7 @@ def main(arguments: Sequence[str] | None = None, root: Path = ROOT) -> int:
     for name in options.names:
         if name == SLOW or name in table.suites:
             entries.add(_TESTS if name == SLOW else name)
-        elif files := tracked_below(name, root):
+        elif files := files_below(name, root):
             entries |= table.entries_for(files)
         else:
             known = ", ".join([SLOW, *table.suites])

@@ -218,5 +218,6 @@ class Channel:
             yield
         except OSError as error:
             self._broken = True
-            what = f"did not answer within {self._timeout_s:g} s" if isinstance(error, TimeoutError) else "disconnected"
+            limit_s = self._timeout_s if isinstance(error, TimeoutError) else None
+            what = "disconnected" if limit_s is None else f"did not answer within {limit_s:g} s"
             raise ConnectionLostError(f"the daemon at {self._path} {what}") from None
