@@ -196,6 +196,11 @@ DOCUMENTED: Final = frozenset(
         "integrations.slime_rollout",
         "integrations.trl",
         "integrations.verl",
+        "daemon.client.engine_settings",
+        "daemon.client.errors",
+        "daemon.client.fleet",
+        "daemon.client.holds",
+        "daemon.client.schemas",
         "daemon.local.aio_client",
         "daemon.local.applying",
         "daemon.local.client",
@@ -211,7 +216,7 @@ DOCUMENTED: Final = frozenset(
         "daemon.local.trainer.publisher",
     )
 )
-"""The aliases that a release's docs, deployment files or entry points have named. They never warn."""
+"""The aliases that a release's docs, deployment files, entry points or pickles have named. They never warn."""
 
 MOVED: Final = {
     "daemon.admin": "daemon.node.admin",

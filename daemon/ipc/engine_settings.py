@@ -7,7 +7,6 @@ it decodes a declaration, so no text of a publisher reaches an engine's command 
 from __future__ import annotations
 
 import json
-import pkgutil
 import re
 import shlex
 from collections.abc import Mapping
@@ -20,6 +19,7 @@ from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 import msgspec
 
 from ..errors import BadInputError
+from .released_paths import pickle_as_released
 from .schemas import PublishResult
 
 Value = bool | int | float | str
@@ -30,19 +30,6 @@ _NOT_CARRIED: Final = (
     "the engine settings were not declared, because this node's daemon or the head runs 0.4.0 or older: "
     "upgrade it, or give each host's engine the flags yourself"
 )
-
-
-class _PublicClass:
-    """Stands for a class in a pickle, by the name that every release knows. Ray sends settings to older workers."""
-
-    def __init__(self, name: str) -> None:
-        self._path = f"patchswarm:{name}"
-
-    def __call__(self, *arguments: object) -> object:
-        return pkgutil.resolve_name(self._path)(*arguments)
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return pkgutil.resolve_name, (self._path,)
 
 
 class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -77,7 +64,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
                 raise BadInputError(problem)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return methodcaller("of", self.given()), (_PublicClass("EngineSettings"),)
+        return methodcaller("of", self.given()), (EngineSettings,)
 
     @classmethod
     def of(cls, settings: EngineSettings | Mapping[str, Any]) -> EngineSettings:
@@ -329,7 +316,7 @@ class Declaration:
     """The settings whose names or values this release does not know."""
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _PublicClass("Declaration"), (self.settings, self.binding, self.unknown)
+        return Declaration, (self.settings, self.binding, self.unknown)
 
     def encode(self) -> str:
         """Return the form in which it is signed, which is empty if it declares nothing."""
@@ -381,3 +368,6 @@ def confirmed(result: PublishResult, declared: str | None) -> PublishResult:
         return result
     warning = f"{_NOT_CARRIED}, for {Declaration.decode(declared or '').settings.given()}"
     return msgspec.structs.replace(result, warnings=[*result.warnings, warning])
+
+
+pickle_as_released(__name__)

@@ -10,6 +10,7 @@ from typing import Final
 
 from ..errors import Exit
 from ..errors import LocalError as LocalError  # noqa: PLC0414 -- exported with its subclasses
+from .released_paths import pickle_as_released
 
 
 class NotRunningError(LocalError):
@@ -312,3 +313,6 @@ def require_published(stream: str, version: int | None, published: Iterable[int]
             f"stream {stream} has no version {version}: it is not published as far as this node knows, {known}",
             remedy="check the number, or wait for it",
         )
+
+
+pickle_as_released(__name__)

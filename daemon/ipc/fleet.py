@@ -10,6 +10,7 @@ import msgspec
 from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED, SettingsReport, UpdateCall
+from .released_paths import pickle_as_released
 
 Until = Literal["committed", "serving"]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -263,3 +264,6 @@ class Vouches(msgspec.Struct, frozen=True, kw_only=True):
 def printable(text: str) -> str:
     """Escape the control characters in a text that hosts have written."""
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
+pickle_as_released(__name__)

@@ -6,6 +6,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from .released_paths import pickle_as_released
+
 ROUTER_HOLD_PATH: Final = "/patchswarm/router/hold"
 HELD_HEADER: Final = "X-Patchswarm-Held"
 """With "true", only a held host may answer a request, even while the others serve the same version."""
@@ -37,3 +39,6 @@ class HostHold(msgspec.Struct, frozen=True, kw_only=True):
     def headers(self) -> dict[str, str]:
         """The headers with which a router sends a request to a host that is held at this version."""
         return {} if self.version is None else {"X-Weight-Version-Exact": str(self.version), HELD_HEADER: "true"}
+
+
+pickle_as_released(__name__)

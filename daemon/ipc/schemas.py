@@ -12,6 +12,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported from here too
+from .released_paths import pickle_as_released
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
@@ -561,3 +562,6 @@ class Accepted(msgspec.Struct, frozen=True, kw_only=True):
 
     new: bool
     """False when the node knew it already."""
+
+
+pickle_as_released(__name__)

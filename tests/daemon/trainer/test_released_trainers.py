@@ -7,12 +7,14 @@ import pkgutil
 import subprocess
 import sys
 
+import msgspec
 import pytest
 from support.daemons.trainer_head import tensors_of
 from support.released import FIFTH, SIXTH, THIRD, released_python
 from support.trainers.hf_models import load, save_base, torch
 
-from patchswarm import Declaration, EngineSettings, Publisher
+import patchswarm
+from patchswarm import Declaration, EngineSettings, LocalError, Publisher, StreamState
 from patchswarm.daemon import ipc
 from patchswarm.daemon.ipc.messages import Described, Welcome
 from patchswarm.daemon.ipc.scale_rule import NoRule, Rule
@@ -106,7 +108,7 @@ def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
     modules = [importlib.import_module(each.name) for each in pkgutil.iter_modules(ipc.__path__, f"{ipc.__name__}.")]
     classes = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
     classes = [each for each in classes if each.__module__.startswith(ipc.__name__)]
-    never_sent = ("Accepted", "ObjectRequest", "_PublicClass")
+    never_sent = ("Accepted", "ObjectRequest", "_ReleasedClass")
     classes = [each for each in classes if each.__name__ not in never_sent]
     sent = [*classes, Rule.SERVED, NoRule.NEW, Described({}, Rule.FRESH)]
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
@@ -117,14 +119,33 @@ def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
     assert repr(pickling.loads(back)) == repr(pickling.loads(data)) == repr(sent)
 
 
-def test_a_declaration_that_ray_pickles_reaches_a_worker_of_0_5_0():
-    sent = Declaration(EngineSettings(fp32_head=True, rope_factor=2.0), binding=True, unknown=("later",))
-    line = [*released_python(SIXTH), "-c", "import pickle, sys; print(pickle.load(sys.stdin.buffer))"]
-    assert (
-        subprocess.run(line, input=pickle.dumps(sent), capture_output=True, check=True).stdout.decode() == f"{sent}\n"
-    )
-    assert sent == copy.copy(sent) == copy.deepcopy(sent) == pickling.loads(pickling.dumps(sent))
-    assert copy.copy(sent.settings) == sent.settings
+def example_of(kind):
+    """Return an instance of a public error or result. Its fields need no valid values to travel."""
+    if issubclass(kind, LocalError):
+        return kind("the detail", remedy="the remedy", hosts=3)
+    if issubclass(kind, StreamState):
+        return next(iter(kind))
+    if kind is Declaration:
+        return Declaration(EngineSettings(fp32_head=True, rope_factor=2.0), binding=True, unknown=("later",))
+    values = {int: 1, float: 0.5, str: "text", dict[str, float]: {"encode": 0.5}}
+    return kind(**{field.name: values.get(field.type) for field in msgspec.structs.fields(kind) if field.required})
+
+
+@pytest.mark.filterwarnings("error")
+def test_every_public_error_and_result_that_ray_pickles_reaches_a_process_of_0_5_0_and_returns():
+    public = (getattr(patchswarm, name) for name in patchswarm.__all__)
+    sent = [example_of(each) for each in public if each.__module__.startswith(ipc.__name__)]
+    assert len(sent) > 50
+    echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    line = [*released_python(SIXTH), "-c", echo]
+    back = subprocess.run(line, input=pickle.dumps(sent), capture_output=True, check=True).stdout
+
+    def described(values):
+        return [(type(each), str(each), getattr(each, "context", None)) for each in values]
+
+    copies = pickle.loads(back), map(copy.copy, sent), copy.deepcopy(sent), pickling.loads(pickling.dumps(sent))
+    for each in copies:
+        assert described(each) == described(sent)
 
 
 @pytest.mark.slow
