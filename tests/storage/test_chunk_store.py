@@ -1,12 +1,13 @@
 """The chunk store gives out exactly the bytes that a name names, or says that it cannot."""
 
+import shutil
 import threading
 from types import SimpleNamespace
 
 import pytest
 from support.timing import PATIENCE_S
 
-from patchswarm.protocol.ids import digest
+from patchswarm.protocol.ids import MAX_CHUNK_BYTES, digest
 from patchswarm.storage import chunk_store
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import ChunkCorruptError, ChunkMissingError
@@ -304,3 +305,51 @@ def test_a_chunk_in_constant_use_is_trusted_only_for_a_while_after_each_hashing(
     with pytest.raises(ChunkCorruptError):
         use_at(2)
     assert store.take_lost() == [NAME]
+
+
+def test_a_chunk_may_be_as_large_as_the_limit_and_no_larger(store):
+    assert len(store.get(store.add(bytes(MAX_CHUNK_BYTES)))) == MAX_CHUNK_BYTES
+    with pytest.raises(ChunkCorruptError, match="over the limit"):
+        store.add(bytes(MAX_CHUNK_BYTES + 1))
+    assert store.total_bytes == MAX_CHUNK_BYTES
+
+
+def test_a_trusted_chunk_that_is_cut_short_is_not_given_out(store, tmp_path):
+    store.put(NAME, DATA)
+    the_file(tmp_path).write_bytes(DATA[:-1])
+    with pytest.raises(ChunkCorruptError):
+        store.get(NAME)
+
+
+def test_a_chunk_that_is_here_already_is_still_synced_on_request(tmp_path):
+    files = Synced()
+    store = ChunkStore(tmp_path, files)
+    store.put(NAME, DATA)
+    store.put(NAME, DATA, sync=True)
+    assert files.calls.count("sync") == 3
+
+
+def test_a_store_whose_folder_was_deleted_reports_its_losses_once_and_fills_again(store):
+    store.put(NAME, DATA)
+    other = store.add(SHORT)
+    shutil.rmtree(store.root)
+    store.put(NAME, DATA)
+    assert (store.take_lost(), store.take_lost()) == ([other], [])
+    assert (store.get(NAME), store.total_bytes) == (DATA, len(DATA))
+
+
+def test_one_missing_chunk_makes_the_store_look_for_others(store):
+    names = [store.add(bytes([number])) for number in range(4)]
+    for name in names[1:3]:
+        next(store.root.rglob(name.hex())).unlink()
+    assert not store.check(names[1])
+    assert set(store.take_lost()) == set(names[1:3])
+
+
+def test_a_file_that_is_open_for_sending_is_not_written_over(store):
+    store.put(NAME, DATA)
+    opened = store.open(NAME)
+    store.remove(NAME)
+    store.add(SHORT)
+    assert Files().pread(opened.descriptor, opened.size, 0) == DATA
+    opened.close()

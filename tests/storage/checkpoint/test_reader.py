@@ -324,3 +324,24 @@ def test_few_descriptors_are_open_whatever_the_number_of_files(tmp_path, monkeyp
         assert not wrong
         assert 0 < open_files(tmp_path) <= 4
     assert not open_files(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("limit", "needed"),
+    [
+        ("MAX_FILES", 2),
+        ("MAX_REGIONS", 2),
+        ("_MAX_DEPTH", 2),
+        ("MAX_TOTAL_HEADER_BYTES", 112),
+        ("MAX_CHECKPOINT_BYTES", 130),
+    ],
+)
+def test_a_checkpoint_is_scanned_at_a_limit_and_refused_beyond_it(tmp_path, monkeypatch, limit, needed):
+    data = safetensors_bytes({"w": ("U8", (1,), b"x")})
+    write_tree(tmp_path, {"a.safetensors": data, "b/b.safetensors": data})
+    monkeypatch.setattr(reader, limit, needed)
+    with scan(tmp_path) as source:
+        assert source.layout.size == 130
+    monkeypatch.setattr(reader, limit, needed - 1)
+    with pytest.raises(NotACheckpointError, match=r"limit|more than"):
+        scan(tmp_path)

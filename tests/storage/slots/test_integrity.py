@@ -1,15 +1,25 @@
 """Foreign changes at awkward moments, and slots under tight limits."""
 
 import os
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import msgspec
 import pytest
 from support.storage import tampering
 from support.storage.crashing import FaultyFiles
-from support.streams import Stream, manifest_of, model
+from support.streams import Stream, flip, manifest_of, model
 
-from patchswarm.storage.errors import SlotDamagedError, SlotGoneError, SlotsBusyError
+from patchswarm.storage.catalog.database import Mark
+from patchswarm.storage.errors import (
+    LeaseGoneError,
+    NotNewerError,
+    SlotDamagedError,
+    SlotGoneError,
+    SlotsBusyError,
+    SlotUnhashedError,
+    VerifyStoppedError,
+)
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots.disk.state import read_state, write_state
 from patchswarm.storage.verify import block_digests
@@ -104,3 +114,75 @@ def test_adopted_files_are_moved_and_destroy_removes_everything(stream):
         stream.slots.destroy()
     assert not stream.slots.directory.exists()
     assert (stream.catalog.leases("qwen"), stream.catalog.mark("qwen").version) == ([], 2)
+
+
+@pytest.mark.parametrize("outcome", ["matches", "differs", "changes meanwhile"])
+def test_a_slot_that_hashes_on_read_is_leased_only_after_an_undisturbed_match(stream, outcome):
+    def matches(_):
+        if outcome == "changes meanwhile":
+            flip(slot.path / SHARD)
+        return outcome != "differs"
+
+    slot = stream.commit(1, 2, proven=False)
+    stream.slots.leases.hash_on_read = True
+    with pytest.raises(SlotUnhashedError):
+        stream.slots.leases.take(None, 60, 0)
+    stream.slots.verifier.prove(slot, matches)
+    assert read_state(Files(), slot.path).proven is (outcome == "matches")
+    if outcome == "matches":
+        assert stream.slots.leases.take(None, 60, 0).proven
+    else:
+        with pytest.raises(SlotGoneError):
+            stream.slots.leases.take(None, 60, 0)
+
+
+def test_a_verification_that_is_stopped_gives_no_result(stream):
+    with stream.source(1) as source, pytest.raises(VerifyStoppedError):
+        stream.slots.verifier.verify_slot(stream.slots.current(), block_digests(source, 1), pace=lambda _: False)
+
+
+def test_a_lease_can_be_renewed_until_the_moment_it_expires(stream):
+    lease = stream.slots.leases.take(None, 10, 100)
+    assert stream.slots.leases.renew(lease.id, 10, 110).expires_at == 120
+    with pytest.raises(LeaseGoneError):
+        stream.slots.leases.renew(lease.id, 10, 120.001)
+
+
+def test_a_pinned_only_slot_is_not_updated_until_its_last_pin_is_gone(stream):
+    slot = stream.slots.current()
+    for _ in range(2):
+        stream.slots.inventory.pin(slot)
+    for _ in range(2):
+        with pytest.raises(SlotsBusyError):
+            stream.slots.begin(slot.layout, slot)
+        stream.slots.inventory.unpin(slot)
+    assert stream.holds(stream.commit(1, 2), 2)
+
+
+def test_a_deleted_epoch_is_not_served_but_stays_until_its_reader_is_done(stream):
+    lease = stream.slots.leases.take(None, 10, 0)
+    assert stream.slots.inventory.delete_through(0) == 0
+    assert stream.slots.inventory.delete_through(1) == 1
+    assert stream.slots.current() is None
+    assert lease.path.exists()
+    stream.slots.leases.release(lease.id)
+    assert not lease.path.exists()
+
+
+@pytest.mark.parametrize(("lags", "accepted"), [(False, [4, 5]), (True, [2, 3, 4, 5])])
+def test_only_a_slot_that_lags_is_built_or_leased_below_the_mark(stream, lags, accepted):
+    def is_newer(version, manifest):
+        with suppress(NotNewerError):
+            slots.mark.check_newer(1, version, manifest)
+            return True
+        return False
+
+    slots = stream.slots
+    slots.set_pending(has_pending=lags)
+    for version in 4, 3:
+        slots.mark.note(Mark(1, version, manifest_of(version)))
+    assert [version for version in range(6) if is_newer(version, manifest_of(version))] == accepted
+    assert not is_newer(4, manifest_of(9))
+    assert slots.current() is None
+    with nullcontext() if lags else pytest.raises(SlotGoneError):
+        assert slots.leases.take(1, 10, 0).version == 1

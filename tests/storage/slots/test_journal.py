@@ -8,7 +8,16 @@ from hypothesis import strategies as st
 from patchswarm.daemon.compat.slots import difference
 from patchswarm.storage.errors import SlotStateError
 from patchswarm.storage.files import Files
-from patchswarm.storage.slots.disk.journal import WHOLE, Journal, Touched, encode_entry, read_journal, undo_difference
+from patchswarm.storage.slots.disk.journal import (
+    WHOLE,
+    Journal,
+    Touched,
+    encode_entry,
+    read_backwards,
+    read_from,
+    read_journal,
+    undo_difference,
+)
 
 ENTRIES = [
     [Touched("a", 0, 10)],
@@ -89,3 +98,20 @@ def test_undo_data_bring_back_the_old_bytes(old, data):
 def test_undo_data_that_do_not_fit_are_refused(undo):
     with pytest.raises(SlotStateError):
         undo_difference(np.zeros(4, np.uint8), undo)
+
+
+def test_a_torn_journal_is_read_backwards_or_from_any_entry(path):
+    encoded = [encode_entry(entry) for entry in ENTRIES]
+    path.write_bytes(b"".join(encoded) + encoded[0][:-1])
+    assert list(read_backwards(path, Files())) == flat(ENTRIES)[::-1]
+    starts = [sum(map(len, encoded[:count])) for count in range(len(encoded) + 1)]
+    for count, start in enumerate(starts):
+        assert list(read_from(path, start, Files())) == list(zip(starts[count + 1 :], ENTRIES[count:], strict=True))
+
+
+@pytest.mark.parametrize("size", [255, 256, 65535, 65536])
+def test_undo_data_in_parts_come_back_whole_at_each_width_of_their_length(path, size):
+    journal = Journal(path, Files())
+    journal.append_undo(b"x", bytes(size - 1))
+    journal.close()
+    assert read_journal(path, Files()) == [Touched("", 0, 0, b"x" + bytes(size - 1))]

@@ -68,3 +68,19 @@ def test_an_update_that_the_first_release_left_is_rolled_back(stream):
     building.journal.append([Touched(SHARD, 0, len(old), difference(old, new))])
     (building.directory / SHARD).write_bytes(new)
     assert stream.holds(stream.reopen().current(), 1)
+
+
+def test_an_undo_reader_gives_the_old_bytes_while_two_steps_overwrite_them(stream):
+    for version in 2, 3:
+        stream.add(version, model(1, version, share=0.3))
+    slot = stream.slots.current()
+    building = stream.slots.begin(slot.layout, slot)
+    reader = undo.UndoReader(building.directory, Files())
+    for version in 2, 3:
+        for chunk in stream.chunks(version - 1, version):
+            building.apply(chunk)
+        for number, file in enumerate(slot.layout.files):
+            now = (building.directory / file.path).read_bytes()
+            assert now == stream.trees[version][file.path]
+            assert reader.restore(number, 0, now) == stream.trees[1][file.path]
+    building.abort()

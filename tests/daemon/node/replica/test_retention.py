@@ -6,9 +6,11 @@ from support.protocol.versions import Publisher
 
 from patchswarm.daemon.config.schema import Storage
 from patchswarm.daemon.node.replica.upkeep.retention import (
+    _least_useful,
     delete_chunks,
     entry_routes,
     fitting,
+    rollback_chains,
     surplus,
     weak_shortcuts,
 )
@@ -153,3 +155,21 @@ def test_deleting_twice_deletes_once(store, versions):
     transitions = [versions[0].transition]
     assert delete_chunks(store, transitions, []) > 0
     assert delete_chunks(store, transitions, []) == 0
+
+
+@pytest.mark.parametrize(("size_bytes", "needed"), [(None, 5), (165_000, 5), (164_999, 0)])
+def test_the_chain_to_the_oldest_retained_version_stays_if_it_fits(versions, size_bytes, needed):
+    here = [each.transition for each in versions]
+    kept = rollback_chains(here, here, here[:4], RetentionLimits(2, size_bytes))
+    assert kept == {each.attempt for each in here[:needed]}
+
+
+@pytest.mark.parametrize(
+    ("size_bytes", "spared_bytes", "deleted"),
+    [(0, 0, []), (20, 0, [1, 2]), (21, 0, [1, 2, 3]), (99, 6000, [1, 2, 3, 4]), (99, 5999, [1, 2, 3, 4, 5])],
+)
+def test_a_full_disk_takes_no_more_than_it_needs_and_spares_the_newest_steps(
+    versions, size_bytes, spared_bytes, deleted
+):
+    patches = [each.transition for each in reversed(versions)]
+    assert [each.version for each in _least_useful(patches, lambda _: 10, size_bytes, spared_bytes)] == deleted
