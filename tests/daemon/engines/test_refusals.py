@@ -1,5 +1,6 @@
-"""What a worker logs when it cannot carry out a command."""
+"""Which commands a worker refuses, and what it logs then."""
 
+from functools import partial
 from unittest.mock import Mock
 
 import msgspec
@@ -8,11 +9,11 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
-from daemon.engines.rig import drifting, two_ranks
-from daemon.engines.sharded_model import checkpoint
+from daemon.engines.rig import applied, drifting, flip, two_ranks
+from daemon.engines.sharded_model import checkpoint, save
 
 from patchswarm.daemon.engines import worker
-from patchswarm.daemon.engines.plugin_protocol import Reload
+from patchswarm.daemon.engines.plugin_protocol import ClearDoubt, Commit, Compare, CompareSums, Describe, Reload, Stage
 from patchswarm.daemon.ipc import errors
 
 
@@ -56,3 +57,82 @@ async def test_a_forbidden_update_has_its_kind_and_its_text(rig):
     reply = rig.workers[1].handle(msgspec.json.encode(Reload(rig.files(1).path)).decode())
     assert reply.error == "the engine cannot be updated as it was started: it is wrapped"
     assert reply.error_kind == "updates_forbidden"
+
+
+FIRST, SECOND = applied(0).manifest, applied(1).manifest
+SUMS = {"socket": "", "stream": "s", "version": 0, "manifest": FIRST, "name": "pass"}
+STAGE = Stage(
+    attempt="1", socket="", stream="s", start=0, start_manifest=FIRST, end=1, manifest=SECOND, path="", relative=True
+)
+
+
+@pytest.fixture
+async def rank(rig):
+    """A worker that holds version 0, and takes relative deltas."""
+    versions = drifting(checkpoint, 2)
+    await rig.start(two_ranks(versions)[:1], versions)
+    return rig.workers[0]
+
+
+def finished(rank, command):
+    while (reply := rank.handle(msgspec.json.encode(command).decode())).pending:
+        rank._thread.submit(int).result()
+    return reply
+
+
+def disputed(rig, rank, *, provisional=True):
+    """Compare the worker with files that differ from version 0 in `q`."""
+    files = save(rig.folder / "damaged", rig.versions[0] | {"q": rig.versions[1]["q"]})
+    return finished(rank, Compare(str(files), "pass", provisional=provisional)).mismatched
+
+
+def test_commands_for_other_weights_are_refused_and_change_nothing(rig, rank, monkeypatch):
+    before, other = rank.model.bits(), SUMS | {"manifest": SECOND}
+    for command in msgspec.structs.replace(STAGE, start_manifest=SECOND), CompareSums(**other), ClearDoubt(**other):
+        assert "does not hold version 0" in finished(rank, command).error
+    assert not finished(rank, STAGE).error
+    for manifest in FIRST, SECOND:  # the wrong commit drops the staged delta
+        assert "not staged" in finished(rank, Commit(manifest, reload=True)).error
+    assert not finished(rank, STAGE).error
+    assert "lacks the version's files" in finished(rank, Commit(SECOND, reload=True, check=True)).error
+    for number, (change, problem) in enumerate(
+        [({"start_manifest": "f" * 64}, "epoch"), ({"manifest": "f" * 64}, "epoch"), ({"relative": False}, "kind")], 2
+    ):
+        monkeypatch.setattr(worker, "_fetch", Mock(return_value=rig.fetch(msgspec.structs.replace(STAGE, **change))))
+        assert f"another {problem}" in finished(rank, msgspec.structs.replace(STAGE, attempt=str(number))).error
+    assert (finished(rank, Describe()).manifest, rank.model.bits()) == (FIRST, before)
+
+
+def test_a_commit_that_fails_leaves_the_worker_without_a_version(rank, monkeypatch):
+    assert not finished(rank, STAGE).error
+    monkeypatch.setattr(rank, "reload", Mock(side_effect=worker.UpdateRefusedError("no memory")))
+    assert finished(rank, Commit(SECOND, reload=True)).error == "no memory"
+    described = finished(rank, Describe())
+    assert (described.manifest, described.relative) == ("", False)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_the_signed_sums_decide_between_a_worker_and_files_that_differ(rig, rank, is_damaged):
+    if is_damaged:
+        flip(rank.model.qkv.weight[8:])  # `kv`, which each rank holds whole
+    assert "q" in disputed(rig, rank)
+    assert "q" in finished(rank, Describe()).mismatched
+    reply = finished(rank, ClearDoubt(**SUMS, tensors=("q",)))
+    assert (bool(reply.error), bool(reply.mismatched)) == (False, is_damaged)
+    described = finished(rank, Describe())
+    assert (described.manifest, described.mismatched) == ("" if is_damaged else FIRST, ())
+
+
+@pytest.mark.parametrize("provisional", [False, True])
+def test_no_delta_builds_on_weights_that_differed_from_the_files(rig, rank, provisional):
+    assert disputed(rig, rank, provisional=provisional) == ("q",)
+    assert finished(rank, Describe()).manifest == (FIRST if provisional else "")
+    assert "does not hold version 0" in finished(rank, STAGE).error
+
+
+async def test_the_sums_clear_no_doubt_about_a_tensor_that_was_repacked_from_other_files(rig, rank):
+    await rig.step(files=True)
+    doubt = partial(ClearDoubt, **SUMS | {"version": 1, "manifest": SECOND})
+    for tensors in None, ("q", "packed"):
+        assert "cannot be read back" in finished(rank, doubt(tensors=tensors)).error
+    assert not finished(rank, doubt(tensors=("q",))).error

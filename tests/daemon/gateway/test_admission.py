@@ -1,15 +1,21 @@
 """The gate: who is let in, who waits, who is drained."""
 
 import asyncio
+import contextlib
 
 import pytest
 from daemon.gateway.simulated import simulated
 
-from patchswarm.daemon.gateway.admission import AdmissionGate, Drain
+from patchswarm.daemon.gateway.admission import PARTIAL_S, AdmissionGate, Drain
 from patchswarm.daemon.gateway.constraint import ANY, Constraint
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
-from patchswarm.daemon.gateway.errors import EngineUnavailableError, GatewayStoppingError, WeightVersionMovedError
+from patchswarm.daemon.gateway.errors import (
+    EngineUnavailableError,
+    GatewayStoppingError,
+    UpdatePendingError,
+    WeightVersionMovedError,
+)
 from patchswarm.daemon.gateway.version_policy import Applied
 
 # These tests also cover the released `apply`, `forget` and `block`.
@@ -214,3 +220,66 @@ async def test_a_request_that_asks_to_wait_outlasts_a_restart_but_not_a_stop(gat
     gate.stop()
     with pytest.raises(GatewayStoppingError):
         await late.task
+
+
+async def test_output_waits_until_every_doubt_is_cleared(gate):
+    admission = await gate.enter("qwen", ANY, patient)
+    for by in "daemon", "files":
+        gate.dispatch(events.doubted(by, is_open=True))
+    output = asyncio.create_task(gate.until_cleared(admission))
+    for by in "daemon", "files":
+        await settled()
+        assert not output.done()
+        gate.dispatch(events.doubted(by, is_open=False))
+    await settled()
+    assert output.done()
+
+
+async def test_a_lost_adapter_cuts_and_refuses_only_its_own_requests(gate):
+    gate.dispatch(events.followed("lora", "lora"))
+    gate.dispatch(events.confirmed("lora", version(1)))
+    model, adapter = Visitor(gate), Visitor(gate, stream="lora")
+    await settled()
+    gate.dispatch(events.lost("lora", "unloaded"))
+    await settled()
+    assert (model.task.done(), adapter.task.cancelled()) == (False, True)
+    with pytest.raises(EngineUnavailableError, match="adapter lora is not loaded"):
+        await gate.enter("lora", ANY, patient)
+    model.go.set()
+    await model.task
+
+
+@simulated
+async def test_a_preempted_request_that_wants_its_tokens_is_cut_only_after_its_grace(gate):
+    plain, partial, prompt = visitors = [Visitor(gate) for _ in range(3)]
+    await settled()
+    partial.admission.wants_partial = prompt.admission.wants_partial = True
+    gate.preempt(gate.running, CUT)
+    prompt.go.set()
+    await asyncio.sleep(PARTIAL_S - 0.01)
+    assert (plain.admission.cut, partial.admission.cut, partial.admission.preempted) == (CUT, None, CUT)
+    await asyncio.sleep(0.02)
+    assert [each.admission.cut for each in visitors] == [CUT, CUT, None]
+
+
+@simulated
+async def test_a_routers_attempts_together_outlast_a_load(gate):
+    now = asyncio.get_running_loop().time
+    async with gate.closed("qwen", (1, 2), Drain.ALL, drain_s=60, cut=CUT, load_s=90):
+        began_s = now()
+        with pytest.raises(UpdatePendingError):
+            await gate.enter("qwen", ANY, patient, attempts=4)
+        assert now() - began_s == pytest.approx(30, abs=0.01)
+
+
+async def test_a_flush_that_becomes_necessary_before_the_gate_closes_drains_every_request(gate):
+    visitor = Visitor(gate)
+    await visitor.inside.wait()
+
+    @contextlib.asynccontextmanager
+    async def caching():
+        gate.dispatch(events.cached(["qwen"]))
+        yield
+
+    async with gate.closed("qwen", (1, 2), Drain.BROKEN, drain_s=0.0, cut=CUT, guard=caching):
+        assert (gate.active, visitor.admission.cut) == (0, CUT)

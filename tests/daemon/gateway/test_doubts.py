@@ -14,12 +14,17 @@ from daemon.single import EACH_STEP
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
+from types import SimpleNamespace
+
 from daemon.gateway.damaged_host import IN_STEP_2, STREAM, UNTOUCHED, fleet_of, weights
 from support.timing import PATIENCE_S, until
 
 from patchswarm import AsyncClient, Client, LoadInFullError, LocalError, UnknownVersionError
+from patchswarm.daemon.gateway.update.doubt_tracker import DoubtTracker
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
+from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.daemon.ipc.schemas import Doubt, StreamState
 from patchswarm.daemon.node.deltas.delta_cache import _Absolute
 from patchswarm.daemon.node.replica import bootstrap
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
@@ -370,3 +375,30 @@ async def test_a_touched_slot_that_is_replaced_casts_a_doubt_only_if_it_was_bein
                 os.utime(lease.path / "model.safetensors", (2, 2))
             await fleet.commit(3)
         assert len(fleet.doubts) == while_read
+
+
+def test_a_doubt_from_any_host_counts_against_its_versions_until_a_load_or_the_sums_clear_it():
+    tracker, weights = DoubtTracker(), Applied(1, 3, "")
+    early, late = (Doubt(id=name, first=(1, 2), last=(1, 3), at=0, reason="") for name in ("early", "late"))
+    tracker.heard("one", [early])
+    assert [tracker.against(Applied(1, each, "")) for each in range(1, 5)] == [None, early, early, None]
+    before_the_load = tracker.known()
+    tracker.heard("two", [late])
+    assert [tracker.clear(before_the_load), tracker.clear(before_the_load)] == [True, False]
+    assert (tracker.all_against(weights), tracker.cleared(weights)) == ([late], ("early",))
+    tracker.vouch([late])
+    assert (tracker.all_against(weights), tracker.cleared(weights)) == ([], ("early", "late"))
+    assert tracker.cleared(Applied(1, 4, "")) == ()
+
+
+@pytest.mark.parametrize(("current", "doubted"), [(2, [1, 2, 3, 4, 5]), (None, [1, 2, 3, 4, 5]), (3, [])])
+def test_an_older_daemon_that_goes_back_casts_doubt_on_every_version_up_to_its_head(current, doubted):
+    tracker, head = DoubtTracker(), SimpleNamespace(epoch=1, version=5)
+
+    def observe(version, state=None):
+        own = version and SimpleNamespace(epoch=1, version=version)
+        tracker.observe(SimpleNamespace(current=own, head=head, doubts=None, state=state))
+        return [each for each in range(1, 7) if tracker.against(Applied(1, each, ""))]
+
+    assert observe(3) == observe(None, StreamState.REBUILDING) == []
+    assert observe(current) == doubted

@@ -9,6 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from patchswarm.daemon.compat.gateway import cut
+from patchswarm.daemon.gateway import response_stamp
 from patchswarm.daemon.gateway.errors import EngineGarbageError
 from patchswarm.daemon.gateway.response_stamp import MAX_EVENT_BYTES, Mark, StreamStamper, assemble, members, stamp
 
@@ -235,3 +236,11 @@ def test_members_of_what_is_no_object():
     assert members(b"[1]") is None
     with pytest.raises(msgspec.DecodeError):
         members(b"{")
+
+
+def test_an_incomplete_event_is_buffered_up_to_the_limit_and_no_further(monkeypatch):
+    monkeypatch.setattr(response_stamp, "MAX_EVENT_BYTES", 8)
+    stamper = StreamStamper(judge)
+    assert [stamper.feed(each) for each in (b"data: 1\n\ndata", b": 23")] == [b"data: 1\n\n", b""]
+    with pytest.raises(EngineGarbageError, match="more than 8 bytes"):
+        stamper.feed(b"4")

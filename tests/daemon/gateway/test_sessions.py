@@ -2,14 +2,21 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
 from patchswarm.daemon.config.schema import Gateway
 from patchswarm.daemon.errors import ConfigError
+from patchswarm.daemon.gateway import sessions
+from patchswarm.daemon.gateway.admission import Admission
+from patchswarm.daemon.gateway.constraint import Constraint
 from patchswarm.daemon.gateway.main import configured
 from patchswarm.daemon.gateway.sessions import RankPins
+from patchswarm.daemon.gateway.update.follower import Follower, Target
+from patchswarm.daemon.gateway.update.prefix_cache import PrefixCache
+from patchswarm.daemon.gateway.version_policy import Applied
 from patchswarm.daemon.ipc.schemas import Doubt
 
 PICTURE = [{"role": "user", "content": [{"image_url": {"url": "data:,"}}]}]
@@ -214,3 +221,49 @@ def test_new_sessions_take_the_least_busy_rank_and_an_overloaded_rank_is_left():
         assert start(b"b", ranks=2) in {0, 1}
         assert {start(b"a") for _ in range(60)} == {1}
         assert {start(b"a") for _ in range(200)} == {0, 1, 2}
+
+
+def test_the_session_that_was_seen_longest_ago_is_forgotten_first(monkeypatch):
+    monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
+    table = sessions.SessionTable()
+    visits = [table.update([name.encode()], lambda count: (count or 0) + 1) for name in "abacabc"]
+    assert visits == [1, 1, 2, 1, 3, 1, 1]
+
+
+class OneSession:
+    """A session on a prefix cache of age 2, without a gateway. It begins at version 1."""
+
+    def __init__(self):
+        self.served, self.follower = {"qwen": Applied(1, 1, "")}, Follower(None, Target("qwen"), None)
+        self.cache = PrefixCache(SimpleNamespace(applied=self.served.get), [self.follower])
+        self.cache.max_age = 2
+        self.prefix()
+
+    def prefix(self, **constraint):
+        admission = Admission("qwen", Constraint(**constraint), self.served["qwen"], None)
+        return self.cache.weights(admission, b"session", {})["qwen"].version
+
+    def update(self, version, *, kept=True):
+        with self.cache.carried("qwen", kept=kept):
+            self.served["qwen"] = Applied(1, version, "")
+        return self.prefix()
+
+
+def test_a_prefix_is_used_up_to_its_age_and_down_to_the_version_that_a_request_allows():
+    session = OneSession()
+    assert [session.update(each) for each in range(2, 6)] == [1, 1, 4, 4]
+    assert [session.prefix(min_cache_version=each) for each in (4, 5)] == [4, 5]
+
+
+def test_a_prefix_ends_with_a_flush_a_new_doubt_or_a_load_of_the_same_version():
+    session = OneSession()
+    assert [session.update(2, kept=False), session.update(3)] == [2, 2]
+    session.follower.doubts.heard("", [Doubt(id="new", first=(1, 2), last=(1, 2), at=0, reason="")])
+    assert [session.prefix(), session.update(4)] == [3, 3]
+    session.served["qwen"] = Applied(1, 4, "")
+    assert session.update(5) == 5
+
+
+def test_no_prefix_is_carried_into_a_new_epoch_or_a_rollback():
+    following = Applied(1, 2, ""), Applied(2, 2, ""), Applied(1, 2, "", "rollback to 0")
+    assert [OneSession().cache.may_carry(Applied(1, 1, ""), each) for each in following] == [True, False, False]

@@ -65,3 +65,20 @@ def test_staleness():
     assert Staleness(versions=2).reason(2, 1e9) is None
     assert "3 versions behind" in Staleness(versions=2).reason(3, 0.0)
     assert "behind for 61.0 s" in Staleness(seconds=60).reason(1, 61.0)
+
+
+def test_the_announced_version_itself_is_waited_for_in_full():
+    assert patience_s(Constraint(exact_version=7), (1, 5), (1, 7), 30.0) == 30.0
+    assert patience_s(Constraint(exact_version=8), (1, 5), (1, 7), ANNOUNCE_S / 2) == ANNOUNCE_S / 2
+
+
+def test_only_versions_before_the_applied_one_have_passed():
+    assert [has_passed(Constraint(exact_version=each), (1, 5), (1, 5)) for each in (4, 5, 6)] == [True, False, False]
+
+
+def test_a_node_exactly_at_the_limit_in_seconds_is_not_stale():
+    assert Staleness(seconds=60).reason(1, 60.0) is None
+
+
+def test_no_version_is_loaded_on_the_way_for_a_request_that_accepts_the_newest():
+    assert next_version((1, 1), [(1, 2), (1, 3)], [Constraint(min_version=2)]) == (1, 3)

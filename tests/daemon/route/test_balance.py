@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -329,3 +330,17 @@ def test_one_idle_host_draws_no_more_sessions_than_it_has_room_for():
     assert 0 < sum(fleet.step().moves.values()) <= 50
     fleet.set(0, 60, requests=60)
     assert set(fleet.step().moves.values()) == {0}
+
+
+async def test_queued_requests_are_refused_once_no_gateway_has_been_up_or_expected_for_a_while(monkeypatch):
+    monkeypatch.setattr(steering, "time", clock := SimpleNamespace(monotonic=lambda: 0))
+    pilot, router, limit_s = steering.Steering(), AsyncMock(), steering._NOBODY_S
+
+    async def refuses(now_s, *, queued=1, expects_tunnels=False):
+        clock.monotonic, router.stats.return_value = lambda: now_s, Stats(balance="load", queued=queued)
+        await pilot.step(router, expects_tunnels=expects_tunnels)
+        return router.refuse_queued.await_args.kwargs["refuse"]
+
+    assert [await refuses(limit_s), await refuses(limit_s + 0.5)] == [False, True]
+    assert [await refuses(100, expects_tunnels=True), await refuses(100 + limit_s)] == [False, False]
+    assert [await refuses(200, queued=0), await refuses(200 + limit_s), await refuses(300)] == [False, False, True]

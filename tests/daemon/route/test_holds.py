@@ -27,6 +27,7 @@ from daemon.route import reported, storing_fleet
 from patchswarm import FleetStatus, Registration, RolloutError, ServedVersion
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.gateway.constraint import Constraint
+from patchswarm.daemon.gateway.errors import HoldRefusedError
 from patchswarm.daemon.node.telemetry.fleet_metrics import FleetCollector
 from patchswarm.daemon.route import forwarding, haproxy, holds, placement
 
@@ -303,3 +304,47 @@ async def test_a_caller_without_the_token_learns_nothing_of_the_hosts(fleet, mon
     known, unknown = [await router.ask(*each) for each in calls]
     assert (known.status, unknown.status, known.body) == (401, 401, unknown.body)
     assert [(await router.ask(*each, headers={"X-Api-Key": "t" * 32})).status for each in calls] == [409, 404]
+
+
+async def holds_of(*engines):
+    """Return the `Holds` of hosts "1", "2" and so on. Each engine is the version that it serves, and its hold."""
+    hosts = [reported.host(port, 9 - serving) for port, (serving, _) in enumerate(engines, 1)]
+    hosts = [
+        replace(host, gateways=[replace(host.gateways[0], held_at=hold)])
+        for host, (_, hold) in zip(hosts, engines, strict=True)
+    ]
+    known = holds.Holds("s", selector := reported.selector(), None, None)
+    await selector.select(status := FleetStatus(stream="s", epoch=1, latest=9, hosts=hosts))
+    known.note(status)
+    return known
+
+
+async def test_a_held_host_gets_requests_once_it_serves_its_version_and_attempts_take_turns():
+    known = await holds_of((3, 3), (4, 3), (3, 3), (4, 4))
+    orders = [[each.node for each in known.named_by(Constraint(exact_version=3), b"", made)] for made in (1, 2)]
+    assert sorted(orders) == [["1", "3"], ["3", "1"]]
+
+
+async def test_the_least_busy_held_host_comes_first_unless_a_session_has_its_own():
+    known = await holds_of((3, 3), (3, 3))
+    named = partial(known.named_by, Constraint(exact_version=3), attempt=0)
+    own = named(b"session")
+    for busy, idle in own, own[::-1]:
+        with known.running(busy):
+            assert (named(b""), named(b"session")) == ([idle, busy], own)
+    assert not known._requests
+
+
+async def test_the_others_get_a_named_version_while_most_can_serve_it_and_later_while_any_can():
+    known = await holds_of((8, 8), (9, 9), (8, None), (9, None), (9, None))
+    assert known.passed == [8]
+    prefers = partial(known.prefers_others, Constraint(exact_version=8), is_passed=False)
+    assert [prefers(holds._HELD_ATTEMPTS - 1), prefers(holds._HELD_ATTEMPTS)] == [False, True]
+
+
+async def test_a_host_that_is_held_or_about_to_be_does_not_count_as_left_for_training():
+    known = await holds_of((9, None), (9, 9), (9, None))
+    first, _, third = (each.id for each in known._selector.gateways)
+    known._require_other(reported.host(1), [first])
+    with holds._counted(known._leaving, [third]), pytest.raises(HoldRefusedError, match="no host for training"):
+        known._require_other(reported.host(1), [first])

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import time
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
@@ -19,11 +20,12 @@ from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.gateway.access import ID_HEADER
 from patchswarm.daemon.ipc import router_answers as answers
-from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
+from patchswarm.daemon.ipc.fleet import Registration, ServedVersion, Tunnels
 from patchswarm.daemon.node.pki import copies, renewal
 from patchswarm.daemon.node.tunnel import acceptor, dialer
 from patchswarm.daemon.node.tunnel.multiplexer import Tunnel
 from patchswarm.daemon.route import outages
+from patchswarm.daemon.route.workers import Gateway, Worker
 from patchswarm.protocol.wire.reports import gateway_id
 
 
@@ -247,3 +249,53 @@ async def test_the_watch_of_a_second_haproxy_does_not_spin():
     for _ in range(2):
         async with watch.watching(AsyncMock()):
             assert not watch._noted.is_set(), "its loop would never yield, and the whole router would hang"
+
+
+@pytest.fixture
+def is_waiting(monkeypatch):
+    """Return a function that shows one `Outages` the tunneled hosts "1" and "2" at a time, and returns its verdict."""
+    watch, clock = outages.Outages(), SimpleNamespace()
+    monkeypatch.setattr(outages, "time", clock)
+
+    def note(now_s, connected="", *, draining="", listed="12"):
+        clock.monotonic = lambda: now_s
+        path = Worker("http://gateway:1", "gateway", "127.0.0.1", 1, tls=False, tunnel="ab")
+        gateways = [Gateway(node, path.url, node, ready=True, listed=True, working={path}) for node in listed]
+        watch.note(gateways, Tunnels(connected=list(connected), draining=list(draining)))
+        return watch.is_waiting
+
+    assert not note(100, "12")
+    return note
+
+
+@pytest.mark.parametrize(
+    ("fleet_state", "limit_s"),
+    [({}, outages.WAIT_S), ({"draining": "12"}, outages.DRAIN_WAIT_S), ({"listed": ""}, outages._UNLISTED_S)],
+    ids=["lost", "stopping", "unlisted"],
+)
+def test_a_lost_tunnel_is_awaited_up_to_its_limit(is_waiting, fleet_state, limit_s):
+    assert [is_waiting(100 + each, **fleet_state) for each in (1, limit_s - 0.5, limit_s)] == [True, True, False]
+
+
+def test_the_first_host_that_is_back_waits_only_briefly_for_the_others(is_waiting):
+    assert is_waiting(110)
+    assert [is_waiting(110 + outages._SETTLE_S + each, "1") for each in (-0.5, 0)] == [True, False]
+
+
+def test_the_wait_ends_as_soon_as_every_host_is_back(is_waiting):
+    assert [is_waiting(110), is_waiting(110.5, "12")] == [True, False]
+
+
+def test_only_busy_gateways_that_are_down_or_being_checked_are_probed_for_a_freeze():
+    backend, first = outages.BACKEND, outages._FIRST_ID
+    rows = [
+        "# pxname,svname,sid,status,check_status,scur,addr",
+        f"{backend},down,{first},DOWN,L7TOUT,1,127.0.0.1:1",
+        f"{backend}_other,down,{first},UP,,1,127.0.0.1:1",
+        f"{backend},checked,{first + 1},UP,* L7OK,1,127.0.0.1:2",
+        f"{backend},healthy,{first + 2},UP,L7OK,1,127.0.0.1:3",
+        f"{backend},idle,{first + 3},DOWN,L7TOUT,0,127.0.0.1:4",
+        f"{backend},redial,{first - 1},MAINT,,1,127.0.0.1:5",
+    ]
+    found = outages._suspects("\n".join(rows))
+    assert found.keys() == {(backend, "down"), (f"{backend}_other", "down"), (backend, "checked")}

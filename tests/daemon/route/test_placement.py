@@ -2,10 +2,14 @@
 
 import asyncio
 import gzip
+import io
 import json
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 from daemon.route.routers import complete
 from daemon.route.storing_fleet import ADAPTERS, SIZES, answers, respond, until_unready
 from support.timing import MS, PATIENCE_S, until
@@ -286,3 +290,65 @@ async def test_a_host_without_the_models_settings_keeps_serving_its_adapters(fle
     assert {url for url, _ in await answers(router, "a")} == {good.url, refused.url}
     answer = await complete(refused, {STREAM_HEADER: "qwen", FLOOR_HEADER: "0.0"})
     assert answer.headers[UNREADY_HEADER] == "qwen"
+
+
+def with_body(*sizes):
+    async def chunks():
+        for size in sizes:
+            yield b"x" * size
+
+    return make_mocked_request("POST", "/generate", payload=SimpleNamespace(iter_any=chunks))
+
+
+async def test_large_bodies_fill_the_spool_to_its_limit_and_give_their_room_back(monkeypatch):
+    monkeypatch.setattr(forwarding, "SMALL_BUFFER_BYTES", 4)
+    monkeypatch.setattr(forwarding, "MAX_HELD_BYTES", 20)
+    spool = forwarding.Spool()
+    for _ in range(2):
+        async with spool.held(with_body(5, 5)):
+            with pytest.raises(forwarding.RequestNotHeldError, match="too many large requests"):
+                await spool.held(with_body(5, 6)).__aenter__()
+            async with spool.held(with_body(10)) as large, spool.held(with_body(4)) as small:
+                assert [each.headers["Content-Length"] for each in (large, small)] == ["10", "4"]
+
+
+async def test_one_body_may_be_as_large_as_its_limit(monkeypatch):
+    monkeypatch.setattr(forwarding, "_MAX_BODY_BYTES", 10)
+    monkeypatch.setattr(forwarding, "SMALL_BUFFER_BYTES", 4)
+    async with forwarding.Spool().held(with_body(5, 5)) as held:
+        assert [each async for each in held._data()] == [b"xxxx", b"xxxx", b"xx"]
+    with pytest.raises(web.HTTPRequestEntityTooLarge):
+        await forwarding.Spool().held(with_body(5, 6)).__aenter__()
+
+
+@pytest.mark.parametrize("parsed_bytes", [0, 2**20], ids=["large", "small"])
+async def test_only_short_fields_that_place_a_request_stay_in_memory(monkeypatch, parsed_bytes):
+    monkeypatch.setattr(forwarding, "_PARSED_BYTES", parsed_bytes)
+    longest = "x" * (forwarding._FIELD_BYTES - 2)
+    body = {"prompt": "x", "session_id": longest, "previous_response_id": longest + "x", "weight_version": {}}
+    held = forwarding.HeldRequest(with_body(), io.BytesIO(json.dumps(body).encode()))
+    assert held.fields.keys() == {"session_id", "weight_version"}
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "name"),
+    [
+        ("/v1/responses/r1/cancel", {}, "r1"),
+        ("/v1/responses/", {"previous_response_id": "r1"}, "r1"),
+        ("/v1/responses/compact", {"previous_response_id": "r1"}, "r1"),
+        ("/v1/responses", {"previous_response_id": 7}, ""),
+        ("/close_session", {"session_id": "s1"}, "s1"),
+        ("/generate", {"session_params": {"id": "s1"}}, "s1"),
+        ("/generate", {"session_params": "s1", "session_id": "s1"}, ""),
+    ],
+)
+async def test_a_request_names_stored_state_in_its_path_or_its_body(path, body, name):
+    held = forwarding.HeldRequest(make_mocked_request("POST", path), io.BytesIO(json.dumps(body).encode()))
+    assert placement._stored_name(held) == name
+
+
+def test_only_a_final_conflict_says_that_a_version_has_passed():
+    assert forwarding.has_passed(409, {})
+    assert forwarding.has_passed(503, {forwarding.STATUS_HEADER: "409"})
+    assert not forwarding.has_passed(409, {"Retry-After": "1"})
+    assert not forwarding.has_passed(503, {})

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 from daemon.single import EACH_STEP
@@ -19,7 +19,10 @@ from support.timing import MS, PATIENCE_S, until
 from daemon.gateway import host
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, GUEST, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER, Access
 from patchswarm.daemon.gateway.control import hold_control
+from patchswarm.daemon.gateway.control.hold_control import HoldControl
+from patchswarm.daemon.gateway.errors import GroupRefusedError, HoldRefusedError
 from patchswarm.daemon.gateway.version_policy import Staleness
+from patchswarm.daemon.ipc import schemas
 from patchswarm.daemon.node.replica import catch_up, policy
 from patchswarm.daemon.node.replica.delta_limit import DeltaLimit
 from patchswarm.daemon.node.service import gateway_registry, holds
@@ -302,3 +305,31 @@ async def test_every_host_of_an_engine_keeps_the_version_or_none_changes(root, v
             patch.setattr(fleet.head.node.service.holds[host.STREAM], "_find", AsyncMock(side_effect=NoSpaceError("x")))
             assert ((await fleet.call(2)).status, kept()) == (409, [[1], [1]])
         assert (await fleet.hold(None, 2), kept()) == ([(2, "delta")], [[], []])
+
+
+@pytest.fixture
+def stored():
+    """Return a function that changes a hold, and gives its error and the calls to this host and to the others."""
+
+    async def change(version, refusal=None):
+        hosts = AsyncMock(keep=AsyncMock(side_effect=refusal))
+        follower = Mock(target=Mock(stream="s"), view=Mock(holder="own", initial_hold=None), store_hold=hosts.store)
+        updater = Mock(followers=[follower], gate=Mock(stopping=False), context=Mock(group=hosts))
+        control = HoldControl(updater, Mock(create_task=lambda work: work.close()))
+        return await control._change(follower, version), hosts.mock_calls
+
+    return change
+
+
+async def test_the_other_hosts_try_a_hold_before_any_stores_it_and_release_it_before_this_one(stored):
+    trial = "own" + schemas.TRIAL_SUFFIX
+    for version, first in (3, trial), (None, "own"):
+        own = call.store(schemas.HoldRequest(version=version))
+        calls = [call.keep("s", first, version), own, call.keep("s", "own", version), call.keep("s", trial, None)]
+        assert await stored(version) == (None, calls)
+
+
+async def test_a_hold_that_another_host_refuses_is_stored_nowhere(stored):
+    error, calls = await stored(3, [GroupRefusedError("no room"), None])
+    assert isinstance(error, HoldRefusedError)
+    assert calls == [call.keep("s", "own" + schemas.TRIAL_SUFFIX, each) for each in (3, None)]
