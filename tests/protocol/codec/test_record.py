@@ -1,25 +1,34 @@
 """Both parsers of a chunk's framing accept it up to each limit, and refuse it one beyond."""
 
+import lz4.block
 import numpy as np
 import pytest
+import zstandard
 
 from patchswarm.protocol.codec.decode.apply import Views, covered_ranges
 from patchswarm.protocol.codec.decode.chunk_index import index_chunk
+from patchswarm.protocol.codec.decode.dense import decode_checked, read_elements
 from patchswarm.protocol.codec.format.record import (
+    LZ4,
     MAX_BANDS,
     MAX_RECORD_BYTES,
     MAX_REGION,
     MAX_TABLES,
     RAW,
     SPARSE,
+    STEPS,
+    STORED,
     VALUES,
+    ZSTD,
     Reader,
+    Record,
     Segment,
+    check_of,
     varint,
     write_segments,
 )
 from patchswarm.protocol.dtypes import Kind
-from patchswarm.protocol.errors import CodecError
+from patchswarm.protocol.errors import BaseMismatchError, CodecError
 
 ONE = Segment(0, 0, 16)
 TWO_EQUAL_CODES = bytes((0, 2, 0x77))
@@ -109,3 +118,28 @@ def test_a_number_has_at_most_64_bits_and_ten_bytes():
 def test_a_kernel_gets_no_address_of_a_view_that_it_cannot_write_in_full(view, error):
     with pytest.raises(error):
         Views(lambda *_: view).addresses(np.array([[0, 0, 8]]))
+
+
+COMPRESS = {STORED: bytes, ZSTD: zstandard.compress, LZ4: lambda data: lz4.block.compress(data, store_size=False)}
+
+
+@pytest.mark.parametrize("method", COMPRESS)
+def test_a_plane_must_expand_to_exactly_its_size(method):
+    planes = [(method, memoryview(COMPRESS[method](b"x" * 100)))]
+    assert read_elements(planes, 100, rotated=False).tobytes() == b"x" * 100
+    for count in 99, 101:
+        with pytest.raises(CodecError):
+            read_elements(planes, count, rotated=False)
+
+
+def test_a_dense_record_checks_the_old_values_and_then_the_new_ones():
+    def decode(check_old, check_new):
+        no_steps = memoryview(bytes((STORED, ONE.size)) + bytes(ONE.size))
+        return decode_checked(Record(STEPS, Kind.U8, (ONE,), 0, (), check_old, check_new, no_steps), [old])
+
+    check = check_of(old := np.arange(ONE.size, dtype=np.uint8))
+    assert np.array_equal(decode(check, check), old)
+    with pytest.raises(BaseMismatchError):
+        decode(check ^ 1, check ^ 1)
+    with pytest.raises(CodecError, match="new values"):
+        decode(check, check ^ 1)
