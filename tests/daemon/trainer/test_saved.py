@@ -1,6 +1,7 @@
 """Saved checkpoints are filtered and cast on their way to the daemon."""
 
 import json
+import os
 
 import numpy as np
 import pytest
@@ -8,6 +9,8 @@ from support.daemons.trainer_head import tensors_of
 from support.trainers.hf_models import load, save_base, save_bf16, step, torch
 
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.ipc.errors import BadSourceError
+from patchswarm.daemon.trainer import saved
 from patchswarm.daemon.trainer.file_cast import convert
 from patchswarm.daemon.trainer.file_filter import DEFAULT_EXCLUDES, chosen_files
 from patchswarm.daemon.trainer.tensors.arrays import FLOAT_NAMES
@@ -59,3 +62,19 @@ def test_a_dtype_that_cannot_be_applied_is_not_ignored(publisher, tmp_path):
 )
 def test_training_state_and_duplicates_are_dropped_but_never_the_only_weights(exclude, kept, dropped):
     assert chosen_files(f"{kept} {dropped}".split(), exclude) == kept.split()
+
+
+@pytest.mark.parametrize("change", ["time", "size", "inode", "new file"])
+def test_a_checkpoint_that_changes_while_it_is_copied_is_refused(tmp_path, monkeypatch, change):
+    def save_over(_):
+        before = weights.stat().st_mtime_ns
+        if change == "inode":
+            weights.rename(tmp_path / str(weights.stat().st_ino))  # so that no new file gets its inode
+        (folder / "config.json" if change == "new file" else weights).write_text("22" if change == "size" else "2")
+        os.utime(weights, ns=(before, before + 10**9 * (change == "time")))
+
+    (folder := tmp_path / "saved").mkdir()
+    (weights := folder / "model.bin").write_text("1")
+    monkeypatch.setattr(saved.staging, "share_with_group", save_over)
+    with pytest.raises(BadSourceError, match="changed while it was read"):
+        saved.SavedCheckpoint(folder, None, "s", tmp_path / "staging").prepared(copy=True).__enter__()

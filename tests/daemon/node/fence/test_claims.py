@@ -22,6 +22,7 @@ from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.reload import reload
 from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import NotRisingError, RefusedError, UnreachableError
+from patchswarm.daemon.errors.bucket import AccessDeniedError, NoConditionsError
 from patchswarm.daemon.node.admin import backup
 from patchswarm.daemon.node.fence import claims
 from patchswarm.daemon.node.mirror.bucket import Bucket, BucketError
@@ -420,3 +421,129 @@ async def test_a_plain_restore_without_a_fence_replaces_nobody(homes, place):
     for home in homes.restored(takes_over=False), homes.first:
         await homes.fence(home).check(may_write=True)
     assert not place.files
+
+
+@pytest.mark.virtual_clock
+async def test_a_restart_reopens_only_the_last_claim_and_only_to_its_own_home(homes, root):
+    assert await gets(homes.fence(homes.first), 6)
+    await (restarted := homes.fence(homes.first)).confirm()
+    assert [await gets(restarted, version) for version in (5, 6, 6, 4)] == [False, True, True, False]
+    assert (restarted.signed_before, restarted.signed_here) == ({"s": (1, 5)}, {"s": (1, 6)})
+    assert await gets(restarted, 6)
+    (root / "backup").write_bytes(backup.create(homes.first))  # with the receipt of that claim
+    await (restored := homes.fence(homes.restored())).confirm()
+    assert [await gets(restored, version) for version in (6, 7)] == [False, True]
+    assert restored.signed_before == {"s": (1, 6)}
+
+
+@pytest.mark.virtual_clock
+async def test_an_earlier_epoch_gets_no_claim_and_an_older_mirror_reopens_no_number(homes, place):
+    await (old := homes.fence(homes.first)).claim("s", 2, 2)
+    (path,) = place.folder.glob("heads/" + "?" * 32)
+    older = path.read_bytes()
+    await old.claim("s", 2, 3)
+    new = homes.fence(homes.restored())
+    assert not await gets(new, 99)
+    path.write_bytes(older)
+    with pytest.raises(UnreachableError, match="has claimed version 3"):
+        await new.claim("s", 2, 3)
+    await new.claim("s", 3, 1)
+
+
+@pytest.mark.virtual_clock
+async def test_a_claim_that_failed_is_not_made_later(homes, monkeypatch):
+    fence = homes.fence(homes.first)
+    assert await gets(fence, 1)
+    with monkeypatch.context() as patched:
+        patched.setattr(Bucket, "swap", mock.AsyncMock(return_value=None))
+        assert not await gets(fence, 2)
+    assert "keeps writing" in fence.problems()[0]
+    await fence.confirm()
+    assert not fence.problems()
+    assert await gets(homes.fence(homes.restored()), 2)
+
+
+@pytest.mark.virtual_clock
+async def test_a_check_is_not_answered_by_a_read_from_before_it(homes, monkeypatch):
+    async def read_before_a_takeover(*arguments):
+        found = await revision(*arguments)
+        monkeypatch.setattr(Bucket, "revision", revision)
+        await homes.fence(homes.restored()).confirm()
+        later.append(asyncio.create_task(old.glance()))
+        await until(lambda: old._asked == 3)
+        return found
+
+    await (old := homes.fence(homes.first)).confirm()
+    revision, later = Bucket.revision, []
+    monkeypatch.setattr(Bucket, "revision", read_before_a_takeover)
+    await old.confirm()
+    with pytest.raises(UnreachableError, match="was replaced"):
+        await later[0]
+
+
+@pytest.mark.virtual_clock
+async def test_a_replaced_head_without_a_fence_writes_and_claims_nothing(homes, place):
+    homes.mirror = Mirror(place.write, fence=False)
+    old = homes.fence(homes.first)
+    await homes.fence(homes.restored()).check(may_write=True)
+    with pytest.raises(BucketError, match="replaced"):
+        await old.put(Bucket(place.write), "index", b"old")
+    assert not (place.folder / "index").exists()
+    assert not await gets(old, 1)
+    with pytest.raises(UnreachableError, match="was replaced"):
+        await old.confirm()
+
+
+@pytest.mark.virtual_clock
+async def test_a_restored_home_is_no_longer_new_once_it_claims_without_a_fence(homes):
+    homes.mirror = Mirror()
+    fence = homes.fence(home := homes.restored())
+    assert Term(home.root).stored.is_new
+    assert await gets(fence, 1)
+    assert not Term(home.root).stored.is_new
+
+
+@pytest.mark.virtual_clock
+async def test_a_denied_read_of_the_head_object_stops_only_a_fenced_head(homes, place, monkeypatch):
+    monkeypatch.setattr(Bucket, "revision", mock.AsyncMock(side_effect=AccessDeniedError("denied")))
+    with pytest.raises(UnreachableError, match="denied"):
+        await (fence := homes.fence(homes.first)).confirm()
+    fence.reconfigure(Mirror(place.write, fence=False))
+    await fence.put(Bucket(place.write), "index", b"new")
+    assert (place.folder / "index").read_bytes() == b"new"
+
+
+@pytest.mark.virtual_clock
+@pytest.mark.parametrize("ignored", ["if-match", "if-none-match"])
+async def test_a_store_that_ignores_one_kind_of_condition_is_refused_every_time(homes, monkeypatch, ignored):
+    async def careless(bucket, path, data, expected):
+        is_ignored = (expected is None) == (ignored == "if-none-match")
+        return await swap(bucket, path, data, await bucket.revision(path) if is_ignored else expected)
+
+    swap, fence = Bucket.swap, homes.fence(homes.first)
+    monkeypatch.setattr(Bucket, "swap", careless)
+    with pytest.raises(NoConditionsError):
+        await fence.check()
+    with pytest.raises(RefusedError, match="ignores the condition"):
+        await fence.claim("s", 1, 1)
+
+
+@pytest.mark.virtual_clock
+async def test_a_backup_from_before_the_fence_claims_too(homes, place):
+    assert await gets(homes.fence(homes.first), 1)
+    homes.mirror = Mirror(place.write)
+    await (restored := homes.fence(homes.restored())).check()
+    assert [await gets(restored, version) for version in (1, 2)] == [False, True]
+
+
+@pytest.mark.virtual_clock
+async def test_a_version_from_before_the_fence_counts_as_claimed(homes):
+    own, fence = Identity.load(homes.first), homes.fence(homes.first)
+    for kind, _, data in (
+        signed(ObjectKind.STREAM, StreamRecord("s", 1, own.publisher_key.public_key().public_bytes_raw()), own.ca_key),
+        signed(ObjectKind.HEADER, Header(Subject.MANIFEST, "s", 1, 5, bytes(32)), own.publisher_key),
+    ):
+        fence._gossip.learn(kind, data)
+    assert not await gets(fence, 5)
+    restored = homes.fence(homes.restored())
+    assert [await gets(restored, version) for version in (5, 6)] == [False, True]

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import shutil
 import time
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
@@ -18,6 +19,7 @@ from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.ipc.errors import UnknownVersionError, VersionNotReadyError
 from patchswarm.daemon.node.publish import bases, version_encoder
+from patchswarm.daemon.node.publish.baseline import BaselinePlacement
 from patchswarm.daemon.node.replica import read_gate
 from patchswarm.daemon.node.replica.bootstrap import Bootstrap
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
@@ -27,9 +29,11 @@ from patchswarm.protocol.chain.snapshot_policy import size_of
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage import ram_folder
 from patchswarm.storage.checkpoint.base import verify_base
-from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.errors import NoSpaceError, SlotDamagedError, SlotsBusyError, StorageError
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots import manager
+
+SIZE_BYTES = 1 << 30
 
 
 @pytest.mark.extended
@@ -352,3 +356,126 @@ async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use
         assert size_of(skip) < sum(map(size_of, rig.patches(Route.STEP)))
         async with member.again() as back:
             assert read_tree((await back.committed(STREAM, 17)).path) == read_tree(rig.last)
+
+
+class Disk:
+    """A slot that is the only copy, and a chain. `steps` lists what is done to them, and `failing` maps to errors."""
+
+    def __init__(self, root):
+        self.steps, self.failing, self.free_bytes = [], {}, 10 * SIZE_BYTES
+        self.recipe, self.bad_blocks = SimpleNamespace(chain=[], start=b""), []
+        self.slot = Mock(order=(1, 5), withdrawn=False, layout=SimpleNamespace(size=SIZE_BYTES))
+        self.slots = slots = Mock(is_only_copy=True, directory=root / "slots")
+        slots.folder.is_in_ram, slots.leases.count = False, lambda: 0
+        slots.secure, slots.relocate = lambda: self._do("sync slot"), self._relocate
+        slots.verifier.verify_slot = lambda *_, **__: self._do("verify") or self.bad_blocks
+        replica = Mock(slots=slots, current=lambda: self.slot, exclusive=contextlib.nullcontext)
+        replica.pending.base, replica.reader.metadata = lambda: self.slot, AsyncMock(return_value=(None, b""))
+        context = Mock(threads=1)
+        context.store.sync, context.store.total_bytes = lambda _: self._do("sync chunks"), 1
+        context.driver.persist = AsyncMock(side_effect=lambda: self._do("sync records"))
+        self.view = view = context.driver.view
+        view.uncounted, view.stored_recipe = lambda _: False, lambda *_: self.recipe
+        view.records.routes = view.complete = lambda _: []
+        bases = Mock(check=AsyncMock(return_value=({}, {})), sync=lambda _: self._do("sync base"))
+        upkeep = SimpleNamespace(free=self._free, margin_bytes=0, ram_bytes=lambda: 0)
+        self.placement = BaselinePlacement(context, replica, bases, upkeep)
+        self.placement._is_on_disk = True
+
+    def _do(self, step):
+        if step in self.failing:
+            raise self.failing.pop(step)
+        self.steps.append(step)
+
+    def _relocate(self):
+        self._do("move")
+        self.slots.folder.is_in_ram ^= True
+
+    async def _free(self, _, safe):
+        if safe:
+            self._do("delete chain")
+            self.recipe = None
+        return self.free_bytes
+
+
+@pytest.fixture
+def disk(tmp_path):
+    return Disk(tmp_path)
+
+
+@pytest.mark.parametrize("start", [b"", b"base"])
+async def test_a_chain_is_relied_on_only_after_all_of_it_is_synced(disk, start):
+    disk.recipe.start = start
+    assert await disk.placement.protect() is disk.recipe
+    assert (disk.steps, disk.slots.is_only_copy) == (
+        ["sync chunks", "sync records"] + ["sync base"] * bool(start),
+        False,
+    )
+
+
+@pytest.mark.parametrize("cause", ["no chain", "a base", "sync chunks", "sync records"])
+async def test_without_a_synced_chain_the_slot_leaves_ram_and_is_synced(disk, cause):
+    disk.slots.folder.is_in_ram, disk.failing[cause] = True, StorageError("lost")
+    if cause == "no chain":
+        disk.recipe = None
+    assert await disk.placement.protect(is_base=cause == "a base") is None
+    assert (disk.steps[-2:], disk.slots.is_only_copy) == (["move", "sync slot"], True)
+
+
+async def test_an_only_copy_that_cannot_leave_ram_stops_the_publish(disk):
+    disk.slots.folder.is_in_ram, disk.slots.relocate, disk.recipe = True, lambda: None, None
+    with pytest.raises(SlotsBusyError, match="cannot leave RAM"):
+        await disk.placement.settle(SIZE_BYTES, is_base=False)
+
+
+@pytest.mark.parametrize("chain", ["from nothing", "from a base", None])
+async def test_the_slot_moves_to_ram_only_if_a_snapshot_can_restore_it(disk, chain):
+    disk.recipe = chain and SimpleNamespace(chain=[], start=b"base" * (chain == "from a base"))
+    disk.placement._why_not_ram = AsyncMock(return_value="")
+    await disk.placement.settle(SIZE_BYTES, is_base=False)
+    assert disk.slots.folder.is_in_ram == (chain == "from nothing")
+
+
+async def test_a_chain_is_deleted_for_room_only_after_the_slot_is_synced_and_verified(disk):
+    disk.free_bytes, disk.slots.folder.is_in_ram = 0, True
+    await disk.placement.relieve(SIZE_BYTES)
+    assert not disk.steps
+    disk.slots.folder.is_in_ram, disk.bad_blocks = False, [3]
+    with pytest.raises(SlotDamagedError):
+        await disk.placement.relieve(SIZE_BYTES)
+    assert (disk.steps, disk.slots.auditor.suspect.call_count) == (["sync slot", "verify"], 1)
+    disk.steps, disk.bad_blocks = [], []
+    await disk.placement.relieve(SIZE_BYTES)
+    assert (disk.steps, disk.placement.gave_up_chain) == (["sync slot", "verify", "delete chain", "sync slot"], True)
+
+
+@pytest.mark.parametrize(("elsewhere", "free_bytes"), [((1, 4), 2 * SIZE_BYTES), ((1, 5), SIZE_BYTES)])
+async def test_the_chain_of_a_slot_in_ram_stays_unless_a_peer_has_the_version_and_it_fits(disk, elsewhere, free_bytes):
+    disk.slots.folder.is_in_ram, disk.failing["move"], disk.free_bytes = True, NoSpaceError("full"), free_bytes
+    disk.view.synced_elsewhere.return_value = elsewhere
+    with pytest.raises(NoSpaceError, match="the baseline, which is in RAM"):
+        await disk.placement._give_up_chain(disk.slot, 0)
+    assert not disk.steps
+
+
+async def test_no_chain_is_given_up_for_the_snapshot_of_a_replaced_version(disk):
+    disk.free_bytes, disk.recipe.chain = 0, []
+    disk.slots.mark.is_above.return_value = True
+    with pytest.raises(SlotsBusyError, match="was replaced meanwhile"):
+        await disk.placement.clear_for(disk.slot, SIZE_BYTES)
+    assert not disk.steps
+
+
+@pytest.mark.parametrize(("spare_bytes", "limit"), [(-1, None), (0, 0), (7, 7)])
+async def test_a_step_must_leave_the_disk_room_for_a_slot_in_ram(disk, spare_bytes, limit):
+    disk.free_bytes = SIZE_BYTES + spare_bytes
+    assert await disk.placement.patch_limit() is None
+    disk.slots.folder.is_in_ram = True
+    assert await disk.placement.patch_limit() == limit
+
+
+async def test_a_snapshot_replaces_a_slot_on_disk_only_if_it_fits_and_nobody_reads_the_slot(disk):
+    for disk.free_bytes in SIZE_BYTES - 1, 2 * SIZE_BYTES, 2 * SIZE_BYTES - 1, SIZE_BYTES:
+        assert await disk.placement.takes_snapshot(SIZE_BYTES) == (disk.free_bytes // SIZE_BYTES == 1)
+    disk.slots.leases.count = lambda: 1
+    assert not await disk.placement.takes_snapshot(SIZE_BYTES)
