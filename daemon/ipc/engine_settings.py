@@ -4,8 +4,6 @@ Invariant: every value is a boolean, a bounded number, or one of the words in th
 it decodes a declaration, so no text of a publisher reaches an engine's command line or environment.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -19,7 +17,7 @@ from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 import msgspec
 
 from ..errors import BadInputError
-from .released_paths import pickle_as_released
+from .released_paths import use_released_path
 from .schemas import PublishResult
 
 Value = bool | int | float | str
@@ -67,7 +65,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return methodcaller("of", self.given()), (EngineSettings,)
 
     @classmethod
-    def of(cls, settings: EngineSettings | Mapping[str, Any]) -> EngineSettings:
+    def of(cls, settings: "EngineSettings | Mapping[str, Any]") -> "EngineSettings":
         """Return the settings with these names and values. Raises BadInputError."""
         if isinstance(settings, EngineSettings):
             return settings
@@ -325,7 +323,7 @@ class Declaration:
 
     @staticmethod
     @lru_cache(maxsize=64)
-    def decode(text: str) -> Declaration:
+    def decode(text: str) -> "Declaration":
         """Return what a signed text declares. It never fails: whatever it cannot read is listed in `unknown`."""
         if not text:
             return Declaration()
@@ -370,4 +368,4 @@ def confirmed(result: PublishResult, declared: str | None) -> PublishResult:
     return msgspec.structs.replace(result, warnings=[*result.warnings, warning])
 
 
-pickle_as_released(__name__)
+use_released_path(__name__)

@@ -3,14 +3,12 @@
 Each class has a stable `slug`, which ends the problem document's `type`, an HTTP status and an exit code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 
 from ..errors import Exit
 from ..errors import LocalError as LocalError  # noqa: PLC0414 -- exported with its subclasses
-from .released_paths import pickle_as_released
+from .released_paths import use_released_path
 
 
 class NotRunningError(LocalError):
@@ -315,4 +313,4 @@ def require_published(stream: str, version: int | None, published: Iterable[int]
         )
 
 
-pickle_as_released(__name__)
+use_released_path(__name__)

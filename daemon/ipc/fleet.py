@@ -1,7 +1,5 @@
 """Define the bodies of the fleet API: host list, barrier and gateway registration."""
 
-from __future__ import annotations
-
 from collections.abc import Set as AbstractSet
 from typing import Annotated, Literal
 
@@ -10,7 +8,7 @@ import msgspec
 from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED, SettingsReport, UpdateCall
-from .released_paths import pickle_as_released
+from .released_paths import use_released_path
 
 Until = Literal["committed", "serving"]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -266,4 +264,4 @@ def printable(text: str) -> str:
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
-pickle_as_released(__name__)
+use_released_path(__name__)

@@ -1,12 +1,10 @@
 """Define the call with which a router holds a host at a version."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec
 
-from .released_paths import pickle_as_released
+from .released_paths import use_released_path
 
 ROUTER_HOLD_PATH: Final = "/patchswarm/router/hold"
 HELD_HEADER: Final = "X-Patchswarm-Held"
@@ -41,4 +39,4 @@ class HostHold(msgspec.Struct, frozen=True, kw_only=True):
         return {} if self.version is None else {"X-Weight-Version-Exact": str(self.version), HELD_HEADER: "true"}
 
 
-pickle_as_released(__name__)
+use_released_path(__name__)

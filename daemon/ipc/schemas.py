@@ -4,15 +4,13 @@ Numbers carry their unit in the name; points in time are Unix seconds; digests a
 refuse fields they do not know; readers of answers ignore them, so answers may grow.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Annotated, Final, Literal
 
 import msgspec
 
 from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported from here too
-from .released_paths import pickle_as_released
+from .released_paths import use_released_path
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
@@ -564,4 +562,4 @@ class Accepted(msgspec.Struct, frozen=True, kw_only=True):
     """False when the node knew it already."""
 
 
-pickle_as_released(__name__)
+use_released_path(__name__)

@@ -66,12 +66,21 @@ def is_ours(kind):
     return kind.__module__.startswith("patchswarm")
 
 
+def source_of(kind):
+    """Return a class's source. A class of `daemon/ipc` names its released module, where `inspect` cannot find it."""
+    module = sys.modules.get(kind.__module__.replace(".client.", ".ipc."))
+    if module is None or module.__name__ == kind.__module__:
+        return inspect.getsource(kind)
+    nodes = ast.parse(inspect.getsource(module)).body
+    return ast.unparse(next(each for each in nodes if getattr(each, "name", None) == kind.__name__))
+
+
 def members(kind):
     """Return the public members that our code gives a class, including the attributes that only instances have."""
     names = set()
     for base in filter(is_ours, kind.__mro__):
         names |= {*vars(base), *vars(base).get("__annotations__", ())}
-        for node in ast.walk(ast.parse(inspect.getsource(base))):
+        for node in ast.walk(ast.parse(source_of(base))):
             match node:
                 case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Store()):
                     names.add(node.attr)

@@ -82,7 +82,9 @@ def test_every_type_that_the_api_returns_is_public():
             for name, member in inspect.getmembers(value):
                 if not name.startswith("_") and inspect.isfunction(member := getattr(member, "fget", member)):
                     yield from results(member)
-        elif "torch" not in (returned := value.__annotations__.get("return", "None")):
+        elif not isinstance(returned := value.__annotations__.get("return", "None"), str):
+            yield returned
+        elif "torch" not in returned:
             yield eval(returned, vars(sys.modules[value.__module__]) | PUBLIC)
 
     found = set().union(*(classes(hint) for value in PUBLIC.values() for hint in results(value)))
