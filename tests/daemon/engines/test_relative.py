@@ -360,6 +360,25 @@ async def test_verification_finds_a_flipped_element_of_a_kept_tensor(rig, where)
     assert await rig.verify() == ["kv"]
 
 
+async def test_a_kept_tensor_gets_all_of_its_changes_when_they_span_three_batches(rig, monkeypatch):
+    class Casting(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.only = layer(3, kernels.BLOCK)
+
+        def load_weights(self, weights):
+            for _, tensor in weights:
+                self.only.weight.copy_(tensor)
+
+    monkeypatch.setattr(table, "BATCH", 1)
+    first, model = torch.randn(3, kernels.BLOCK, generator=torch.Generator().manual_seed(0)), Casting()
+    model.load_weights([("w", first)])
+    await rig.start([ModelWorker(model)], [{"w": first}, {"w": 2 * first}])
+    assert rig.workers[0]._relative.kept_names == {"w"}
+    await rig.step()
+    assert torch.equal(model.only.weight, (2 * first).bfloat16())
+
+
 @pytest.mark.extended
 async def test_transfers_do_not_follow_the_number_of_tensors(rig):
     class Whole(Experts):

@@ -391,6 +391,15 @@ def test_a_doubt_from_any_host_counts_against_its_versions_until_a_load_or_the_s
     assert tracker.cleared(Applied(1, 4, "")) == ()
 
 
+def test_the_sums_clear_no_doubt_that_arrived_during_their_pass_or_covers_only_a_later_version():
+    tracker, weights = DoubtTracker(), Applied(1, 3, "")
+    checked, meanwhile = (Doubt(id=name, first=(1, 3), last=(1, 3), at=0, reason="") for name in ("one", "two"))
+    later = Doubt(id="later", first=(1, 4), last=(1, 4), at=0, reason="")
+    tracker.heard("host", [checked, meanwhile, later])
+    tracker.vouch([checked])
+    assert (tracker.all_against(weights), tracker.all_against(Applied(1, 4, ""))) == ([meanwhile], [later])
+
+
 @pytest.mark.parametrize(("current", "doubted"), [(2, [1, 2, 3, 4, 5]), (None, [1, 2, 3, 4, 5]), (3, [])])
 def test_an_older_daemon_that_goes_back_casts_doubt_on_every_version_up_to_its_head(current, doubted):
     tracker, head = DoubtTracker(), SimpleNamespace(epoch=1, version=5)

@@ -299,3 +299,19 @@ def test_only_busy_gateways_that_are_down_or_being_checked_are_probed_for_a_free
     ]
     found = outages._suspects("\n".join(rows))
     assert found.keys() == {(backend, "down"), (f"{backend}_other", "down"), (backend, "checked")}
+
+
+@pytest.mark.virtual_clock
+async def test_a_gateway_that_was_found_alive_is_probed_again_and_cut_once_it_freezes(monkeypatch):
+    backend, cut = outages.BACKEND, asyncio.Event()
+
+    async def send(command):
+        if f"shutdown sessions server {backend}/busy" in command:
+            cut.set()
+        return ""
+
+    monkeypatch.setattr(outages, "_suspects", lambda _: {} if cut.is_set() else {(backend, "busy"): "127.0.0.1:1"})
+    monkeypatch.setattr(outages, "is_frozen", AsyncMock(side_effect=[False, True]))
+    async with outages.Outages().watching(SimpleNamespace(_send=send)):
+        await asyncio.wait_for(cut.wait(), 10 * outages._LOOK_S)
+    assert outages.is_frozen.await_count == 2

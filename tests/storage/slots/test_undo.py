@@ -53,6 +53,12 @@ def test_an_update_takes_at_most_a_tenth_of_a_copy(stream, update, end):
     assert not list((stream.root / "home").glob(".undo*"))
 
 
+def test_a_dense_update_that_renumbers_the_files_is_rolled_back_into_the_right_ones(stream):
+    stream.add(2, {path: data for path, data in model(2).items() if path != "config.json"})
+    stream.build(1, 2).abort()
+    assert stream.holds(stream.slots.current(), 1)
+
+
 @pytest.mark.extended
 def test_a_slot_whose_overflow_journal_is_lost_is_not_served(stream):
     stream.add(2, model(2))

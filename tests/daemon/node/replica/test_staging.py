@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from daemon.node.deltas.deltas import STREAM, leads, read
 from daemon.single import EACH_STEP, Pair, head_of, member_of, short_path
 from support.checkpoints import files_of, model, stepped
+from support.streams import Stream as StoredStream
 from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.client.aio_client import AsyncClient
@@ -18,6 +20,7 @@ from patchswarm.daemon.ipc.errors import UnavailableError, UnknownVersionError
 from patchswarm.daemon.ipc.schemas import NextDelta
 from patchswarm.daemon.node.publish.version_encoder import VersionEncoder
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
+from patchswarm.daemon.node.replica.delta_feed import DeltaFeed
 from patchswarm.storage.slots.writer import SlotWriter
 
 
@@ -178,3 +181,13 @@ async def test_on_read_still_hashes_every_slot_of_a_busy_stream_from_time_to_tim
                 builder._hashed_s -= member.config.storage.verify_every_s
             proven.append((await member.committed(STREAM, await steps.publish())).proven)
         assert proven == [False, True, True, False]
+
+
+def test_a_delta_is_doubted_as_soon_as_its_version_is_built_without_its_patch(tmp_path):
+    stream = StoredStream(tmp_path).with_versions(2, elements=100)
+    feed = DeltaFeed(stream.slots, staging=None, early=None, schedule=None)
+    feed.trust_until_built([SimpleNamespace(attempt=b"step", order=(1, 2))])
+    feed.doubt_bypassed(stream.commit(None, 1))
+    assert not stream.slots.doubts.all
+    feed.doubt_bypassed(stream.commit(None, 2))
+    assert stream.slots.doubts.covering((1, 2))
