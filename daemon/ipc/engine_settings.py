@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 import msgspec
 
 from ..errors import BadInputError
-from .released_paths import use_released_path
+from .public_paths import use_public_paths
 from .schemas import PublishResult
 
 Value = bool | int | float | str
@@ -368,4 +368,4 @@ def confirmed(result: PublishResult, declared: str | None) -> PublishResult:
     return msgspec.structs.replace(result, warnings=[*result.warnings, warning])
 
 
-use_released_path(__name__)
+use_public_paths(__name__)

@@ -8,7 +8,7 @@ from typing import Final
 
 from ..errors import Exit
 from ..errors import LocalError as LocalError  # noqa: PLC0414 -- exported with its subclasses
-from .released_paths import use_released_path
+from .public_paths import use_public_paths
 
 
 class NotRunningError(LocalError):
@@ -313,4 +313,4 @@ def require_published(stream: str, version: int | None, published: Iterable[int]
         )
 
 
-use_released_path(__name__)
+use_public_paths(__name__)

@@ -8,7 +8,7 @@ import msgspec
 from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED, SettingsReport, UpdateCall
-from .released_paths import use_released_path
+from .public_paths import use_public_paths
 
 Until = Literal["committed", "serving"]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -264,4 +264,4 @@ def printable(text: str) -> str:
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
-use_released_path(__name__)
+use_public_paths(__name__)

@@ -4,7 +4,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from .released_paths import use_released_path
+from .public_paths import use_public_paths
 
 ROUTER_HOLD_PATH: Final = "/patchswarm/router/hold"
 HELD_HEADER: Final = "X-Patchswarm-Held"
@@ -39,4 +39,4 @@ class HostHold(msgspec.Struct, frozen=True, kw_only=True):
         return {} if self.version is None else {"X-Weight-Version-Exact": str(self.version), HELD_HEADER: "true"}
 
 
-use_released_path(__name__)
+use_public_paths(__name__)

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported from here too
-from .released_paths import use_released_path
+from .public_paths import use_public_paths
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
@@ -562,4 +562,4 @@ class Accepted(msgspec.Struct, frozen=True, kw_only=True):
     """False when the node knew it already."""
 
 
-use_released_path(__name__)
+use_public_paths(__name__)

@@ -67,12 +67,13 @@ def is_ours(kind):
 
 
 def source_of(kind):
-    """Return a class's source. A class of `daemon/ipc` names its released module, where `inspect` cannot find it."""
-    module = sys.modules.get(kind.__module__.replace(".client.", ".ipc."))
-    if module is None or module.__name__ == kind.__module__:
+    """Return a class's source. `inspect` cannot find that of a class which names the package as its module."""
+    if kind.__module__ != "patchswarm":
         return inspect.getsource(kind)
-    nodes = ast.parse(inspect.getsource(module)).body
-    return ast.unparse(next(each for each in nodes if getattr(each, "name", None) == kind.__name__))
+    modules = (each for name, each in sys.modules.items() if name.startswith("patchswarm.daemon.ipc."))
+    files = [Path(each.__file__) for each in modules if vars(each).get(kind.__name__) is kind]
+    nodes = (node for file in files for node in ast.parse(file.read_text()).body if isinstance(node, ast.ClassDef))
+    return "\n".join(ast.unparse(node) for node in nodes if node.name == kind.__name__)
 
 
 def members(kind):

@@ -46,7 +46,8 @@ def test_every_module_of_the_daemon_that_has_moved_since_0_5_0_gives_the_very_ob
         alias, (path,) = importlib.import_module(name), alias_of(name).modules
         successor = importlib.import_module(f"patchswarm.{path}")
         assert successor.__file__
-        defined = {key: each for key, each in vars(successor).items() if getattr(each, "__module__", "").endswith(path)}
+        ours = (successor.__name__, "patchswarm") if path.startswith("daemon.ipc.") else (successor.__name__,)
+        defined = {key: each for key, each in vars(successor).items() if getattr(each, "__module__", "") in ours}
         assert all(getattr(alias, key) is each for key, each in defined.items()), name
 
 

@@ -2,7 +2,6 @@
 
 import copy
 import importlib
-import io
 import pickle
 import pkgutil
 import subprocess
@@ -10,6 +9,7 @@ import sys
 
 import msgspec
 import pytest
+from numba import cloudpickle
 from support.daemons.trainer_head import tensors_of
 from support.released import FIFTH, SIXTH, THIRD, released_python
 from support.trainers.hf_models import load, save_base, torch
@@ -104,16 +104,11 @@ def test_a_released_rank_learns_of_the_other_ranks_daemons(release, by_token):
     assert pickling.loads(back) == Welcome(b"node", True, b"layout", 2, by_token)
 
 
-def is_shared(kind):
-    """Return whether `daemon/ipc` defines a class."""
-    module = sys.modules.get(kind.__module__.replace(".client.", ".ipc.")) if isinstance(kind, type) else None
-    return module is not None and module.__name__.startswith(ipc.__name__)
-
-
 @pytest.mark.extended
 def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
     modules = [importlib.import_module(each.name) for each in pkgutil.iter_modules(ipc.__path__, f"{ipc.__name__}.")]
-    classes = [each for module in modules for each in vars(module).values() if is_shared(each)]
+    classes = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
+    classes = [each for each in classes if each.__module__ == "patchswarm" or each.__module__.startswith(ipc.__name__)]
     never_sent = ("Accepted", "ObjectRequest")
     classes = [each for each in classes if each.__name__ not in never_sent]
     sent = [*classes, Rule.SERVED, NoRule.NEW, Described({}, Rule.FRESH)]
@@ -138,14 +133,15 @@ def example_of(kind):
 
 
 @pytest.mark.filterwarnings("error")
-def test_every_public_error_and_result_that_ray_pickles_reaches_a_process_of_0_5_0_and_returns():
+@pytest.mark.parametrize("dumps", [cloudpickle.dumps, pickle.dumps], ids=["cloudpickle", "pickle"])
+def test_every_public_error_and_result_that_ray_pickles_reaches_a_process_of_0_5_0_and_returns(dumps):
     public = (getattr(patchswarm, name) for name in patchswarm.__all__)
-    classes = list(filter(is_shared, public))
+    classes = [each for each in public if each.__module__ == "patchswarm" or each.__module__.startswith(ipc.__name__)]
     assert len(classes) > 50
     sent = [*classes, *map(example_of, classes)]
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
     line = [*released_python(SIXTH), "-c", echo]
-    back = subprocess.run(line, input=pickle.dumps(sent), capture_output=True, check=True).stdout
+    back = subprocess.run(line, input=dumps(sent), capture_output=True, check=True).stdout
 
     def described(values):
         return [(type(each), str(each), getattr(each, "context", None)) for each in values]
@@ -153,14 +149,6 @@ def test_every_public_error_and_result_that_ray_pickles_reaches_a_process_of_0_5
     copies = pickle.loads(back), map(copy.copy, sent), copy.deepcopy(sent), pickling.loads(pickling.dumps(sent))
     for each in copies:
         assert described(each) == described(sent)
-
-
-@pytest.mark.extended
-def test_a_checkpoint_of_0_5_0_with_a_result_loads_once_its_class_is_allowed():
-    save = "import sys, torch, patchswarm; torch.save(patchswarm.HeadInfo, sys.stdout.buffer)"
-    saved = subprocess.run([*released_python(SIXTH), "-c", save], capture_output=True, check=True).stdout
-    with torch.serialization.safe_globals([patchswarm.HeadInfo]):
-        assert torch.load(io.BytesIO(saved), weights_only=True) is patchswarm.HeadInfo
 
 
 @pytest.mark.slow

@@ -1,0 +1,18 @@
+"""Make the public errors and results name the package itself as their module.
+
+A pickle names a class by its module, and Ray sends such values between processes of different releases. Every release
+has these classes in `patchswarm`, wherever it defines them.
+"""
+
+import sys
+
+
+def use_public_paths(module: str) -> None:
+    """Move a module's public classes to `patchswarm`. Call it at the module's end.
+
+    The module must not postpone its annotations, since they could no longer be resolved from the classes.
+    """
+    package = sys.modules[module.partition(".")[0]]
+    for name, each in vars(sys.modules[module]).items():
+        if name in package.__all__ and each.__module__ == module:
+            each.__module__ = package.__name__
