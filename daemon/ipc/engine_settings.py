@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import lru_cache
-from operator import methodcaller
 from typing import Annotated, Any, Final, Literal, get_args, get_type_hints
 
 import msgspec
@@ -60,9 +59,6 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         for name, value in self.given().items():
             if problem := problem_with(name, value):
                 raise BadInputError(problem)
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return methodcaller("of", self.given()), (EngineSettings,)
 
     @classmethod
     def of(cls, settings: "EngineSettings | Mapping[str, Any]") -> "EngineSettings":
@@ -312,9 +308,6 @@ class Declaration:
     """`serve` applies the settings, and a host that contradicts them serves nothing. Otherwise it is only reported."""
     unknown: tuple[str, ...] = ()
     """The settings whose names or values this release does not know."""
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return Declaration, (self.settings, self.binding, self.unknown)
 
     def encode(self) -> str:
         """Return the form in which it is signed, which is empty if it declares nothing."""
