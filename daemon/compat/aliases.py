@@ -277,7 +277,9 @@ ALIASES: Final = {
     "daemon.exits": _to("daemon.errors"),
     "daemon.fleet": _to(),
     "daemon.fleet.authority": _to("daemon.node.pki.ca"),
-    "daemon.fleet.blocks": _to("daemon.node.net.block_transfer", BlockDesk="BlockTransferDriver"),
+    "daemon.fleet.blocks": _to(
+        "daemon.node.net.block_transfer", "daemon.node.net.block_uploader", BlockDesk="BlockTransferDriver"
+    ),
     "daemon.fleet.congestion": _to(
         "daemon.node.net.data.congestion",
         "daemon.compat.tcp_tuning",
@@ -743,6 +745,7 @@ ALIASES: Final = {
     "storage.slots.state": _to("storage.slots.disk.state"),
     "storage.slots.undo": _to("storage.slots.disk.undo"),
     # Modules with names that changed or moved after commit 907d539.
+    "daemon.net.block_transfer": _to("daemon.node.net.block_transfer", "daemon.node.net.block_uploader"),
     "daemon.net.congestion": _to("daemon.node.net.data.congestion", hold_little="limit_unsent"),
     "daemon.net.handshake": _to(
         "daemon.node.net.control_connection", "daemon.node.net.dial_policy", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"

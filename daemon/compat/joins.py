@@ -41,6 +41,16 @@ class PartialCopyMembers:
                     self.write(block, data.data)
 
 
+class BlockTransferMembers:
+    """Lent to `BlockTransferDriver`."""
+
+    async def send(
+        self: Any, peer: Any, request: int, manifest: bytes, block: int, *, pin: bool = True, key: bytes = b""
+    ) -> None:
+        """Send a requested block, or a reject if no slot holds it."""
+        await self.uploader.send(peer, request, manifest, block, pin=pin, key=key)
+
+
 class PlannerMembers:
     """Lent to `ChainPlanner`."""
 

@@ -102,7 +102,7 @@ class Peers:
         self.receiver = Receiver(swarm, self.chunk_io, self.stats, local, spawn, run_effects)
         priority = TrafficPriority()
         self.blocks = BlockTransferDriver(swarm, self.chunk_io, priority, run_effects, time.monotonic)
-        self.blocks.count_received, self.blocks.count_sent = self._count_block, self.count_sent
+        self.blocks.count_received, self.blocks.uploader.count_sent = self._count_block, self.count_sent
         self.ranges = RangeTransfer(self.by_number, self.chunk_io, priority, spawn)
         self.ranges.can_spare = swarm.blocks.can_spare
         self.ranges.count_received, self.ranges.count_sent = self._count_block, self.count_sent
@@ -190,7 +190,7 @@ class Peers:
             case Withdraw(_, request):
                 peer.uploader.withdraw(request)
             case ServeBlock(_, request, manifest, block, pin, key):
-                self._spawn(self.blocks.send(peer, request, manifest, block, pin=pin, key=key))
+                self._spawn(self.blocks.uploader.send(peer, request, manifest, block, pin=pin, key=key))
             case Hangup(_, reason):
                 _log.debug("closing connection", peer=peer.number, reason=reason)
                 peer.has_stalled |= reason in (SILENT, NO_HELLO)

@@ -23,7 +23,8 @@ from ....protocol.wire.messages import MAX_BLOCK_RANGES, PIECE_BYTES, RangePiece
 from ....storage.errors import StorageError
 from ....storage.patch.spans import Spans, coarse, merged, overlaps, size_of, without
 from ...runtime.threads import within
-from .block_transfer import DRAIN_S, SENT_AT_ONCE, SENT_EACH, Body
+from .block_transfer import Body
+from .block_uploader import DRAIN_S, SENT_AT_ONCE, SENT_EACH
 
 if TYPE_CHECKING:
     from .data.chunk_io import ChunkIo

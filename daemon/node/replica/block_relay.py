@@ -11,7 +11,7 @@ from ....protocol.ids import digest
 from ....protocol.wire.layout import BLOCK_BYTES, Layout
 from ....storage.block_table import block_table
 from ....storage.verify import DIGEST_BYTES
-from ..net.block_transfer import ReadBlock
+from ..net.block_uploader import ReadBlock
 from ..net.driver import SwarmDriver
 from ..net.range_transfer import BlockPart
 from .replica import Replica

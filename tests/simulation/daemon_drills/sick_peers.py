@@ -3,7 +3,7 @@
 import asyncio
 import math
 
-from patchswarm.daemon.node.net.block_transfer import BlockTransferDriver
+from patchswarm.daemon.node.net.block_uploader import BlockUploader
 from patchswarm.daemon.node.net.data.chunk_io import ChunkIo
 from patchswarm.daemon.node.net.range_transfer import RangeTransfer
 
@@ -31,7 +31,7 @@ def hang_uploads(s, machines):
 
         return call
 
-    for owner, name in (ChunkIo, "open"), (ChunkIo, "load"), (BlockTransferDriver, "send"), (RangeTransfer, "_send"):
+    for owner, name in (ChunkIo, "open"), (ChunkIo, "load"), (BlockUploader, "send"), (RangeTransfer, "_send"):
         setattr(owner, name, hanging(getattr(owner, name)))
 
 

@@ -8,7 +8,7 @@ from daemon.single import head_of, member_of, short_path
 from support.timing import MS, until
 
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.node.net import block_transfer
+from patchswarm.daemon.node.net import block_uploader
 from patchswarm.daemon.node.net.data.data_connection import DataConnection
 from patchswarm.daemon.node.net.data.sealed_blocks import BlockKeys, frame_name
 from patchswarm.protocol.ids import digest
@@ -37,9 +37,9 @@ async def test_every_block_arrives_by_the_way_that_suits(monkeypatch, case):
     with short_path() as root:
         async with head_of(root) as head, member_of(head, root, site=site_for(head, case)) as host:
             serving, asking = head.driver.peers, host.driver.peers
-            serving.blocks.read = read
+            serving.blocks.uploader.read = read
             if case == "low limit":
-                serving.chunk_io.set_limits(Limits(upload=block_transfer._WHOLE_BLOCK_RATE - 1))
+                serving.chunk_io.set_limits(Limits(upload=block_uploader._WHOLE_BLOCK_RATE - 1))
             await until(lambda: serving.data_connections() and asking.data_connections())
             async with asyncio.timeout(20_000 * MS):  # far less than a request's own timeout
                 assert await asking.blocks.fetch(bytes(32), range(len(BLOCKS)), DIGESTS) == dict(enumerate(BLOCKS))

@@ -28,8 +28,8 @@ class Source(Training):
         super().__init__(root, shards=1, seed=1)
         self.tensors = {f"layer.{number}": weights((1100, 2000), self.random) for number in range(5)}
         self.head, self.allowed, self.served = head, 0, []
-        self._read, self._lock = head.driver.peers.blocks.read, asyncio.Lock()
-        head.driver.peers.blocks.read = self.read
+        self._read, self._lock = head.driver.peers.blocks.uploader.read, asyncio.Lock()
+        head.driver.peers.blocks.uploader.read = self.read
 
     async def read(self, manifest, block, **options):
         async with self._lock:

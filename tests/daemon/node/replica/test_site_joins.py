@@ -167,7 +167,7 @@ async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypat
     await run.begin(100)
     await run.reaches(neighbor := await run.add("x"))
     await run.drop_snapshots(neighbor)
-    neighbor.driver.peers.blocks.read = nothing
+    neighbor.driver.peers.blocks.uploader.read = nothing
     await run.check(await run.add("new"))
 
 

@@ -80,7 +80,7 @@ async def test_each_version_comes_from_the_nearest_copy_that_is_right(fleet):
     assert await read(head, fleet.names[3], within_site=True) is None
     assert await read(head, fleet.names[3]) == DATA[3]
     assert received(head, "wan") - before[0] == SIZE
-    assert await head.driver.peers.blocks.read(fleet.names[4], 0) is None, "the head passes on no wrong byte"
+    assert await head.driver.peers.blocks.uploader.read(fleet.names[4], 0) is None, "the head passes on no wrong byte"
 
 
 @pytest.mark.extended
@@ -226,7 +226,7 @@ async def test_a_rollback_of_a_sharded_stream_is_a_step(fleet, trainer, monkeypa
 
 @pytest.mark.extended
 async def test_the_head_downloads_a_block_once_for_all_nodes_that_ask(fleet):
-    relay, name, before = fleet.head.driver.peers.blocks.read, fleet.names[1], received(fleet.head, "wan")
+    relay, name, before = fleet.head.driver.peers.blocks.uploader.read, fleet.names[1], received(fleet.head, "wan")
     assert [*await asyncio.gather(relay(name, 0), relay(name, 0)), await relay(name, 0)] == [DATA[1]] * 3
     assert received(fleet.head, "wan") - before == SIZE
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from support.timing import PATIENCE_S
 
-from patchswarm.daemon.node.net.block_transfer import SENT_AT_ONCE, SENT_EACH, BlockTransferDriver
+from patchswarm.daemon.node.net.block_uploader import SENT_AT_ONCE, SENT_EACH, BlockUploader
 from patchswarm.daemon.node.net.data.priority import TrafficPriority
 from patchswarm.protocol.wire.messages import PIECE_BYTES
 
@@ -39,9 +39,7 @@ def driver():
         left.append(size)
 
     core = SimpleNamespace(blocks=SimpleNamespace(served=served.append))
-    driver = BlockTransferDriver(
-        core, SimpleNamespace(throttle_upload=throttle_upload), TrafficPriority(), lambda: None, lambda: 0.0
-    )
+    driver = BlockUploader(core, SimpleNamespace(throttle_upload=throttle_upload), TrafficPriority())
 
     async def read(_manifest, _block, **_):
         return BLOCK
