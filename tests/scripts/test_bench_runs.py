@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from benchmarks.engine_cost import Moe
+from benchmarks.join import baseline
 from benchmarks.step import command as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
@@ -237,3 +238,9 @@ def test_step(run, monkeypatch, rank_server, rows):
     monkeypatch.setattr(step.trainer_side, "of_ranks", lambda _: {"plan": 0.0, "columns": 0.0})
     arguments, titles = STEP_RUNS[rows]
     assert titles <= run("benchmarks.step.command", f"--only {rows} --steps 1 {arguments}").keys()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(baseline.missing()), reason=f"needs {baseline.missing()}")
+def test_join(run):
+    assert run("benchmarks.join.command", "--only snapshot --mib 16 --no-gil")["snapshot"]["sources"] == ["a snapshot"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import shutil
 import signal
 import subprocess
 import urllib.request
@@ -57,6 +59,35 @@ def run_seaweedfs(scratch: Path, host: str = "127.0.0.1") -> Iterator[str]:
     finally:
         for name, port in ports.items():  # no option moves these
             Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)  # noqa: S108
+
+
+def find_nginx() -> str | None:
+    """Return the path of nginx, which Debian keeps off a user's PATH."""
+    return shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+
+
+@contextlib.contextmanager
+def run_nginx(folder: Path, scratch: Path, identity: Path | None = None) -> Iterator[tuple[str, int]]:
+    """Serve `folder` from one process, and yield its URL and ID. `identity` is a PEM certificate with its key."""
+    port = free_port()
+    scratch.mkdir()
+    tls = f"ssl; ssl_protocols TLSv1.3; ssl_certificate {identity}; ssl_certificate_key {identity}" if identity else ""
+    (scratch / "nginx.conf").write_text(f"""
+daemon off;
+master_process off;
+pid {scratch}/pid;
+error_log {scratch}/error.log;
+events {{}}
+http {{
+  access_log off;
+  client_body_temp_path {scratch}/body; proxy_temp_path {scratch}/proxy; fastcgi_temp_path {scratch}/fastcgi;
+  uwsgi_temp_path {scratch}/uwsgi; scgi_temp_path {scratch}/scgi;
+  server {{ listen 127.0.0.1:{port} {tls}; root {folder}; }}
+}}
+""")
+    command = [find_nginx() or "nginx", "-p", str(scratch), "-c", str(scratch / "nginx.conf")]
+    with running(command, port, scratch / "said") as pid:
+        yield f"http{'s' if identity else ''}://127.0.0.1:{port}", pid
 
 
 @contextlib.contextmanager

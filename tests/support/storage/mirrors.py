@@ -20,7 +20,7 @@ from typing import Any, BinaryIO
 
 import pytest
 from local_fleet import free_port
-from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, run_seaweedfs, running
+from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, find_nginx, run_nginx, run_seaweedfs, running
 
 
 class _Quiet(http.server.SimpleHTTPRequestHandler):
@@ -49,27 +49,10 @@ def web_server(folder: Path) -> contextlib.AbstractContextManager[str]:
 @contextlib.contextmanager
 def nginx(folder: Path, scratch: Path) -> Iterator[str]:
     """nginx for `folder`; its URL. Skips where Debian's package is not installed."""
-    program = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
-    if program is None:
+    if find_nginx() is None:
         pytest.skip("nginx is not installed: apt-get install nginx-light")
-    port = free_port()
-    scratch.mkdir()
-    (scratch / "nginx.conf").write_text(f"""
-daemon off;
-pid {scratch}/pid;
-error_log {scratch}/error.log;
-worker_processes 1;
-{"user root;" if os.geteuid() == 0 else ""}
-events {{}}
-http {{
-  access_log off;
-  client_body_temp_path {scratch}/body; proxy_temp_path {scratch}/proxy; fastcgi_temp_path {scratch}/fastcgi;
-  uwsgi_temp_path {scratch}/uwsgi; scgi_temp_path {scratch}/scgi;
-  server {{ listen 127.0.0.1:{port}; root {folder}; }}
-}}
-""")
-    with running([program, "-p", str(scratch), "-c", str(scratch / "nginx.conf")], port, scratch / "said"):
-        yield f"http://127.0.0.1:{port}"
+    with run_nginx(folder, scratch) as (url, _):
+        yield url
 
 
 @contextlib.contextmanager

@@ -152,7 +152,7 @@ class Report:
         setup = replace(self._setup, trainers=2)
         with training(setup) as run:
             large = self._step("sharded", run.steps(self._side_steps), judged=True)
-            if _is_disk(setup.disk):
+            if is_disk(setup.disk):
                 self._line("sharded: written per step by the trainer nodes", large["written"], 0.02, " models")
             if "sharded" in self._rows:
                 self._on_read("sharded on_read", run, judged=True)
@@ -339,7 +339,7 @@ def other_build(name: str) -> Iterator[tuple[str, ...]]:
             git = ["git", "-C", str(releases.ROOT), "rev-parse", "--short=7", "--verify", f"{name}^{{commit}}"]
             commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
             if not commit:
-                raise SystemExit(f"--against {name} is neither a checkout's directory nor a commit")
+                raise SystemExit(f"{name} is neither a checkout's directory nor a commit")
             python = releases.python_of(commit)
         yield python
 
@@ -372,7 +372,7 @@ def parse() -> argparse.Namespace:
         (not find_spec("torch"), {"sharded", "disk", "terabyte", "trainer", "project", *CASES}, "needs torch"),
         (not arguments.large_gib, {"large"}, "needs --large-gib"),
         (
-            not _is_disk(arguments.disk),
+            not is_disk(arguments.disk),
             {"disk", "terabyte", "trainer", "project", "large", *CASES},
             "needs --disk, a folder on a disk",
         ),
@@ -384,7 +384,8 @@ def parse() -> argparse.Namespace:
     return arguments
 
 
-def _is_disk(folder: Path) -> bool:
+def is_disk(folder: Path) -> bool:
+    """Return whether a folder exists and is not in memory."""
     return folder.is_dir() and not Files().is_in_memory(folder)
 
 

@@ -182,9 +182,16 @@ class Training:
         return self.host.client.delta(STREAM, start, start + 1, wait_s=TIMEOUT_S), Meter.of(self.host).read()
 
 
-def enrol(fleet: LocalFleet, name: str, setup: Setup, storage: dict[str, object], root: Path | None = None) -> Node:
+def enrol(
+    fleet: LocalFleet,
+    name: str,
+    setup: Setup,
+    storage: dict[str, object],
+    root: Path | None = None,
+    site: str = "local",
+) -> Node:
     """Make a node's home below `root` or the fleet's folder, without starting its daemon."""
-    node = Node(root or fleet.root, name, "local")
+    node = Node(root or fleet.root, name, site)
     node.use((*setup.python, "-m", "patchswarm.daemon"))
     return fleet.enrol(node, config={"storage": storage})
 

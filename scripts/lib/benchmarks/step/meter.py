@@ -42,6 +42,10 @@ class Meter(NamedTuple):
         gil_ns = int.from_bytes(self.counter.read_bytes(), sys.byteorder) if self.counter.exists() else 0
         return Usage(cpu_s(self.pid), gil_ns / 1e9)
 
+    def loop_s(self) -> float:
+        """Return the CPU time so far of the main thread, which runs the event loop."""
+        return int(Path(f"/proc/{self.pid}/task/{self.pid}/schedstat").read_text().split()[0]) / 1e9
+
     def system_s(self) -> float:
         """Return the part of the CPU time so far that was spent in the kernel."""
         return int(Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[12]) / os.sysconf("SC_CLK_TCK")
