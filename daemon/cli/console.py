@@ -96,6 +96,25 @@ def steps(*, quiet: bool) -> Iterator[Callable[[str], None]]:
 
 
 @contextlib.contextmanager
+def paced_bar() -> Iterator[Callable[[str, int, int, str], None]]:
+    """Shows one bar on standard error. The callback's last argument is the rate and the time left, in words."""
+    from rich import progress as bars
+    from rich.console import Console
+
+    columns = (
+        bars.TextColumn("{task.description:>8}", markup=False),
+        bars.BarColumn(),
+        bars.DownloadColumn(binary_units=True),
+        bars.TextColumn("{task.fields[pace]}", markup=False),
+    )
+    with bars.Progress(*columns, console=Console(stderr=True), transient=True) as display:
+        task = display.add_task("", visible=False, pace="")
+        yield lambda stage, done, total, pace: display.update(
+            task, description=stage, completed=done, total=total, pace=pace, visible=True
+        )
+
+
+@contextlib.contextmanager
 def _bars() -> Iterator[ShowProgress]:
     from rich import progress as bars
     from rich.console import Console

@@ -194,13 +194,24 @@ class StreamState(StrEnum):
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a version has come that is being fetched, or verified because somebody waits for it."""
+    """How far a version has come that is being fetched, built, or verified because somebody waits for it."""
 
     version: int
     stage: str
-    """`fetch` or `verify`."""
+    """`fetch`, `build` or `verify`."""
     done_bytes: int
     total_bytes: int
+    bytes_per_s: float | None = None
+    """The recent rate. Null until it is measured, and during a stall."""
+    left_s: float | None = None
+    """The time that the rest of this stage takes at that rate."""
+    stalled_s: float | None = None
+    """For how long nothing has been gained, if that is longer than usual."""
+
+
+def position(progress: Progress | None) -> tuple[int, str, int, int] | None:
+    """Return the fields that change only when the work moves. The others also change with time."""
+    return (progress.version, progress.stage, progress.done_bytes, progress.total_bytes) if progress else None
 
 
 class LastError(msgspec.Struct, frozen=True, kw_only=True):

@@ -608,9 +608,9 @@ class Node:
                 if stream in self.replicas:
                     self.replicas[stream].route_ready(route)
             case ChunkStored(name):
-                for stream in self.driver.view.streams_of(name):
-                    if stream in self.replicas:
-                        self.replicas[stream].chunk_stored()
+                sizes = {patch.stream: patch.entry(ordinal)[1] for patch, ordinal in self.driver.view.places(name)}
+                for stream in sizes.keys() & self.replicas.keys():
+                    self.replicas[stream].chunk_stored(sizes[stream])
             case IndexHere():
                 for replica in self.replicas.values():
                     self._resume_role(replica.stream)  # a rollback's manifest alone does not tell the role

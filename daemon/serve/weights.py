@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
 
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..config.units import format_size
 from ..errors import Exit
 from ..ipc.errors import LocalError, NotRunningError, UnknownStreamError
-from ..ipc.schemas import Backlog, ClusterStream, StreamState, StreamStatus, VersionInfo
+from ..ipc.progress_text import describe_pace, describe_progress
+from ..ipc.schemas import Backlog, ClusterStream, Progress, StreamState, StreamStatus, VersionInfo, position
 from .other_nodes import OtherNodes
 from .patience import NODE_LIMIT_S, WaitLimit, require_member
 
-Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
-"""Opens progress bars. Their callback takes a stage's name, the bytes done and the total bytes."""
+Bars = Callable[[], AbstractContextManager[Callable[[str, int, int, str], None]]]
+"""Opens a progress bar. Its callback takes a stage's name, the bytes done, the total bytes and the pace in words."""
 Older = Callable[[Backlog, bool], Awaitable[VersionInfo | None]]
 """Returns the older version in the slot if the engine should start on it, or else None.
 
@@ -28,6 +28,7 @@ Its second argument says whether another reader's lease prevents a rebuild.
 _BUSY_S: Final = 3.0
 """A lease that lasts this long is assumed to be another engine's load, which is too slow to wait for."""
 _POLL_S: Final = 0.25
+_REPORT_S: Final = 1.0
 _HEAR_S: Final = 5.0
 """How long to wait for a newly started daemon to hear of newer versions from its peers."""
 _STALLED_S: Final = 60.0
@@ -59,8 +60,8 @@ async def lease_current(
     Raises DaemonError if no version can come: see `patience`.
     """
     goal, patience, absence = _Goal(), WaitLimit(), WaitLimit(NODE_LIMIT_S)
-    with contextlib.ExitStack() as display:
-        show = None
+    with contextlib.ExitStack() as stack:
+        display = _Display(stack, bars)
         while True:
             obstacle, is_empty = "", False
             try:
@@ -78,7 +79,8 @@ async def lease_current(
                             tell(f"rebuilding the files of version {current.version}", False)
                         elif not current.proven:
                             tell(f"verifying the files of version {current.version}", False)
-                        return await holds.enter_async_context(others.holding(client, current))
+                        async with _reporting(client, stream, tell, display):
+                            return await holds.enter_async_context(others.holding(client, current))
             except UnknownStreamError:
                 text, is_stuck = await _unheard(client, stream, goal)
                 obstacle, is_empty = text if is_stuck else "", True
@@ -90,9 +92,7 @@ async def lease_current(
                 obstacle = str(error) if error.exit in {Exit.REFUSED, Exit.BAD_INPUT} else ""
                 tell(f"waiting for the weights: {error}", False)
             else:
-                if bars and status.progress:
-                    show = show or display.enter_context(bars())
-                    show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
+                display.show(status.progress)
                 is_empty = status.current is None and status.progress is None
                 absence.note(awaited[0] if awaited and not others.is_complete else "")
                 if status.state == StreamState.SEEDING:
@@ -105,6 +105,46 @@ async def lease_current(
             if is_empty:
                 await require_member(client)
             await asyncio.sleep(_POLL_S)
+
+
+class _Display:
+    """Shows a bar while there is progress to show, if `bars` is given."""
+
+    def __init__(self, stack: contextlib.ExitStack, bars: Bars | None) -> None:
+        self._stack, self._bars = stack, bars
+        self._show: Callable[[str, int, int, str], None] | None = None
+
+    def show(self, progress: Progress | None) -> None:
+        if self._bars and progress:
+            self._show = self._show or self._stack.enter_context(self._bars())
+            self._show(progress.stage, progress.done_bytes, progress.total_bytes, describe_pace(progress))
+        else:
+            self._stack.close()
+            self._show = None
+
+
+@contextlib.asynccontextmanager
+async def _reporting(
+    client: AsyncClient, stream: str, tell: Callable[[str, bool], None], display: _Display
+) -> AsyncIterator[None]:
+    """Report the build or the check that a lease waits for."""
+
+    async def report() -> None:
+        while True:
+            await asyncio.sleep(_REPORT_S)
+            with contextlib.suppress(LocalError):  # the lease reports it
+                progress = (await client.status(stream)).progress
+                progress = progress if progress and progress.stage != "fetch" else None
+                display.show(progress)
+                if progress:
+                    tell(describe_progress(progress), True)
+
+    task = asyncio.create_task(report())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
 
 
 async def release(holds: contextlib.AsyncExitStack) -> None:
@@ -160,7 +200,7 @@ class _Goal:
         is_early = now_s - self._began_s < _HEAR_S
         self._busy_s = (self._busy_s or now_s) if is_busy else 0.0
         self.is_blocked = is_busy and now_s - self._busy_s >= _BUSY_S
-        if (seen := (status.state, status.progress)) != self._seen:
+        if (seen := (status.state, position(status.progress))) != self._seen:
             self._seen, self._moved_s = seen, now_s
         if status.current is None:
             return False
@@ -175,12 +215,8 @@ class _Goal:
 
 def describe(status: StreamStatus) -> str:
     """Say what the daemon is doing about a stream's latest version."""
-    if progress := status.progress:
-        verb = "verifying" if progress.stage == "verify" else "fetching"
-        amount = f"{format_size(progress.done_bytes)} of {format_size(progress.total_bytes)}"
-        latest = status.head.version if status.head else progress.version
-        goal = f" on the way to version {latest}" if latest > progress.version else ""
-        return f"{verb} version {progress.version}{goal}: {amount}"
+    if status.progress:
+        return describe_progress(status.progress, status.head.version if status.head else 0)
     if status.head is None:
         return f"waiting for the first version of stream {status.stream}"
     if status.current and status.current.manifest == status.head.manifest:

@@ -20,7 +20,7 @@ from ..ipc.errors import (
     VersionNotRisingError,
 )
 from ..ipc.fleet import BarrierResult, unfit_hosts
-from ..ipc.schemas import Progress, PublishResult, StreamState, StreamStatus, VersionInfo
+from ..ipc.schemas import PublishResult, StreamState, StreamStatus, VersionInfo, position
 from .outage import TRANSIENT, Outage, Patience
 from .transport.channel import Channel, NoChannelError
 
@@ -73,7 +73,7 @@ class Attempts:
         """The highest number that the head has refused. It skips those that its predecessor may have signed."""
         self._doubt: tuple[int, int] | None = None
         """The latest version before an attempt that got no answer."""
-        self._seen: tuple[Progress | None, int | None] = None, None
+        self._seen: tuple[object, int | None] = None, None
         """The head's `progress` and `awaited_bytes` at the last look."""
 
     def publish(self, label: str, send: Callable[[int | None], PublishResult], *, base: bool = False) -> PublishResult:
@@ -188,7 +188,7 @@ class Attempts:
 
     def _head_advances(self, status: StreamStatus, awaited_bytes: int | None, version: int) -> bool:
         """Return whether the head still commits a version, or has verified or downloaded more of what leads to it."""
-        before, self._seen = self._seen, (progress := status.progress, awaited_bytes)
+        before, self._seen = self._seen, (position(progress := status.progress), awaited_bytes)
         if status.state is StreamState.PUBLISHING and status.current and status.current.version >= version:
             return True
         is_verifying = progress is not None and progress.stage == "verify" and progress.version >= version

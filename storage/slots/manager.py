@@ -105,6 +105,11 @@ class StreamSlots(SlotTable):
         self._directories.empty_trash()
 
     @property
+    def building(self) -> SlotWriter | None:
+        """The writer of the version that is being built, if any."""
+        return self._building
+
+    @property
     def is_only_copy(self) -> bool:
         """Whether every update is synced, with its undo journal, because nothing else would restore the newest slot."""
         return self._directories.is_only_copy

@@ -117,6 +117,11 @@ class SettledBlocks:
         with self._lock:
             return dict(self._digests)
 
+    @property
+    def hashed_share(self) -> float:
+        """The share of the blocks that have a stored hash."""
+        return len(self._digests) / max(len(self._sizes), 1)
+
     def unhashed_bytes(self) -> int:
         """Return the total size of the blocks that have no stored hash."""
         return int(self.blocks[:, 2].sum() - self.blocks[list(self.digests()), 2].sum())
@@ -172,6 +177,11 @@ class SlotWriter:
     def layout(self) -> Layout:
         """The layout of the version that is being built."""
         return self.mapped.layout
+
+    @property
+    def hashed_bytes(self) -> int:
+        """About how much is completely written and hashed. Any thread may read it at any time."""
+        return round(self._settled.hashed_share * self.layout.size)
 
     def apply(self, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
         """Apply a chunk in place. With `hashing`, hash each block as soon as it is complete and still in cache.

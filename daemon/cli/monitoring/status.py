@@ -168,6 +168,7 @@ def _state(version: VersionInfo) -> str:
 
 
 def _print_streams(streams: list[StreamStatus]) -> None:
+    from ...ipc.progress_text import describe_progress
     from ...ipc.schemas import TRIAL_SUFFIX
 
     rows = [
@@ -187,6 +188,8 @@ def _print_streams(streams: list[StreamStatus]) -> None:
         for hold in (each for each in s.holds if each.version is not None and not each.name.endswith(TRIAL_SUFFIX)):
             facts = f"{s.stream}: an engine is held at {hold.version}", hold.problem
             click.echo(console.printable(": ".join(filter(None, facts))))
+        if s.progress:
+            click.echo(f"{s.stream}: {describe_progress(s.progress)}")
         if s.files:
             click.echo(f"{s.stream}: {wording.files(s.files)}")
         if s.baseline:

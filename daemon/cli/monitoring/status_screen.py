@@ -16,6 +16,7 @@ from rich.text import Text
 
 from ...config.units import format_size
 from ...errors import DaemonError
+from ...ipc.progress_text import describe_pace
 from .. import console
 from . import wording
 
@@ -95,6 +96,7 @@ def _streams(streams: Sequence[StreamStatus]) -> Table:
             progress = Group(
                 ProgressBar(total=total, completed=done, width=24),
                 Text(f"{format_size(done)} of {format_size(total)}", style="dim"),
+                *([Text(pace, style="dim")] if (pace := describe_pace(s.progress)) else []),
             )
         table.add_row(
             s.stream,

@@ -249,7 +249,7 @@ def serve(
                 start_timeout_s=start_timeout_s,
                 hung_s=_HUNG_STALLS * settings.stall_timeout_s,
             ),
-            bars=partial(console.progress, quiet=False) if console.is_watched(quiet=as_json) else None,
+            bars=console.paced_bar if console.is_watched(quiet=as_json) else None,
             as_json=as_json,
             group=_group(home, config, settings, nodes.count, group_port, group_token) if group_token else None,
         )

@@ -207,6 +207,10 @@ async function showPatches(path, patches) {
     [each.group, each.elements.toLocaleString("en"), `${share(each).toFixed(3)}%`]));
 }
 
+function pace({ bytes_per_s: rate, left_s: left, stalled_s: stalled }) {
+  return stalled ? `no progress for ${duration(stalled)}` : rate ? `${bytes(rate)}/s, about ${duration(left)} left` : "";
+}
+
 function showNode(node, status, fetching) {
   const { progress, last_error: error } = status;
   showText("node", `${node.site} ${node.node.slice(0, 10)}`);
@@ -217,7 +221,7 @@ function showNode(node, status, fetching) {
       status.current?.on_demand ? "files on demand" : status.proven ? "verified" : status.current ? "not verified yet" : ""),
     fact("Role", status.publisher ? "publisher" : "follower"),
     ...(node.fence ? [fact("Fence", node.fence.startsWith("on") ? "on" : "off")] : []),
-    ...(progress ? [fact(`Progress (${progress.stage})`, `${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)}`)] : []),
+    ...(progress ? [fact(`Progress (${progress.stage})`, `${bytes(progress.done_bytes)} of ${bytes(progress.total_bytes)}`, "", pace(progress))] : []),
     ...(error ? [fact("Last error", error.detail, "bad")] : []),
   ]);
   show(at("map"), fetching.flatMap(each => {

@@ -60,6 +60,7 @@ from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
 from .pending import PendingChain, PendingVersion
+from .progress import ReplicaProgress
 from .read_gate import ReadGate
 from .readers import Readers
 from .rebuilds import Rebuilds
@@ -131,6 +132,7 @@ class Replica:
         self.rebuilds = rebuilds = Rebuilds(
             slots, store, driver, schedule, versions, failures, self.steps, pending_share
         )
+        self.progress = ReplicaProgress(slots, driver.view, schedule)
         self.monitor = SlotMonitor(slots, versions, schedule, failures)
         self.gate = ReadGate(
             slots,
@@ -219,9 +221,10 @@ class Replica:
         if self.versions.compares_base:
             self.schedule.wake()
 
-    def chunk_stored(self) -> None:
+    def chunk_stored(self, size_bytes: int = 0) -> None:
         """Note a newly stored chunk. An early build in progress is woken only for every AT_A_TIME chunks."""
         self._chunks_stored += 1
+        self.progress.received_bytes += size_bytes
         self.arrival.set()
         if self.pending.steps or self.pending.awaits_chunks:
             return  # no early build can follow a pending step, and a timer looks for lost chunks

@@ -44,7 +44,6 @@ from ...ipc.schemas import (
     NextDelta,
     NodeStatus,
     PeerStatus,
-    Progress,
     PublishProgress,
     PublishRequest,
     PublishResult,
@@ -181,7 +180,7 @@ class NodeService:
             lag=lag.versions,
             lag_s=lag.seconds,
             proven=current.proven if current else False,
-            progress=self._progress(stream),
+            progress=replica.progress.read(),
             last_error=LastError(at=failure.at, detail=failure.detail) if failure else None,
             head_age_s=self._watch.head_age_s(stream),
             doubts=msgspec.convert(replica.slots.doubts.all, list[Doubt], from_attributes=True),
@@ -208,17 +207,6 @@ class NodeService:
         if replica.failures.last is not None:
             return StreamState.ERROR
         return StreamState.FETCHING if self._driver.view.planned(replica.stream) else StreamState.BEHIND
-
-    def _progress(self, stream: str) -> Progress | None:
-        checking = self._upkeeps[stream].checking
-        if checking is not None:
-            version, done, total = checking.version, checking.done_bytes, checking.total_bytes
-            return Progress(version=version, stage="verify", done_bytes=done, total_bytes=total)
-        fetching = self._driver.view.fetching(stream)
-        if fetching is None:
-            return None
-        version, done, total = fetching
-        return Progress(version=version, stage="fetch", done_bytes=done, total_bytes=total)
 
     async def versions(self, stream: str) -> list[VersionInfo]:
         """Committed versions that this node knows, newest first."""

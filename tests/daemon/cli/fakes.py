@@ -37,7 +37,7 @@ FOLLOWING = StreamStatus(
     lag=2,
     lag_s=3.4,
     proven=True,
-    progress=Progress(version=9, stage="fetch", done_bytes=25, total_bytes=100),
+    progress=Progress(version=9, stage="fetch", done_bytes=25, total_bytes=100, bytes_per_s=5.0, left_s=15.0),
     last_error=LastError(at=1.0, detail="no peer had chunk 4"),
 )
 WAITING = StreamStatus(stream="tiny", state=StreamState.WAITING)

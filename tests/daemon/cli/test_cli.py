@@ -245,6 +245,7 @@ def test_status_shows_streams_errors_and_peers(run, fake):
         "STREAM  STATE     VERSION  LATEST  LAG      PROVEN  PROGRESS",
         "qwen    fetching  7        9       2 (3 s)  yes     fetch 25%",
         "tiny    waiting   -        -       0        -       -",
+        "qwen: fetching version 9: 25 B of 100 B, 5 B/s, about 15 s left",
         "qwen: last error: no peer had chunk 4",
         "",
         "PEER        SITE       CONNECTED  RTT MS  SENDING  LAST DOWNLOAD  CONNS  VERSIONS",

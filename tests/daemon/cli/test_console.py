@@ -66,6 +66,18 @@ def test_stages_are_bars_on_a_terminal_that_vanish_at_the_end():
     assert shown.rstrip().endswith("\x1b[2K")  # the last thing done is to wipe the bars' lines
 
 
+@pytest.mark.extended
+def test_a_paced_bar_shows_the_words_that_it_is_given():
+    code = """
+from patchswarm.daemon.cli import console
+with console.paced_bar() as show:
+    show("fetch", 1 << 30, 4 << 30, "no progress for 12 s")
+print("done")
+"""
+    shown = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", on_a_terminal(code=code))
+    assert re.search("fetch ━+.━+ 1.0/4.0 GiB no progress for 12 s", shown)
+
+
 def test_quiet_shows_nothing_on_a_terminal_either():
     assert on_a_terminal("quiet") == ""
 

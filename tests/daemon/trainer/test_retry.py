@@ -118,8 +118,8 @@ def durability(after_one_loss, available, awaited_bytes=None, latest=5, state=St
     return StreamStatus(stream="s", state=state, publisher=True, durability=left, head=head, **fields)
 
 
-def progress(stage, version, done_bytes):
-    return Progress(version=version, stage=stage, done_bytes=done_bytes, total_bytes=100)
+def progress(stage, version, done_bytes, **pace):
+    return Progress(version=version, stage=stage, done_bytes=done_bytes, total_bytes=100, **pace)
 
 
 @pytest.fixture
@@ -189,8 +189,9 @@ def test_a_version_that_was_lost_with_the_head_is_published_again_under_a_new_nu
         (lambda now_s: durability(3, 3, 100 - now_s, latest=4), 10),
         (lambda now_s: durability(4, 4, progress=progress("fetch", 5, now_s)), 10),
         (lambda now_s: durability(4, 4, progress=progress("verify", 4, now_s)), 10),
+        (lambda now_s: durability(4, 4, 100, progress=progress("fetch", 5, 1, stalled_s=now_s)), 10),
     ],
-    ids=["patch", "chain", "verify", "commit", "stuck", "earlier patch", "not on offer", "earlier slot"],
+    ids=["patch", "chain", "verify", "commit", "stuck", "earlier patch", "not on offer", "earlier slot", "stalled"],
 )
 def test_a_version_is_lost_ten_seconds_after_it_last_came_closer(patience, clock, status_at, lost_s):
     attempts = retry.Attempts(patience, "s", None)

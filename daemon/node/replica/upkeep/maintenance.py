@@ -76,6 +76,9 @@ class Maintenance:
         """Each second, expire leases, look for removed slots and chunks, and free space for postponed work."""
         while True:
             await asyncio.sleep(LEASE_CHECK_S)
+            with going_on("progress not measured"):
+                for replica in self._replicas.values():
+                    replica.progress.read()
             async with self._maintaining_slots:
                 for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
                     with going_on("slot maintenance failed"):

@@ -114,6 +114,10 @@ class Scrubber:
         replica.repair_with = lambda blocks: self.check_all(repair=True, at_hand=blocks)
         self.checking: Checking | None = None
         """The running check, if it was requested or a slot cannot be served without it."""
+        replica.progress.checking = self._progress
+
+    def _progress(self) -> tuple[int, int, int] | None:
+        return (run.version, run.done_bytes, run.total_bytes) if (run := self.checking) else None
 
     def set_pace(self, *, every_s: float, share: float) -> None:
         """Check each slot every `every_s` seconds, using at most `share` of one thread's time."""
