@@ -30,6 +30,9 @@ def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> N
             raise
 
     firsts = list(islice(source, threads))
+    if threads > 0 and len(firsts) < 2:
+        drain(firsts)
+        return
     with ThreadPoolExecutor(threads, thread_name_prefix="apply") as pool:
         others = [pool.submit(drain, [first]) for first in firsts[1:]]
         drain(firsts[:1])

@@ -10,7 +10,7 @@ from typing import Any
 import numba
 from numba import types
 
-from .decode import batches, chunk_index, merge, stepping, steps
+from .decode import batches, chunk_index, merge, moving, stepping, steps
 from .encode.differences import list_differences
 from .encode.events import Events
 from .encode.joining import copy_parts
@@ -35,7 +35,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     def scratch(dtype: Any, ndim: int = 1) -> Any:
         return types.Array(dtype, ndim, "C")
 
-    u8, _, u32, _ = (scratch(w) for w in _WIDTHS)
+    u8, _, u32, u64 = (scratch(w) for w in _WIDTHS)
     i64 = scratch(_I64)
     rows = scratch(types.uint32, 2)
     pairs = scratch(_I64, 2)
@@ -62,6 +62,10 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (merge.list_changes, (pairs, pairs, pairs, pairs, i64)),
         (merge.list_steps, (pairs, pairs, pairs, pairs, i64)),
         (merge.split_runs, (pairs, _I64, _I64, _I64, _I64, pairs)),
+        (moving.place_records, (given(types.uint8), pairs, pairs, rows, pairs, pairs, pairs, scratch(_I64, 3), i64)),
+        (moving.list_records, (pairs, pairs, pairs)),
+        (moving.move_sparse, (pairs, pairs, pairs, u8, rows, u32, u64)),
+        (moving.move_dense, (i64, _I64, _I64, pairs, u32, u64)),
         (steps.keep_steps, (pairs, pairs, pairs)),
         (steps.take_batch, (pairs, pairs, _I64, _I64, pairs, pairs)),
         (stepping.count_falls, (_I64, i64, i64, i64)),

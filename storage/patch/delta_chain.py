@@ -20,9 +20,10 @@ from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor
-from .replay import Walk, Window
+from .replay import Walk
 from .spans import Numbers, Spans, between, merged, overlaps, size_of, without
 from .tensor_delta import Work, changes_of, tensor_regions
+from .window import Window
 
 MAX_WINDOW_BYTES: Final = 1 << 30
 """A window has at least a sixteenth of this size. It may grow by this much, for bytes that await a later window."""

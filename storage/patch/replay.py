@@ -11,49 +11,53 @@
 Each region has an *address* that it keeps from one layout to the next, so bytes never move in memory on the way. The
 addresses of the first version count through its files, and a region without a partner gets new ones.
 
+Steps commute, so `Replay` takes those of many hops in one kernel call. Only a hop with other records for the range
+costs work of its own.
+
 No result is verified here. The caller checks it against what the publisher signed.
 """
 
 from __future__ import annotations
 
 import threading
-from bisect import bisect_right
+from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
-from typing import Any, Final
+from itertools import islice, pairwise
+from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec.decode.apply import Views
-from ...protocol.codec.decode.batches import Batch, decode_chunk, write_chunk
-from ...protocol.codec.decode.chunk_index import BANDS, END, EVENTS, FIRST, START, TYPE, index_chunk
-from ...protocol.codec.decode.steps import decode_steps
+from ...protocol.codec.decode.batches import decode_chunk, write_chunk
+from ...protocol.codec.decode.chunk_index import BANDS, END, EVENTS, FIRST, START, TYPE, ChunkIndex, index_chunk
 from ...protocol.codec.format.record import SPARSE, STEPS
-from ...protocol.codec.format.ulp import Order, bytes_of, elements_of, order_of
-from ...protocol.dtypes import BITS, Kind, width_bytes
-from ...protocol.errors import BaseMismatchError, CodecError
+from ...protocol.codec.format.ulp import bytes_of, order_of
+from ...protocol.dtypes import Kind, width_bytes
+from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, RegionTable
-from ..parallel import for_each
+from ..parallel import for_each, in_threads
+from .chunk_cache import ChunkCache
 from .renumbering import Lineage
 from .spans import (
     Consecutive,
     Numbers,
+    SpanIndex,
     Spans,
     between,
-    coarse,
     members,
     merged,
     overlaps,
-    runs,
     size_of,
     spans_of,
     without,
 )
+from .window import PlacedChunk, Window
 
 Extent = tuple[int, int, int]
 """A file's number, an offset in it, and a size."""
@@ -64,8 +68,19 @@ Chunk = Callable[[], memoryview]
 MAX_EXTRA_BYTES: Final = 1 << 30
 """Records with several bands widen a request by about this much at most. What needs more cannot be made."""
 
-_SPANS_PER_CHUNK: Final = 8
-"""Only this many ranges are remembered of where a chunk writes, since a long chain has millions of records."""
+CACHE_BYTES: Final = 256 << 20
+"""The default size of a replay's cache. It holds one chunk of each of 100 steps of a large model."""
+
+_BATCH_BYTES: Final = 64 << 20
+"""A call takes the steps of about this many bytes of chunks at a time."""
+
+_THREAD_BYTES: Final = 4 << 20
+"""Another thread is started for each so many bytes of chunks to read. For less, it would only contend for the GIL."""
+
+_THREAD_READS: Final = 8
+
+# The columns of a row that tells where a chunk writes, after its start and end.
+_HOP, _CHUNK, _SIZE = range(2, 5)
 
 _WIDTHS: Final = np.array([width_bytes(kind) for kind in Kind], np.int64)
 
@@ -92,73 +107,12 @@ class _Geometry:
         self.files = spans_of(np.cumsum(file_sizes) - file_sizes, file_sizes)
 
 
-class Window:
-    """The bytes at some addresses."""
-
-    def __init__(self, spans: Spans) -> None:
-        self.spans = spans
-        self._starts = spans[:, 0].tolist()
-        self.data = np.zeros(size_of(spans), np.uint8)
-        self._shifts = np.cumsum(spans[:, 1] - spans[:, 0]) - spans[:, 1]
-
-    def view(self, start: int, end: int) -> Bytes:
-        """Return a range that lies within the window."""
-        shift = self._shifts.item(bisect_right(self._starts, start) - 1)
-        return self.data[start + shift : end + shift]
-
-    def _pieces(self, segments: Spans) -> tuple[Numbers, Numbers, Numbers]:
-        """Clip segments to the window. Return each piece's offset in the joined segments and in `data`, and size."""
-        own, other, common = overlaps(segments, self.spans)
-        shifts = np.cumsum(segments[:, 1] - segments[:, 0]) - segments[:, 1]
-        return common[:, 0] + shifts[own], common[:, 0] + self._shifts[other], common[:, 1] - common[:, 0]
-
-    def replace(self, batch: Batch, segments: Spans) -> None:
-        """Write the values of a dense batch."""
-        values = bytes_of(batch.new, order_of(batch.kind))
-        for offset, at, size in zip(*self._pieces(segments), strict=True):
-            self.data[at : at + size] = values[offset : offset + size]
-
-    def move(self, batch: Batch, segments: Spans, *, backward: bool) -> None:
-        """Take the steps of a batch."""
-        order, bits, steps = order_of(batch.kind), BITS[batch.kind], -batch.new if backward else batch.new
-        offsets, places, sizes = self._pieces(segments)
-        firsts, ends = offsets * 8 // bits, (offsets + sizes) * 8 // bits
-        if batch.positions is None:
-            for first, end, at, size in zip(firsts, ends, places, sizes, strict=True):
-                view = self.data[at : at + size]
-                view[:] = bytes_of(_moved(elements_of(view.copy(), order), steps[first:end], order), order)
-            return
-        positions = batch.positions.astype(np.int64)
-        firsts, ends = np.searchsorted(positions, (firsts, ends))
-        chosen = runs(firsts, ends - firsts)
-        positions, steps = positions[chosen], steps[chosen]
-        at = (positions * bits >> 3) + np.repeat(places - offsets, ends - firsts)
-        if order.step_shift:
-            for parity, shift in (0, 4), (1, 0):
-                own = positions & 1 == parity
-                old = self.data[at[own]] << shift & 0xF0
-                self.data[at[own]] ^= (old ^ _moved(old, steps[own], order)) >> shift
-        else:  # an element may begin at any byte
-            count = len(self.data) - order.dtype.itemsize + 1
-            elements: NDArray[Any] = np.ndarray((count,), order.dtype, self.data, strides=(1,))
-            elements[at] = _moved(elements[at], steps, order)
-
-
-def _moved(values: NDArray[Any], steps: NDArray[Any], order: Order) -> NDArray[Any]:
-    top = order.dtype.type(8 * order.dtype.itemsize - 1)
-    places = (values ^ (values >> top) * order.flip) + steps
-    moved: NDArray[Any] = places ^ (places >> top) * order.flip
-    return moved
-
-
 class _Records:
     """A chunk's records, by what they need. Each mask has one entry for each record."""
 
-    def __init__(self, chunk: Chunk, place: Callable[[Numbers], Spans]) -> None:
-        self._index = index = index_chunk(chunk())
-        rows = index.records
-        self.regions = index.segments[:, 0]
-        self.segments = place(index.segments)
+    def __init__(self, index: ChunkIndex, segments: Spans) -> None:
+        self._index, rows = index, index.records
+        self.segments = segments
         self.owners = np.repeat(np.arange(len(rows)), rows[:, END] - rows[:, FIRST])
         sparse = (rows[:, TYPE] == SPARSE) & (rows[:, EVENTS] > 0)
         self.banded = sparse & (rows[:, BANDS] > 1)
@@ -221,7 +175,8 @@ class Walk:
         ranges = between(self._edges)
 
         def plan(chunk: Chunk) -> None:
-            records = _Records(chunk, place)
+            index = index_chunk(chunk())
+            records = _Records(index, place(index.segments))
             segments, rows, _ = overlaps(records.segments, ranges)
             windows = np.full(len(records.steps), -1)
             np.maximum.at(windows, records.owners[segments], self._last[rows])
@@ -271,8 +226,16 @@ def _reach(pieces: Iterable[_Piece]) -> Spans:
 
 def is_reversible(chunk: Chunk) -> bool:
     """Return whether a chunk can be taken backwards without losing a byte."""
-    records = _Records(chunk, lambda segments: segments)
+    index = index_chunk(chunk())
+    records = _Records(index, index.segments)
     return not (records.banded | records.values).any()
+
+
+class _Survey(NamedTuple):
+    """Where a hop's chunks have steps, and where they have other records: rows of start, end, 0, chunk and its size."""
+
+    steps: Numbers
+    others: Numbers
 
 
 class _Patch:
@@ -281,101 +244,78 @@ class _Patch:
     All hops share the rows, because a side file that grows gives each step of a long chain its own layout.
     """
 
-    def __init__(self, hop: Hop, ids: Consecutive, rows: Numbers, threads: int) -> None:
-        self._hop = hop
+    def __init__(self, hop: Hop, ids: Consecutive, rows: Numbers) -> None:
+        self.hop = hop
         self.key = hop.name, hop.backward
-        self._ids, self._rows = ids, rows
-        self._threads = threads
-        self._lock = threading.Lock()
-        self._reach: Numbers | None = None  # rows of start, end, chunk, and whether the chunk has more than steps
+        self._ids, self._runs, self._rows = ids, ids.runs(), rows
+        self.survey: _Survey | None = None
+        self.token = object()
+        """Names this hop at these addresses in the cache."""
 
     def reuse(self, other: _Patch) -> None:
-        if self._hop.name and np.array_equal(self._rows[self._ids.whole(), 0], other._rows[other._ids.whole(), 0]):
-            self._reach = other._reach
+        if self.hop.name and other.survey is not None and len(self._ids) == len(other._ids):
+            firsts = np.append(self._runs[:-1, 0], other._runs[:-1, 0])  # within a run, a region follows the last
+            if np.array_equal(self._rows[self._ids[firsts], 0], other._rows[other._ids[firsts], 0]):
+                self.survey, self.token = other.survey, other.token
 
-    def _place(self, segments: Numbers) -> Spans:
-        regions, offsets, sizes = segments.T
-        if (segments < 0).any() or (regions >= len(self._ids)).any():
-            raise CodecError(f"a record lies outside the layout of {len(self._ids)} regions")
-        addresses, _, room = self._rows[self._ids[regions]].T
-        if (offsets > room - sizes).any():
-            raise CodecError("a record lies outside its region")
-        return spans_of(addresses + offsets, sizes)
+    def load(self, number: int) -> PlacedChunk:
+        return PlacedChunk(self.hop.chunks[number](), self._runs, self._rows, backward=self.hop.backward)
 
-    def _survey(self) -> Numbers:
-        rows: list[tuple[int, ...]] = []
+    def needs(self, records: _Records, wanted: Spans, *, may_widen: bool) -> tuple[Spans, Spans]:
+        """Return the bytes that a chunk spares before this hop, and those that it adds, for `wanted` after it."""
+        touching = records.touching(wanted)
+        widening = records.banded & touching & (may_widen and not self.hop.backward)
+        return records.spans((records.values | records.banded) & touching & ~widening), records.spans(widening)
 
-        def survey(number: int) -> None:
-            records = _Records(self._hop.chunks[number], self._place)
-            others = records.banded | records.values
-            spans = coarse(merged(records.spans(records.steps | others)), _SPANS_PER_CHUNK)
-            rows.extend([(start, end, number, others.any()) for start, end in spans.tolist()])
+    def apply(self, records: _Records, window: Window, wanted: Spans, known: Spans) -> tuple[Spans, Spans]:
+        """Apply a chunk's records other than steps, and return the bytes that become known and unknown."""
+        touching = records.touching(wanted)
+        values, banded = records.values & touching, records.banded & touching
+        if self.hop.backward:
+            return merged(), records.spans(values | banded)
 
-        with self._lock:
-            if self._reach is None:
-                for_each(survey, range(len(self._hop.chunks)), self._threads)
-                self._reach = np.array(rows, np.int64).reshape(-1, 4)
-            return self._reach
+        def resolve(region: int, offset: int, size: int) -> Bytes:
+            start = self._rows.item(self._ids[np.array([region])].item(), 0) + offset
+            return window.view(start, start + size) if size else np.empty(0, np.uint8)
 
-    def _visit(self, work: Callable[[_Records], None], spans: Spans, *, with_steps: bool) -> None:
-        """Call `work` for each chunk that may write to `spans`."""
-        reach = self._survey()
-        reach = reach[overlaps(reach[:, :2], spans)[0]]
-        numbers = np.unique(reach[:, 2] if with_steps else reach[reach[:, 3] > 0, 2]).tolist()
-        for_each(lambda number: work(_Records(self._hop.chunks[number], self._place)), numbers, self._threads)
+        for batch in decode_chunk(records.only(values), Views(resolve)) if values.any() else ():
+            data, (regions, offsets, sizes) = bytes_of(batch.new, order_of(batch.kind)), batch.segments.T
+            starts = self._rows[self._ids[regions], 0] + offsets
+            for start, size, end in zip(starts.tolist(), sizes.tolist(), sizes.cumsum().tolist(), strict=True):
+                window.write(start, data[end - size : end])
+        if banded.any():
+            whole = banded & ~records.touching(without(merged(records.spans(banded)), known))
+            with suppress(BaseMismatchError):
+                write_chunk(records.only(whole), Views(resolve))
+                banded &= ~whole
+        return records.spans(values), records.spans(banded)
 
-    def needs(self, wanted: Spans, *, may_widen: bool) -> Spans:
-        """Return the bytes that must be known before this hop, for all that can be made of `wanted` after it."""
-        spared: list[Spans] = []
-        added: list[Spans] = []
 
-        def look(records: _Records) -> None:
-            touching = records.touching(wanted)
-            spared.append(records.spans(records.values & touching))
-            (added if may_widen and not self._hop.backward else spared).append(records.spans(records.banded & touching))
+class _Reach(NamedTuple):
+    """Where the hops from number `first` on have steps, and where they have other records."""
 
-        self._visit(look, wanted, with_steps=False)
-        return merged(without(wanted, merged(*spared)), *added) if spared else wanted
+    first: int
+    steps: SpanIndex
+    others: SpanIndex
 
-    def apply(self, window: Window, wanted: Spans, known: Spans) -> Spans:
-        """Move the window's `known` bytes across this hop, and return which of the `wanted` ones are known then."""
-        gained: list[Spans] = []
-        lost: list[Spans] = []
-        backward, kinds = self._hop.backward, np.empty((len(self._ids), 2), np.int64)
-        memory = Views(lambda *segment: window.view(*self._place(np.array([segment]))[0]))
 
-        def apply(records: _Records) -> None:
-            kinds[records.regions] = self._rows[self._ids[records.regions], 1:]  # the decoder reads no others
-            touching = records.touching(wanted)
-            steps, values, banded = (mask & touching for mask in (records.steps, records.values, records.banded))
-            for batch in decode_steps(records.only(steps), kinds) if steps.any() else ():
-                window.move(batch, self._place(batch.segments), backward=backward)
-            if backward:
-                lost.append(records.spans(values | banded))
-                return
-            for batch in decode_chunk(records.only(values), memory) if values.any() else ():
-                window.replace(batch, self._place(batch.segments))
-                gained.append(self._place(batch.segments))
-            if banded.any():
-                whole = banded & ~records.touching(without(merged(records.spans(banded)), known))
-                try:
-                    write_chunk(records.only(whole), memory)
-                except BaseMismatchError:
-                    whole[:] = False
-                lost.append(records.spans(banded & ~whole))
+class _Stage(NamedTuple):
+    """Consecutive hops, of which only the first has `others` than steps for the bytes that are `wanted` after them."""
 
-        self._visit(apply, wanted, with_steps=True)
-        return overlaps(without(merged(known, *gained), merged(*lost)), wanted)[2]
+    hops: range
+    wanted: Spans
+    others: list[int]
 
 
 class Replay:
     """The way from a version with the layout `start`, along `hops`, to one with the layout `end`. Thread-safe.
 
-    Each call reads the chunks that it touches, and the first also the framing of all others, so ask for a few hundred
-    MiB at a time. The methods raise CodecError for a malformed patch, and what reading a chunk raises.
+    The first call reads every chunk to learn where it writes. A later call reads those that it touches, unless they are
+    among the `cache_bytes` that are kept. The methods raise CodecError for a malformed patch, and what reading a chunk
+    raises.
     """
 
-    def __init__(self, start: Layout, hops: Sequence[Hop], threads: int) -> None:
+    def __init__(self, start: Layout, hops: Sequence[Hop], threads: int, cache_bytes: int = CACHE_BYTES) -> None:
         lineage = Lineage(start)
         for hop in hops:
             lineage.add(hop.before if hop.backward else hop.after, backward=hop.backward)
@@ -385,15 +325,18 @@ class Replay:
         self._rows = np.column_stack((np.cumsum(lineage.sizes) - lineage.sizes, lineage.kinds_and_sizes))
         self._ids = lineage.ids[-1]
         self._patches = [
-            _Patch(hop, before if hop.backward else after, self._rows, threads)
+            _Patch(hop, before if hop.backward else after, self._rows)
             for hop, (before, after) in zip(hops, pairwise(lineage.ids), strict=True)
         ]
+        self._cache = ChunkCache(cache_bytes)
+        self._reach = _Reach(len(hops), _index({}), _index({}))
+        self._surveying = threading.Lock()
 
     def reuse(self, other: Replay) -> None:
-        """Take over what another replay has read of the same hops. Call it before the other methods."""
-        theirs = {patch.key: patch for patch in other._patches}
+        """Take over what another replay has read of the same hops, and share its cache. Call it before the others."""
+        theirs, self._cache = {patch.key: patch for patch in other._patches}, other._cache
         for patch in self._patches:
-            if patch.key in theirs:
+            if patch.survey is None and patch.key in theirs:
                 patch.reuse(theirs[patch.key])
 
     def needs(self, extents: Sequence[Extent]) -> list[Extent]:
@@ -405,19 +348,24 @@ class Replay:
         extents: Sequence[Extent],
         read: Read,
         otherwise: Callable[[Sequence[Extent]], Sequence[Bytes | None]] | None = None,
+        *,
+        consume: bool = False,
     ) -> list[Bytes | None]:
         """Return extents of the last version, with None for each one that cannot be made.
 
         `read` returns an extent of the first version, or None, and may be called from several threads. `otherwise` is
         asked for the parts of the last version that remain unknown.
+
+        `consume` saves a copy: the caller gives up the writable buffers that `read` returns, even if this call fails.
+        They may be changed and returned. `read` is then called in this thread, and should not have to wait.
         """
         owners, pieces, wanted = self._locate(extents)
-        plan = self._plan(wanted)
-        window, found = Window(merged(*plan)), list[tuple[int, int]]()
-        for_each(partial(_fill, window, read, found), self._reads(plan[0]), self._threads)
-        known = merged(np.array(found, np.int64).reshape(-1, 2))
-        for patch, spans in zip(self._patches, plan[1:], strict=True):
-            known = patch.apply(window, spans, known) if len(spans) else spans
+        needed, stages = self._plan(wanted)
+        is_in_place = consume and not any(stage.others for stage in stages)  # a record's bands need one array
+        window, known = self._fill(merged(needed, *(s.wanted for s in stages)), needed, read, in_place=is_in_place)
+        for stage in stages:
+            known = self._apply(stage, window, known)
+        self._cache.end_call()
         rows, _, holes = overlaps(pieces[:, :2], without(wanted, known))
         gaps = [
             (extents[owners[row]][0], int(start - pieces[row, 0] + pieces[row, 2]), int(end - start))
@@ -425,15 +373,12 @@ class Replay:
         ]
         failed = set()
         fills = otherwise(gaps) if gaps and otherwise else [None] * len(gaps)
-        for row, (start, end), data in zip(rows, holes, fills, strict=True):
+        for row, start, data in zip(rows, holes[:, 0].tolist(), fills, strict=True):
             if data is None:
                 failed.add(owners[row])
             else:
-                window.view(start, end)[:] = data
-        bounds = np.searchsorted(owners, np.arange(len(extents) + 1))
-        return [
-            None if n in failed else _gather(window, pieces[bounds[n] : bounds[n + 1]]) for n in range(len(extents))
-        ]
+                window.write(start, data)
+        return [None if n in failed else data for n, data in enumerate(_gather(window, len(extents), owners, pieces))]
 
     def _locate(self, extents: Sequence[Extent]) -> tuple[Numbers, Numbers, Spans]:
         """Cut extents at the regions' borders.
@@ -453,14 +398,132 @@ class Replay:
         pieces = np.column_stack((addresses + within, geometry.table.offset[regions] + within[:, 0]))
         return owners, pieces, merged(addresses + elements)
 
-    def _plan(self, wanted: Spans) -> list[Spans]:
-        """Return what must be known before the first hop, and after each."""
-        plan, extra_bytes = [wanted], 0
-        for patch in reversed(self._patches):
-            after = plan[-1]
-            plan.append(patch.needs(after, may_widen=extra_bytes < MAX_EXTRA_BYTES) if len(after) else after)
-            extra_bytes += 0 if plan[-1] is after else size_of(without(plan[-1], after))
-        return plan[::-1]
+    def _plan(self, wanted: Spans) -> tuple[Spans, list[_Stage]]:
+        """Return what must be known before the first hop, and the stages from there."""
+        stages: list[_Stage] = []
+        reach, end, extra_bytes = self._reach, len(self._patches), 0
+        while end and len(wanted):
+            rows = reach.others.touching(wanted)
+            rows = rows[rows[:, _HOP] < end]
+            if not len(rows) and reach.first:
+                reach = self._survey_before(reach.first)
+                continue
+            first = int(rows[:, _HOP].max(initial=0))
+            stage = _Stage(range(first, end), wanted, sorted(set(rows[rows[:, _HOP] == first, _CHUNK].tolist())))
+            if stage.others:
+                look = partial(self._patches[first].needs, wanted=wanted, may_widen=extra_bytes < MAX_EXTRA_BYTES)
+                spared, added = self._visit(stage, look, again=True)
+                wanted = merged(without(wanted, spared), added)
+                extra_bytes += size_of(without(added, stage.wanted))
+            stages.append(stage)
+            end = first
+        return wanted, stages[::-1]
+
+    def _survey_before(self, end: int) -> _Reach:
+        """Learn where some hops before `end` write.
+
+        This at most doubles the chunks that were read, since a later hop may replace all that is wanted.
+        """
+        with self._surveying:
+            if self._reach.first < end:
+                return self._reach
+            counts = [len(patch.hop.chunks) if patch.survey is None else 0 for patch in self._patches]
+            first, spare = end - 1, sum(len(patch.hop.chunks) for patch in self._patches[end:]) - counts[end - 1]
+            while first and counts[first - 1] <= max(spare, 0):
+                first, spare = first - 1, spare - counts[first - 1]
+            self._survey([patch for patch in self._patches[first:end] if patch.survey is None])
+            surveys = {n: patch.survey for n, patch in enumerate(self._patches) if n >= first and patch.survey}
+            steps, others = {n: s.steps for n, s in surveys.items()}, {n: s.others for n, s in surveys.items()}
+            self._reach = _Reach(first, _index(steps), _index(others))
+            return self._reach
+
+    def _survey(self, patches: Sequence[_Patch]) -> None:
+        found = {patch: (array("q"), array("q")) for patch in patches}
+
+        def survey(what: tuple[_Patch, int]) -> int:
+            chunk = self._chunk(*what, again=False)
+            for rows, reach in zip(found[what[0]], (chunk.step_reach, chunk.other_reach), strict=True):
+                for start, end in reach.tolist():
+                    rows.extend((start, end, 0, what[1], chunk.size_bytes))
+            return chunk.size_bytes
+
+        chunks = ((patch, number) for patch in patches for number in range(len(patch.hop.chunks)))
+        size_bytes = sum(map(survey, islice(chunks, 1))) * sum(len(patch.hop.chunks) for patch in patches)
+        for_each(survey, chunks, self._threads_for(size_bytes))
+        for patch, both in found.items():
+            patch.survey = _Survey(*(np.array(rows, np.int64).reshape(-1, _SIZE + 1) for rows in both))
+
+    def _threads_for(self, chunk_bytes: int) -> int:
+        return min(chunk_bytes // _THREAD_BYTES + 1, self._threads)
+
+    def _chunk(self, patch: _Patch, number: int, *, again: bool) -> PlacedChunk:
+        return self._cache.get((patch.token, number), partial(patch.load, number), again=again)
+
+    def _visit(
+        self, stage: _Stage, work: Callable[[_Records], tuple[Spans, Spans]], *, again: bool
+    ) -> tuple[Spans, Spans]:
+        """Call `work` for each chunk with other records than steps, and merge the results."""
+
+        def visit(number: int) -> tuple[Spans, Spans]:
+            chunk = self._chunk(self._patches[stage.hops[0]], number, again=again)
+            return work(_Records(chunk.index, chunk.segments))
+
+        firsts, seconds = zip(*in_threads(visit, stage.others, self._threads), strict=True)
+        return merged(*firsts), merged(*seconds)
+
+    def _fill(self, spans: Spans, needed: Spans, read: Read, *, in_place: bool) -> tuple[Window, Spans]:
+        """Return a window with the `needed` bytes of the first version, and which of them could be read."""
+        reads, given, got = self._reads(needed), dict[int, Bytes](), dict[int, Bytes | None]()
+        ranges = np.array([(address, address + size) for address, (_, _, size) in reads], np.int64).reshape(-1, 2)
+        if in_place:
+            regions = self.start.derived(_Geometry).regions
+            rows = self._rows[regions[:, 0].searchsorted(ranges, "right") - 1]
+            splits = ((ranges - rows[..., 0]) % _WIDTHS[rows[..., 1]]).sum(axis=1)
+            for (address, extent), is_split in zip(reads, splits.tolist(), strict=True):
+                data = got[address] = _read(read, extent)
+                if data is not None and data.flags.writeable and not is_split:
+                    given[address] = data
+        window, is_known = Window(spans, given), np.ones(len(reads), np.bool_)
+
+        def fill(number: int) -> None:
+            address, extent = reads[number]
+            data = got[address] if in_place else _read(read, extent)
+            window.view(address, address + extent[2])[:] = 0 if data is None else data  # an element may be half known
+            is_known[number] = data is not None
+
+        left = [number for number, (address, _) in enumerate(reads) if address not in given]
+        for_each(fill, left, min(len(left) // _THREAD_READS + 1, self._threads))
+        return window, merged(ranges[is_known])
+
+    def _apply(self, stage: _Stage, window: Window, known: Spans) -> Spans:
+        """Move the window's `known` bytes across a stage, and return which of the wanted ones are known then."""
+        if stage.others:
+            apply = partial(self._patches[stage.hops[0]].apply, window=window, wanted=stage.wanted, known=known)
+            gained, lost = self._visit(stage, apply, again=False)
+            known = overlaps(without(merged(known, gained), lost), stage.wanted)[2]
+        if not len(known):
+            return known
+        rows = self._reach.steps.touching(known)
+        rows = rows[(rows[:, _HOP] >= stage.hops.start) & (rows[:, _HOP] < stage.hops.stop)]
+        rows = rows[np.lexsort((-rows[:, 1], rows[:, _CHUNK], rows[:, _HOP]))]
+        rows = rows[np.diff(rows[:, _HOP:_SIZE], axis=0, prepend=-1).any(axis=1)]  # each chunk's last
+        batches = rows[:, _SIZE].cumsum() // _BATCH_BYTES
+        for batch in np.split(rows, np.flatnonzero(np.diff(batches)) + 1) if len(rows) else ():
+            window.move(self._chunks(batch, known.item(-1, 1)), self._threads)
+        return known
+
+    def _chunks(self, rows: Numbers, window_end: int) -> list[PlacedChunk]:
+        """Return the chunks of some rows. The next window probably follows this one."""
+        chunks, missing, size_bytes = [], [], 0
+        for _, end, hop, number, size in rows.tolist():
+            patch, again = self._patches[hop], end > window_end
+            if (chunk := self._cache.find((patch.token, number), again=again)) is not None:
+                chunks.append(chunk)
+            else:
+                missing.append(partial(self._chunk, patch, number, again=again))
+                size_bytes += size
+        for_each(lambda load: chunks.append(load()), missing, self._threads_for(size_bytes))
+        return chunks
 
     def _reads(self, spans: Spans) -> list[tuple[int, Extent]]:
         """Return the address and extent of each part of `spans` that the first version has, cut at its blocks."""
@@ -479,15 +542,24 @@ def within_blocks(file: int, offset: int, size: int) -> list[Extent]:
     return [(file, start, end - start) for start, end in pairwise(edges) if end > start]
 
 
-def _fill(window: Window, read: Read, found: list[tuple[int, int]], what: tuple[int, Extent]) -> None:
-    address, (file, offset, size) = what
-    data = read(file, offset, size)
-    if data is not None and len(data) == size:
-        window.view(address, address + size)[:] = np.frombuffer(data, np.uint8)
-        found.append((address, address + size))
+def _index(surveys: Mapping[int, Numbers]) -> SpanIndex:
+    """Index the rows of some hops, by the hops' numbers."""
+    rows = np.concatenate((np.empty((0, _SIZE + 1), np.int64), *surveys.values()))
+    rows[:, _HOP] = np.array([*surveys], np.int64).repeat([len(each) for each in surveys.values()])
+    return SpanIndex(rows)
 
 
-def _gather(window: Window, pieces: Numbers) -> Bytes:
-    if len(pieces) and (pieces[1:, 0] == pieces[:-1, 1]).all():
-        return window.view(pieces[0, 0], pieces[-1, 1])
-    return np.concatenate([window.data[:0], *(window.view(start, end) for start, end, _ in pieces)])
+def _read(read: Read, extent: Extent) -> Bytes | None:
+    data = read(*extent)
+    return None if data is None or len(data) != extent[2] else np.frombuffer(data, np.uint8)
+
+
+def _gather(window: Window, count: int, owners: Numbers, pieces: Numbers) -> list[Bytes]:
+    """Join the pieces of each of `count` extents. One that is whole in the window's memory is not copied."""
+    views: list[list[Bytes]] = [[] for _ in range(count)]
+    is_first = np.ones(len(owners), np.bool_)
+    is_first[1:] = (owners[1:] != owners[:-1]) | (pieces[1:, 0] != pieces[:-1, 1])
+    joined = owners[is_first], pieces[is_first, 0], pieces[np.roll(is_first, -1), 1]
+    for owner, start, end in np.column_stack(joined).tolist():
+        views[owner] += [view for _, view in window.views(start, end)]
+    return [own[0] if len(own) == 1 else np.concatenate([np.empty(0, np.uint8), *own]) for own in views]

@@ -70,6 +70,31 @@ def without(spans: Spans, others: Spans) -> Spans:
     return overlaps(spans, np.concatenate(([-1], others.ravel(), [np.iinfo(np.int64).max])).reshape(-1, 2))[2]
 
 
+class SpanIndex:
+    """Finds those of many `rows` that overlap some ranges. A row begins with a start, below 2**56, and a larger end.
+
+    Rows whose sizes have the same number of bits are sorted by start, so a search looks at few that it does not return.
+    """
+
+    def __init__(self, rows: Numbers) -> None:
+        bits = np.frexp(rows[:, 1] - rows[:, 0])[1].astype(np.int64)
+        keys = bits << 56 | rows[:, 0]
+        order = keys.argsort()
+        self._rows: Numbers = rows[order]
+        self._keys, self._bits = keys[order], np.unique(bits)[:, None]
+
+    def touching(self, spans: Spans) -> Numbers:
+        """Return the rows that overlap merged ranges, each once."""
+        if not len(self._rows):
+            return self._rows
+        lows = np.maximum(spans[:, 0] - (1 << self._bits), np.append(0, spans[:, 1])[:-1])
+        firsts, ends = (self._keys.searchsorted(self._bits << 56 | edges) for edges in (lows, spans[:, 1]))
+        counts = (ends - firsts).ravel()
+        rows = self._rows[runs(firsts.ravel(), counts)]
+        found: Numbers = rows[rows[:, 1] > np.tile(spans[:, 0], len(self._bits)).repeat(counts)]
+        return found
+
+
 class Consecutive:
     """An array of mostly consecutive numbers, which takes memory only for each run. Indices must be within it."""
 
@@ -85,6 +110,10 @@ class Consecutive:
     def __getitem__(self, indices: Numbers) -> Numbers:
         numbers: Numbers = indices + self._shifts[np.searchsorted(self._firsts, indices, "right") - 1]
         return numbers
+
+    def runs(self) -> Numbers:
+        """Return rows of each run's first index and what is added to its indices, and a last row with the length."""
+        return np.column_stack((np.append(self._firsts, self._count), np.append(self._shifts, 0)))
 
     def whole(self) -> Numbers:
         """Return all the numbers."""

@@ -65,7 +65,7 @@ def index_chunk(contents: bytes | bytearray | memoryview) -> ChunkIndex:
                 reader.record(tables)
             raise CodecError("a record names more changes, or a larger offset, than is possible")
         if found[0] <= sizes[0] and found[1] <= sizes[1] and found[2] <= sizes[2]:
-            return ChunkIndex(data, records[: found[0]], segments[: found[1]], cuts, entries)
+            return ChunkIndex(data, records[: found[0]], segments[: found[1]], cuts, entries[: found[2]])
         sizes = found
 
 

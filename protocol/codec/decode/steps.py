@@ -92,11 +92,17 @@ def decode_steps(
         if records.item(0, TYPE) == SPARSE:
             yield _sparse(index, records[:count], segments[:used], events, allocate)
         else:
-            yield _dense(index, records[0], allocate)
+            steps = _dense(index, records[0], allocate)
+            yield Batch(Kind(records.item(0, KIND)), segments[:used], None, None, steps)
         segments = segments[used:]
 
 
-def _dense(index: ChunkIndex, row: NDArray[np.int64], allocate: Allocate) -> Batch:
+def dense_steps(index: ChunkIndex, number: int) -> NDArray[Any]:
+    """Return the step of every element of a STEPS record, as in a batch. Raises CodecError."""
+    return _dense(index, index.records[number], _on_heap)
+
+
+def _dense(index: ChunkIndex, row: NDArray[np.int64], allocate: Allocate) -> NDArray[Any]:
     record = Reader(index.data[row[START] :].data).record(())
     order = order_of(record.kind)
     width = order.dtype.itemsize
@@ -104,7 +110,7 @@ def _dense(index: ChunkIndex, row: NDArray[np.int64], allocate: Allocate) -> Bat
     zigzag = unpack_nibbles(data) if order.step_shift else data.view(order.dtype)
     steps = allocate(zigzag.nbytes).view(zigzag.dtype)
     unzigzag_steps(frozen(np.zeros_like(zigzag)), zigzag, order.dtype.type(0), order.step_shift, steps)
-    return Batch(record.kind, index.segments[row[FIRST] : row[END]], None, None, steps)
+    return steps
 
 
 def _sparse(

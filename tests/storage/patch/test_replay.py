@@ -1,6 +1,8 @@
 """Any range of a version can be made from another version and the patches between them, or is reported as missing."""
 
 import tracemalloc
+from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
@@ -11,11 +13,14 @@ from support.checkpoints import BITS
 from support.streams import safetensors_bytes, write_tree
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
+from patchswarm.protocol.codec.encode.builder import ChunkBuilder
 from patchswarm.protocol.dtypes import Kind
+from patchswarm.protocol.errors import CodecError
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role, match_regions
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.patch import replay as replay_module
 from patchswarm.storage.patch import spans
+from patchswarm.storage.patch import window as window_module
 from patchswarm.storage.patch.renumbering import Lineage
 from patchswarm.storage.patch.replay import Hop, Replay
 
@@ -158,6 +163,9 @@ def test_ranges_behave_like_sets(one, other):
     assert members(spans.overlaps(a, b)[2]) == sorted(set(members(a)) & set(members(b)))
     assert len(spans.coarse(a, 2)) == min(len(a), 2)
     assert set(members(spans.coarse(a, 2))) >= set(members(a))
+    rows = np.column_stack((one, np.arange(len(one))))[one[:, 1] > one[:, 0]]
+    touching = [number for start, end, number in rows if set(range(start, end)) & set(members(b))]
+    assert sorted(spans.SpanIndex(rows).touching(b)[:, 2]) == touching
 
 
 @pytest.mark.extended
@@ -175,3 +183,101 @@ def test_a_side_file_that_grows_costs_no_memory_for_each_tensor_and_step():
         tracemalloc.stop()
     assert sum(each.size for each in arrays.traces) < 120 * len(weights.regions)
     assert replay.needs([(0, 0, 41), (1, 10, 20)]) == [(1, 10, 20)]
+
+
+def counting(hops, reads):
+    def read(chunk):
+        reads.append(chunk)
+        return chunk()
+
+    return [replace(each, chunks=[partial(read, chunk) for chunk in each.chunks]) for each in hops]
+
+
+def in_parts(version, count):
+    edges = [len(version.files[0]) * number // count for number in range(count + 1)]
+    return [(0, start, end - start) for start, end in pairwise(edges)]
+
+
+@pytest.mark.parametrize(("room", "reads_of_all"), [(2, 2), (1, 2 + 1 + 9), (0, 2 + 2 * 10)])
+def test_a_chunk_that_spans_many_windows_is_read_once_as_far_as_the_cache_has_room(trained, room, reads_of_all):
+    hops, reads = [hop(*pair) for pair in pairwise(trained)], []
+    assert [len(each.chunks) for each in hops] == [1, 1]
+    replay = Replay(trained[0].layout, counting(hops, reads), 1, cache_bytes=room * 40_000)
+    for part in in_parts(trained[2], 10):
+        assert made(replay, [part], trained[0].read) == [trained[2].read(*part)]
+    assert len(reads) == reads_of_all
+
+
+def test_a_longer_chain_reads_only_its_new_hop(trained):
+    reads = []
+    hops = counting([replace(hop(*pair), name=b"%d" % n) for n, pair in enumerate(pairwise(trained))], reads)
+    first, second = Replay(trained[0].layout, hops[:1], 1), Replay(trained[0].layout, hops, 1)
+    assert made(first, trained[1].whole, trained[0].read) == trained[1].files
+    second.reuse(first)
+    assert (made(second, trained[2].whole, trained[0].read), len(reads)) == (trained[2].files, 2)
+
+
+def test_the_hops_before_the_one_that_replaces_a_file_are_not_read_for_it(versions):
+    reads, side = [], versions[4].whole[:1]
+    replay = Replay(Layout(()), [*counting([hop(None, versions[0])], reads), *map(hop, versions, versions[1:])], 1)
+    assert (made(replay, side, None), reads) == (versions[4].files[:1], [])
+
+
+@pytest.mark.parametrize(("first", "last"), [(0, 2), (2, 0), (0, 4)])
+def test_threads_and_given_buffers_lose_no_element_at_their_borders(versions, monkeypatch, first, last):
+    monkeypatch.setattr(window_module, "_THREAD_BYTES", 1000)
+    monkeypatch.setattr(replay_module, "BLOCK_BYTES", 1001)
+    monkeypatch.setattr(replay_module, "_BATCH_BYTES", 1)
+    extents, replay = [*versions[last].tensors.values()], between(versions, first, last)
+    got = replay.make(extents, lambda *at: bytearray(versions[first].read(*at)), consume=True)
+    assert [each.tobytes() for each in got] == [versions[last].read(*each) for each in extents]
+
+
+@pytest.mark.parametrize(("consume", "kind"), [(True, bytearray), (True, bytes), (False, bytearray)])
+def test_only_a_writable_buffer_that_is_given_up_is_patched_in_place(trained, consume, kind):
+    part = trained[0].tensors["w"]
+    buffer = kind(trained[0].read(*part))
+    (got,) = between(trained, 0, 2).make([part], lambda *_: buffer, consume=consume)
+    is_in_place = consume and kind is bytearray
+    assert got.tobytes() == trained[2].read(*part)
+    assert np.shares_memory(got, np.frombuffer(buffer, np.uint8)) == is_in_place
+    assert buffer == trained[2 if is_in_place else 0].read(*part)
+
+
+def test_a_chunk_that_writes_in_many_places_is_found_at_each():
+    layout = Layout(
+        (File("w", tuple(Region(Role.TENSOR, Kind.U8, 1 << 16, str(n), "U8", (1 << 16,)) for n in range(2))),)
+    )
+    old, new = np.zeros((2, 50), np.uint8)
+    new[7], offsets = 1, [40 * n * n + 100 * n for n in (9, 3, 30, 0, 17, 5, 22, 1, 12, 27, 7, 14)]
+    builder = ChunkBuilder(CodecOptions(bands=1), 1 << 16)
+    for offset in offsets:
+        builder.queue([Span(1, Kind.U8, offset, old, new)])
+    (chunk,) = builder.take(flush=True)
+    replay = Replay(layout, [Hop(layout, layout, [lambda: memoryview(chunk.data)])], 1)
+    for offset in offsets:
+        assert made(replay, [(0, (1 << 16) + offset + 6, 3)], lambda *at: bytes(at[2])) == [b"\0\1\0"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("step", [1, 2])
+def test_a_malformed_chunk_raises_only_our_error_and_writes_only_the_window(versions, step):
+    good, random, refused = hop(versions[step - 1], versions[step]), np.random.default_rng(step), 0
+    extents = [(file, offset + size // 4, size // 2) for file, offset, size in versions[step].tensors.values()]
+    for _ in range(400):
+        data = np.frombuffer(good.chunks[random.integers(len(good.chunks))](), np.uint8).copy()
+        data[random.integers(random.choice([min(60, data.size), data.size]), size=2)] = random.integers(256, size=2)
+        guarded = []
+
+        def read(*at, guarded=guarded):
+            guarded.append(np.zeros(at[2] + 32, np.uint8))
+            return guarded[-1][16:-16]
+
+        try:
+            Replay(good.before, [replace(good, chunks=[lambda data=data: data.data])], 1).make(
+                extents, read, consume=True
+            )
+        except CodecError:
+            refused += 1
+        assert not any(each[:16].any() or each[-16:].any() for each in guarded)
+    assert 0 < refused < 400

@@ -1,0 +1,61 @@
+"""Keep parsed chunks between the calls of a `Replay`. One chunk can span gigabytes of a model, and so many windows."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Final
+
+from .window import PlacedChunk
+
+_RECENT_CALLS: Final = 16
+"""A chunk gives way to another only when this many calls have ended without it. A few calls may run at once."""
+
+_LOCKS: Final = 64
+
+
+class ChunkCache:
+    """Holds at most `limit_bytes` of chunks. Thread-safe.
+
+    Every call passes over the chunks of all hops. If those do not fit, the ones that are here stay, since replacing the
+    least recently used would drop each just before it is needed.
+    """
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._room_bytes = limit_bytes
+        self._chunks: OrderedDict[Hashable, tuple[PlacedChunk, int]] = OrderedDict()  # with the call it stays until
+        self._calls = 0
+        self._lock = threading.Lock()
+        self._loading = [threading.Lock() for _ in range(_LOCKS)]
+
+    def end_call(self) -> None:
+        """Count a call, which ages the chunks."""
+        with self._lock:
+            self._calls += 1
+
+    def find(self, key: Hashable, *, again: bool) -> PlacedChunk | None:
+        """Return a chunk if it is here. Unless it will probably be needed `again` soon, it is the first to go."""
+        with self._lock:
+            if (found := self._chunks.get(key)) is None:
+                return None
+            self._note(key, found[0], again=again)
+            return found[0]
+
+    def get(self, key: Hashable, load: Callable[[], PlacedChunk], *, again: bool) -> PlacedChunk:
+        """Do what `find` does, but load a missing chunk. Calls for adjacent windows then wait for each other."""
+        with self._loading[hash(key) % _LOCKS]:
+            if (chunk := self.find(key, again=again)) is not None:
+                return chunk
+            chunk = load()
+            with self._lock:
+                self._note(key, chunk, again=again)
+                self._room_bytes -= chunk.size_bytes
+                while self._room_bytes < 0:
+                    oldest, (_, until) = next(iter(self._chunks.items()))
+                    self._room_bytes += self._chunks.pop(oldest if until <= self._calls else key)[0].size_bytes
+            return chunk
+
+    def _note(self, key: Hashable, chunk: PlacedChunk, *, again: bool) -> None:
+        self._chunks[key] = chunk, self._calls + _RECENT_CALLS if again else 0
+        self._chunks.move_to_end(key, last=again)
