@@ -229,6 +229,9 @@ class Node:
             BlockReader(self.replicas).read, self.replicas, self.driver, config.storage.memory_limit // 4
         )
         self.driver.peers.blocks.uploader.read, self.driver.peers.ranges.fill = relay, relay.fill
+        self.driver.peers.priority.is_stepping = lambda: any(
+            each.schedule.is_stepping or each.gate.is_publishing for each in self.replicas.values()
+        )
         room = Reservations(space, chunks, self._slots_of)
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
         self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage, catalog)

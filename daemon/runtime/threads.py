@@ -28,11 +28,10 @@ class Workers:
     def __init__(self, count: int, name: str) -> None:
         self._closed = False
         self._orders: SimpleQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None] = SimpleQueue()
-        self._threads = [
-            threading.Thread(target=self._work, name=f"{name}-{number}", daemon=True) for number in range(count)
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._name = name
+        self._threads: list[threading.Thread] = []
+        for _ in range(count):
+            self._start()
         _RUNNING.add(self)
 
     def do(self, work: Callable[[], T]) -> asyncio.Future[T]:
@@ -56,6 +55,11 @@ class Workers:
         for thread in self._threads:
             thread.join()
 
+    def _start(self) -> None:
+        thread = threading.Thread(target=self._work, name=f"{self._name}-{len(self._threads)}", daemon=True)
+        thread.start()
+        self._threads.append(thread)
+
     def _work(self) -> None:
         while self._serve(self._orders.get()):
             pass
@@ -73,6 +77,34 @@ class Workers:
             else:
                 hand_over(done.get_loop(), partial(_succeed, done), result)
         return True
+
+
+class LazyWorkers(Workers):
+    """Up to `count` workers, which start only when all others are busy. Use them from one event loop."""
+
+    def __init__(self, count: int, name: str) -> None:
+        super().__init__(0, name)
+        self.count = count
+        self._jobs = 0
+
+    def has_free(self) -> bool:
+        """Return whether a job would begin at once. This starts a thread if that is needed and possible."""
+        if not self._closed and len(self._threads) <= self._jobs and len(self._threads) < self.count:
+            with contextlib.suppress(RuntimeError):  # the process is at its limit
+                self._start()
+        return not self._closed and self._jobs < len(self._threads)
+
+    def do(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """The same as for `Workers`."""
+        if not (self.has_free() or self._threads or self._closed):
+            self._start()  # raises the reason
+        done = super().do(work)
+        self._jobs += 1
+        done.add_done_callback(self._count_done)
+        return done
+
+    def _count_done(self, _: object) -> None:
+        self._jobs -= 1
 
 
 class Reserved:

@@ -135,6 +135,11 @@ class Peer:
         return str(name[0]), int(name[1])
 
     @property
+    def is_closed(self) -> bool:
+        """Whether the connection has ended."""
+        return self._closed.is_set()
+
+    @property
     def received_bytes(self) -> int:
         """Chunk bytes received from the peer so far, including partial chunks."""
         return self._received_bytes + sum(connection.received_bytes for connection in self.lanes)

@@ -100,7 +100,7 @@ class Peers:
         self.stats = TransferStats()
         self.chunk_io = ChunkIo(store, config.limits, config.storage.memory_limit, self.data_connections)
         self.receiver = Receiver(swarm, self.chunk_io, self.stats, local, spawn, run_effects)
-        priority = TrafficPriority()
+        self.priority = priority = TrafficPriority()
         self.blocks = BlockTransferDriver(swarm, self.chunk_io, priority, run_effects, time.monotonic)
         self.blocks.count_received, self.blocks.uploader.count_sent = self._count_block, self.count_sent
         self.ranges = RangeTransfer(self.by_number, self.chunk_io, priority, spawn)
@@ -108,6 +108,7 @@ class Peers:
         self.ranges.count_received, self.ranges.count_sent = self._count_block, self.count_sent
         self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray, setting=config.limits.congestion)
         self.monitor = ConnectionMonitor(self.data_connections, priority)
+        self.blocks.uploader.sending = self.monitor.sent
         self.pool = ConnectionPool(
             config.limits.lanes, self._new_connection, lambda _: self.monitor.sent(), config.node.proxy_for
         )
@@ -216,6 +217,7 @@ class Peers:
             if now_s - peer.since_s < YOUNG_S and (reading := peer.read()):
                 peer.has_stalled |= reading.timeouts >= LOST_TIMEOUTS
         self.pool.expire()
+        self.chunk_io.buffers.trim(now_s)
         if self.chunk_io.is_paused:
             self._swarm.not_reading(now_s)
             self._swarm.blocks.not_reading(now_s)
@@ -312,6 +314,8 @@ class Peers:
             lossy=peer.add_second_connection,
             expected_block=lambda name, size: self.blocks.expects(peer.number, name, size),
             choked=peer.use_small_segments,
+            threads=self.chunk_io.socket_threads,
+            allocate=self.chunk_io.buffers.take,
         )
 
     def data_connections(self) -> list[DataConnection]:
@@ -326,6 +330,8 @@ class Peers:
 
     def chunk_came(self, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview) -> None:
         """Handle a chunk's unverified bytes. `lane` is its data connection, or None for TLS."""
+        if self.blocks.uploader.is_busy:
+            self._note_chunk(self._swarm.node, name)
         self.receiver.receive(peer.number, self._scope(peer), lane, name, body)
 
     async def open(self, name: bytes) -> ChunkFile | None:
@@ -347,10 +353,19 @@ class Peers:
     def chunk_left(self, peer: Recipient, name: bytes) -> None:
         """Report that a chunk was handed to the network for a peer, or could not be."""
         self.monitor.sent()
+        if self.blocks.uploader.is_busy and (state := self._swarm.peers.get(peer.number)):
+            self._note_chunk(state.node, name)
         self._swarm.chunk_served(peer.number, name, time.monotonic())
         asyncio.get_running_loop().call_soon(
             self._run_effects
         )  # deferred, since the caller may itself be running an effect
+
+    def _note_chunk(self, recipient: bytes, name: bytes) -> None:
+        """Have blocks pause if a chunk belongs to a step. The patches that a joining host catches up with do not."""
+        if record := self._swarm.gossip.nodes.get(recipient):
+            held = {head.stream for head in record.all_heads}
+            if any(patch.source and patch.stream in held for patch, _ in self._swarm.downloader.inventory.places(name)):
+                self.priority.note_step_chunk()
 
     def count_sent(self, peer: Recipient, size_bytes: int) -> None:
         """Count the bytes of a chunk or a block sent to a peer."""

@@ -24,7 +24,8 @@ from ....storage.errors import StorageError
 from ....storage.patch.spans import Spans, coarse, merged, overlaps, size_of, without
 from ...runtime.threads import within
 from .block_transfer import Body
-from .block_uploader import DRAIN_S, SENT_AT_ONCE, SENT_EACH
+from .block_uploader import SENT_AT_ONCE, SENT_EACH
+from .data.uploader import DRAIN_S
 
 if TYPE_CHECKING:
     from .data.chunk_io import ChunkIo

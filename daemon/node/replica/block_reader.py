@@ -12,19 +12,21 @@ import os
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from ....protocol.ids import digest
 from ....protocol.wire.layout import BLOCK_BYTES
 from ....storage.block_table import block_table
 from ....storage.errors import SlotGoneError, StorageError
-from ....storage.files import Files
+from ....storage.files import Files, read_at
 from ....storage.patch.damage import damage_in_blocks
 from ....storage.slots.disk.state import BACKUP_NAME
 from ....storage.slots.disk.undo import UndoReader
 from ....storage.slots.manager import Slot
 from ....storage.verify import DIGEST_BYTES
 from ...runtime.threads import Reserved, finish
+from ..net.block_uploader import Block, RunRead, copy_in_thread
 from .replica import Replica
 
 IDLE_S: Final = 5.0
@@ -32,6 +34,8 @@ IDLE_S: Final = 5.0
 
 LONGEST_S: Final = 300.0
 """The longest that peers can pin a slot. A joiner then continues with the next version."""
+
+_READ_ONLY: Final = os.O_RDONLY | os.O_NONBLOCK
 
 
 @dataclass(slots=True)
@@ -55,10 +59,13 @@ class BlockReader:
         self._reading: dict[bytes, _Reading] = {}
         self._threads = Reserved("pins")
 
-    async def read(self, manifest: bytes, block: int, *, pin: bool = True) -> bytes | None:
+    async def read(
+        self, manifest: bytes, block: int, *, pin: bool = True, run: RunRead = copy_in_thread
+    ) -> Block | None:
         """Return a verified block of a version, or None if no slot here holds it.
 
-        With `pin`, a stream with several slots keeps the version while requests keep coming.
+        With `pin`, a stream with several slots keeps the version while requests keep coming. `run` does the blocking
+        part, and gives the result its form.
         """
         reading = self._reading.get(manifest) or await self._begin(manifest)
         slot = _find(reading.replica, manifest) if reading else None
@@ -66,13 +73,14 @@ class BlockReader:
             return None
         reading.last_s = time.monotonic()
         if slot is None:
-            return await asyncio.to_thread(reading.replica.reader.partial.block, manifest, block, reading.digests)
+            copy, digests = reading.replica.reader.partial, reading.digests
+            return await run(lambda _: copy.block(manifest, block, digests))
         slots = reading.replica.slots
         pin &= not (slots.prefers_one and slots.keeps_one)  # the next publish would have to copy the model
         if pin and reading.pinned is None and slots.count > 1 and reading.last_s - reading.began_s < LONGEST_S:
             await finish(self._pin(reading, slot))
         try:
-            return await asyncio.to_thread(_read, reading, slot, block)
+            return await run(partial(_read, reading, slot, block))
         except (OSError, StorageError):
             reading.undo = None
             return None
@@ -116,15 +124,15 @@ def _find(replica: Replica, manifest: bytes) -> Slot | None:
     return slot if slot is not None and slot.manifest == manifest else None
 
 
-def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
+def _read(reading: _Reading, slot: Slot, block: int, buffer: memoryview) -> bytes | memoryview | None:
     file, offset, _ = block_table(slot.layout)[block].tolist()
     expected = reading.digests[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES]
-    replaced = slot.path / BACKUP_NAME / str(file)
-    descriptor = os.open(
-        replaced if replaced.exists() else slot.path / slot.layout.files[file].path, os.O_RDONLY | os.O_NONBLOCK
-    )
+    try:  # pathlib would take a tenth of the time that a block may hold the GIL
+        descriptor = os.open(f"{slot.path}/{BACKUP_NAME}/{file}", _READ_ONLY)
+    except (FileNotFoundError, NotADirectoryError):
+        descriptor = os.open(f"{slot.path}/{slot.layout.files[file].path}", _READ_ONLY)
     try:
-        data = os.pread(descriptor, BLOCK_BYTES, offset)
+        data = buffer[: read_at(Files(), descriptor, buffer[:BLOCK_BYTES], offset)]
     finally:
         os.close(descriptor)
     if digest(data) == expected:
@@ -135,8 +143,8 @@ def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
         )
         return None
     undo = reading.undo = reading.undo or UndoReader(slot.path, Files())
-    data = undo.restore(file, offset, data)
-    if digest(data) == expected:
-        return data
+    restored = undo.restore(file, offset, bytes(data))
+    if digest(restored) == expected:
+        return restored
     reading.undo = None  # the update has ended, and its retry would write another journal
     return None

@@ -11,7 +11,7 @@ from ....protocol.ids import digest
 from ....protocol.wire.layout import BLOCK_BYTES, Layout
 from ....storage.block_table import block_table
 from ....storage.verify import DIGEST_BYTES
-from ..net.block_uploader import ReadBlock
+from ..net.block_uploader import Block, ReadBlock, RunRead, copy_in_thread
 from ..net.driver import SwarmDriver
 from ..net.range_transfer import BlockPart
 from .replica import Replica
@@ -34,9 +34,11 @@ class BlockRelay:
         self._kept: dict[tuple[bytes, int], bytes] = {}
         self._fetching: WeakValueDictionary[tuple[bytes, int], asyncio.Lock] = WeakValueDictionary()
 
-    async def __call__(self, manifest: bytes, block: int, /, *, pin: bool = True) -> bytes | None:
+    async def __call__(
+        self, manifest: bytes, block: int, /, *, pin: bool = True, run: RunRead = copy_in_thread
+    ) -> Block | None:
         """Return a verified block, or None if neither this node nor such a peer has it."""
-        data = await self._nearby(manifest, block, pin=pin)
+        data = await self._local(manifest, block, pin=pin, run=run) or await self._from_shares(manifest, block)
         if data is None and self._driver.view.block_holders(manifest):
             version = await self._to_relay(manifest, block)
             if version is not None:
@@ -46,8 +48,11 @@ class BlockRelay:
     async def fill(self, part: BlockPart) -> None:
         """Supply parts of a block from this node's share, or from the whole block if that is nearby."""
         await self._driver.peers.ranges.gather(part, ())
-        if len(part.missing) and (data := await self._nearby(part.manifest, part.number, pin=False)) is not None:
-            part.add([(0, data)])
+        if len(part.missing):
+            name, block = part.manifest, part.number
+            data = await self._local(name, block, pin=False) or await self._from_shares(name, block)
+            if isinstance(data, bytes):
+                part.add([(0, data)])
 
     async def _fetch(self, manifest: bytes, block: int, digests: bytes, *, pin: bool) -> bytes | None:
         """Download a block, once for all peers that ask for it at about the same time."""
@@ -62,11 +67,10 @@ class BlockRelay:
                     del self._kept[next(iter(self._kept))]
             return data
 
-    async def _nearby(self, manifest: bytes, block: int, *, pin: bool) -> bytes | None:
-        """Read a block from a slot, or put it together from the trainer nodes' shares."""
-        data = await self._local(manifest, block, pin=pin)
-        if data is not None or (version := await self._to_relay(manifest, block)) is None:
-            return data
+    async def _from_shares(self, manifest: bytes, block: int) -> bytes | None:
+        """Put a block together from the trainer nodes' shares."""
+        if (version := await self._to_relay(manifest, block)) is None:
+            return None
         size = int(block_table(version[0])[block, 2])
         part = BlockPart(manifest, block, [(0, size)])
         await self._driver.peers.ranges.gather(

@@ -112,6 +112,11 @@ class ReadGate:
         finally:
             self._give_way = None
 
+    @property
+    def is_publishing(self) -> bool:
+        """Whether a version is being published into this replica's slots."""
+        return self._give_way is not None
+
     def publish_advanced(self) -> None:
         """Note that a publish has begun, or has encoded some more."""
         self._advanced_s = time.monotonic()

@@ -57,6 +57,11 @@ class BuildSchedule:
         routes = (*self._applying, self.route, self.standby_chain)
         return frozenset(patch.attempt for route in routes for patch in route)
 
+    @property
+    def is_stepping(self) -> bool:
+        """Whether patches are being applied to a version that this host holds."""
+        return any(route and route[0].source for route in self._applying)
+
     @contextmanager
     def applying(self, route: Sequence[Transition]) -> Iterator[None]:
         """Keep a chain's patches while it is built or committed, even if a later chain is planned meanwhile."""

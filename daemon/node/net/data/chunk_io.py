@@ -15,9 +15,10 @@ import structlog
 from .....protocol.ids import digest
 from .....storage.chunk_store import ChunkFile, ChunkStore
 from .....storage.errors import ChunkCorruptError, StorageError
-from .....storage.limits import usable_threads
+from .....storage.limits import affordable_threads, usable_threads
 from ....config.schema import Limits
-from ....runtime.threads import Workers
+from ....runtime.threads import LazyWorkers, Workers
+from .buffers import BufferPool
 from .data_connection import DataConnection
 from .rate_limit import RateLimiter
 
@@ -29,6 +30,12 @@ _HUNG_S: Final = 3.0
 
 _THREADS: Final = usable_threads(4)
 """More threads than cores would only contend for the GIL."""
+
+_SOCKET_THREADS: Final = 128
+"""They mostly wait. One serves one direction of a connection, for the time of a frame."""
+
+_BLOCK_THREADS: Final = 16
+"""One reads, hashes and encrypts 2 to 4 GB/s. With few cores there are still two, since a read may wait for a disk."""
 
 WAITING_BYTES: Final = 32 * 1024 * 1024
 """Data connections stop reading once this much is waiting to be stored. A longer queue falls out of the CPU cache,
@@ -56,6 +63,12 @@ class ChunkIo:
         self._most_waiting = min(memory_limit // 4, WAITING_BYTES)
         self._connections = connections
         self._threads = Workers(_THREADS, "chunks")
+        self._readers = LazyWorkers(_THREADS, "chunk-reads")  # so that no step is stored behind a snapshot's reads
+        self.socket_threads = LazyWorkers(min(_SOCKET_THREADS, affordable_threads()), "sockets")
+        self.block_threads = LazyWorkers(max(2, usable_threads(_BLOCK_THREADS)), "block-reads")
+        self.upload_bytes = memory_limit // 4
+        """The memory for the blocks that are being uploaded."""
+        self.buffers = BufferPool(memory_limit // 4)
         self._upload = RateLimiter(limits.upload)
         self._download = RateLimiter(limits.download)
         self.limits = limits
@@ -90,7 +103,8 @@ class ChunkIo:
     def close(self) -> None:
         """Stop the worker threads. No more chunks are loaded."""
         self._closed = True
-        self._threads.close()
+        for threads in (self._threads, self._readers, self.socket_threads, self.block_threads):
+            threads.close()
 
     async def open(self, name: bytes) -> ChunkFile | None:
         """Open a chunk's file for sending, once the upload limit allows. Returns None if the chunk is gone."""
@@ -115,7 +129,7 @@ class ChunkIo:
     async def _read(self, name: bytes) -> bytes:
         if self._closed:
             raise StorageError("this node is stopping")
-        return await self._threads.do(partial(self._store.get, name))
+        return await self._readers.do(partial(self._store.get, name))
 
     async def throttle_upload(self, size: int) -> None:
         """Count `size` bytes against the upload limit, and wait until they may be sent."""

@@ -2,6 +2,9 @@
 
 The event loop's transport only reads. Writes go to a duplicate of its socket with sendfile(2), so chunks travel from
 the page cache to the network without a copy in this process.
+
+A large body is read or written by a thread, so that several connections use several cores. Nothing ever waits for such
+a thread: if none is free, or the peer stalls, the event loop carries on by itself and tries again later.
 """
 
 from __future__ import annotations
@@ -13,9 +16,11 @@ import os
 import select
 import socket
 import struct
+import threading
 import time
 from collections.abc import Callable
-from typing import Final, cast
+from functools import partial
+from typing import Final, TypeVar, cast
 
 import structlog
 
@@ -24,9 +29,12 @@ from .....protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_
 from .....protocol.wire.encryption import unfilled
 from .....storage.chunk_store import ChunkFile
 from ....runtime.segments import SMALL_BYTES
+from ....runtime.threads import LazyWorkers, finish, within
 from .congestion import UNLIMITED, Congestion, Reading, limit_rate, limit_unsent, read
 
 _log: Final = structlog.get_logger(__name__)
+
+T = TypeVar("T")
 
 QUEUED_S: Final = 1.0
 """How long an observed queue or buffer limit is assumed to persist."""
@@ -55,6 +63,15 @@ disable autotuning; SO_RCVLOWAT grows the buffer and leaves autotuning on (tcp_s
 buffer must be far larger than MAX_GATHERED_BYTES: if it filled up below the low-water mark, the connection would stall.
 """
 
+THREAD_BYTES: Final = 1024 * 1024
+"""A thread takes over if this much of a body is left. Handing over costs the loop as much as copying a third of it."""
+
+_THREAD_WAIT_MS: Final = 50
+"""How long a thread waits for the peer. It notices a pause or a close only after that."""
+
+_TURN_S: Final = 1.0
+"""A slow write is reported as progress at least about this often."""
+
 LARGE_BYTES: Final = 9216
 """A frame of this size fills a packet of the largest MTU of Ethernet."""
 
@@ -72,6 +89,7 @@ class DataConnection(asyncio.BufferedProtocol):
     unverified body. `closed(connection)` is called once, and `lossy()` when a WAN path turns out to lose packets.
     `expected_block(name, size)` tells whether a frame is a requested block, which goes to `received` too.
     `choked()` is called when the path drops this connection's full segments.
+    `threads` move the large bodies, and `allocate(size)` returns the buffer for an incoming one.
     """
 
     def __init__(
@@ -84,6 +102,9 @@ class DataConnection(asyncio.BufferedProtocol):
         lossy: Callable[[], None] = lambda: None,
         expected_block: Callable[[bytes, int], bool] = lambda _name, _size: False,
         choked: Callable[[], None] = lambda: None,
+        *,
+        threads: LazyWorkers | None = None,
+        allocate: Callable[[int], memoryview] = unfilled,
     ) -> None:
         self._codec = codec
         self._congestion = congestion
@@ -93,6 +114,13 @@ class DataConnection(asyncio.BufferedProtocol):
         self._closed = closed
         self._lossy = lossy
         self._choked = choked
+        self._threads = threads
+        self._allocate = allocate
+        self._users = 1  # of `_out`: the event loop and the threads. The last one closes it.
+        self._users_lock = threading.Lock()
+        self._thread_reads = False  # it then owns `_filled`, `_gathered` and `received_bytes`
+        self._thread_writes = False
+        self._is_paused = False
         self._doubts_path = False
         self._header = memoryview(bytearray(HEADER_BYTES))
         self._target = self._header
@@ -147,24 +175,18 @@ class DataConnection(asyncio.BufferedProtocol):
         self.received_bytes += nbytes
         self._filled += nbytes
         if self._filled < len(self._target):
-            if self._target is not self._header:
+            if self._target is not self._header and not self._read_in_thread():
                 self._gather()
         elif self._target is self._header:
             self._begin_body()
         else:
-            name, body = self._name, self._target
-            self._target, self._filled = self._header, 0
-            self._wake_at(1)
-            self.has_received_large |= len(body) >= LARGE_BYTES
-            if name != PADDING:
-                self._padding_left += MAX_PROBES
-                self._received(self, name, body)
+            self._end_body()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """Release the socket and notify the owner."""
         self._transport = None
         self._has_room()
-        self._out.close()
+        self._release_socket()
         self.gone.set()
         self._closed(self)
 
@@ -183,8 +205,80 @@ class DataConnection(asyncio.BufferedProtocol):
             _log.warning("data connection closed", reason=f"received an unrequested chunk of {size} bytes")
             self.close()
             return
-        self._name, self._target, self._filled = name, unfilled(size), 0
+        self._name, self._target, self._filled = name, self._allocate(size), 0
         self._began_s = time.monotonic()
+        self._read_in_thread()
+
+    def _end_body(self) -> None:
+        name, body = self._name, self._target
+        self._target, self._filled = self._header, 0
+        self._wake_at(1)
+        self.has_received_large |= len(body) >= LARGE_BYTES
+        if name != PADDING:
+            self._padding_left += MAX_PROBES
+            self._received(self, name, body)
+
+    def _read_in_thread(self) -> bool:
+        """Have a thread read the rest of the body, if that is large and one is free. Returns whether one does."""
+        reading = self._in_thread(len(self._target) - self._filled, self._read_body)
+        if reading is not None and self._transport is not None:
+            self._thread_reads = True
+            self._transport.pause_reading()  # it reads nothing before this call returns
+            reading.add_done_callback(self._thread_has_read)
+        return reading is not None
+
+    def _read_body(self) -> None:
+        """Read until the body is whole or stalls. The transport finds an error or the end of the stream afterwards."""
+        poll = select.poll()
+        poll.register(self._out, select.POLLIN)
+        with contextlib.suppress(OSError):
+            while left := len(self._target) - self._filled:
+                self._wake_at(min(left, THREAD_BYTES))
+                poll.poll(_THREAD_WAIT_MS)
+                if self._is_paused or self._transport is None:
+                    return
+                if not (count := self._out.recv_into(self._target[self._filled :])):
+                    return
+                self.received_bytes += count
+                self._filled += count
+
+    def _thread_has_read(self, _: object) -> None:
+        self._thread_reads = False
+        if self._transport is None or self._transport.is_closing():
+            return
+        if not self._is_paused:
+            self._transport.resume_reading()
+        if self._filled < len(self._target):
+            self._gather()
+            return
+        try:
+            self._end_body()
+        except Exception:
+            self.close()  # as the transport does if a callback fails
+            raise
+
+    def _in_thread(self, size: int, work: Callable[[], T]) -> asyncio.Future[T] | None:
+        """Start moving `size` bytes in a thread, or return None if the event loop has to. Never cancel the future."""
+        if size < THREAD_BYTES or self._threads is None or not self._threads.has_free():
+            return None
+
+        def run() -> T:
+            try:
+                return work()
+            finally:
+                self._release_socket()
+
+        with self._users_lock:
+            self._users += 1
+        return self._threads.do(run)
+
+    def _release_socket(self) -> None:
+        """Close the socket after its last user, since a thread would otherwise use a descriptor that is reused."""
+        with self._users_lock:
+            self._users -= 1
+            is_last = not self._users
+        if is_last:
+            self._out.close()
 
     def _gather(self) -> None:
         """Set the low-water mark to what should arrive within GATHER_S, at this body's rate so far.
@@ -209,8 +303,8 @@ class DataConnection(asyncio.BufferedProtocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether the socket's send buffer is full."""
-        return not self._writable.is_set()
+        """Whether the socket's send buffer is full, or a thread is busy filling it."""
+        return self._thread_writes or not self._writable.is_set()
 
     @property
     def path_is_lossy(self) -> bool:
@@ -289,15 +383,16 @@ class DataConnection(asyncio.BufferedProtocol):
 
     async def send_bytes(self, name: bytes, body: memoryview, slow_rate: int, progress: Callable[[], None]) -> bool:
         """The same as `send`, for a body in memory. Calls `progress` whenever the kernel has taken some of it."""
+        return await self._send_frame(name, len(body), lambda at: self._out.send(body[at:]), slow_rate, progress)
 
-        def send_body(offset: int) -> int:
-            sent = self._out.send(body[offset:])
-            progress()
-            return sent
-
-        return await self._send_frame(name, len(body), send_body, slow_rate)
-
-    async def _send_frame(self, name: bytes, size: int, send_body: Callable[[int], int], slow_rate: int) -> bool:
+    async def _send_frame(
+        self,
+        name: bytes,
+        size: int,
+        send_body: Callable[[int], int],
+        slow_rate: int,
+        progress: Callable[[], None] | None = None,
+    ) -> bool:
         self.is_fresh = False
         async with self._send_lock:
             self.slow_rate = slow_rate
@@ -310,13 +405,20 @@ class DataConnection(asyncio.BufferedProtocol):
             def send_header(offset: int) -> int:
                 return self._out.send(header[offset:], socket.MSG_MORE)
 
-            return await self._write_all(HEADER_BYTES, send_header) and await self._write_all(size, send_body)
+            try:
+                is_begun = await self._write_all(HEADER_BYTES, send_header, progress)
+                return is_begun and await self._write_all(size, send_body, progress)
+            except asyncio.CancelledError:
+                self.close()  # no frame can follow part of one
+                raise
 
     def read(self) -> Reading | None:
         """Return the connection's TCP statistics, or None if it has closed."""
         return read(self._out) if self._transport is not None else None
 
-    async def _write_all(self, size: int, move: Callable[[int], int]) -> bool:
+    async def _write_all(
+        self, size: int, move: Callable[[int], int], progress: Callable[[], None] | None = None
+    ) -> bool:
         """Write `size` bytes. `move(offset)` writes some from that offset on, and returns how many."""
         done = 0
         while done < size:
@@ -324,9 +426,11 @@ class DataConnection(asyncio.BufferedProtocol):
                 return False
             self._sent_at_s = time.monotonic()
             try:
-                moved = move(done)
+                writing = self._in_thread(size - done, partial(self._write_some, done, size, move))
+                moved = move(done) if writing is None else await self._written(writing)
             except BlockingIOError:
-                await self._wait_for_room()
+                # The kernel reports room only when a third of the buffer is free, which takes long at a low rate.
+                await within(progress and _TURN_S, self._wait_for_room())
                 continue
             except OSError as error:
                 _log.debug("data connection failed", reason=str(error))
@@ -335,7 +439,35 @@ class DataConnection(asyncio.BufferedProtocol):
                 self.close()
                 return False
             done += moved
+            if progress is not None:
+                progress()
         return True
+
+    async def _written(self, writing: asyncio.Future[int]) -> int:
+        """Wait for a thread's write, even if cancelled, because the caller then closes the file."""
+        self._thread_writes = True
+        try:
+            return await asyncio.shield(writing)
+        except asyncio.CancelledError:
+            self.close()
+            with contextlib.suppress(OSError):
+                await finish(writing)
+            raise
+        finally:
+            self._thread_writes, self._sent_at_s = False, time.monotonic()
+
+    def _write_some(self, start: int, size: int, move: Callable[[int], int]) -> int:
+        """Write for one turn, or until the peer stalls. Returns and raises as `move` does."""
+        poll = select.poll()
+        poll.register(self._out, select.POLLOUT)
+        done, until_s = start + move(start), time.monotonic() + _TURN_S
+        with contextlib.suppress(BlockingIOError):
+            while start < done < size and time.monotonic() < until_s:
+                poll.poll(_THREAD_WAIT_MS)
+                if self._transport is None or not (moved := move(done)):
+                    break
+                done += moved
+        return done - start
 
     def watch(self) -> bool:
         """Read the TCP statistics, and switch the congestion control or send a probe if needed.
@@ -400,12 +532,14 @@ class DataConnection(asyncio.BufferedProtocol):
 
     def pause_reading(self) -> None:
         """Stop reading: the store's queue is full."""
+        self._is_paused = True
         if self._transport is not None and self._transport.is_reading():
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
         """Resume reading."""
-        if self._transport is not None and not self._transport.is_reading():
+        self._is_paused = False
+        if self._transport is not None and not self._thread_reads and not self._transport.is_reading():
             self._transport.resume_reading()
 
     def reset(self) -> None:

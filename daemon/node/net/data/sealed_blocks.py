@@ -13,14 +13,14 @@ from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from .....protocol.wire.encryption import TAG_BYTES, unfilled
+from .....protocol.wire.encryption import TAG_BYTES
 from .....protocol.wire.layout import BLOCK_BYTES
 
 KEY_BYTES: Final = 32
 
 _NONCE: Final = bytes(12)  # a key encrypts one block
 _CONTEXT: Final = b"patchswarm block 1\0"
-_REMEMBERED: Final = 64
+_REMEMBERED: Final = 256
 """Keys kept per peer. The answer to a request that was given up may still be on its way."""
 
 
@@ -29,16 +29,16 @@ def frame_name(key: bytes) -> bytes:
     return blake3(_CONTEXT + key).digest()
 
 
-def seal_block(key: bytes, data: bytes) -> memoryview:
-    """Encrypt a block. The result is 16 bytes longer."""
-    sealed = unfilled(len(data) + TAG_BYTES)
+def seal_block(key: bytes, data: bytes | memoryview, buffer: memoryview) -> memoryview:
+    """Encrypt a block into `buffer`, at whose start it may already lie. The result is 16 bytes longer."""
+    sealed = buffer[: len(data) + TAG_BYTES]
     AESGCM(key).encrypt_into(_NONCE, data, _CONTEXT, sealed)
     return sealed
 
 
 def open_block(key: bytes, sealed: memoryview) -> memoryview | None:
-    """Decrypt a block, or return None if it was altered on the way."""
-    data = unfilled(len(sealed) - TAG_BYTES)
+    """Decrypt a block in place and return it, or None if it was altered on the way."""
+    data = sealed[:-TAG_BYTES]
     try:
         AESGCM(key).decrypt_into(_NONCE, sealed, _CONTEXT, data)
     except InvalidTag:

@@ -1,4 +1,4 @@
-"""Send the chunks that one peer requested, over data connections or, failing that, over TLS."""
+"""Send the chunks and sealed blocks that one peer requested over data connections. Chunks fall back to TLS."""
 
 from __future__ import annotations
 
@@ -6,17 +6,21 @@ import asyncio
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, Protocol
 
+from .....protocol.swarm.block_transfer import SILENCE_S
 from .....protocol.wire.messages import PIECE_BYTES, Message, Piece, Reason, Reject
 from .....storage.chunk_store import ChunkFile
 from .data_connection import DataConnection
-from .priority import CHUNK_S, LEAST_RATE
+from .priority import BLOCK_RATE, CHUNK_S, LEAST_RATE
 from .stats import Meter
 
 TLS_FALLBACK_S: Final = 2.0
 """How long chunks wait for a first data connection before they are sent over TLS."""
+
+DRAIN_S: Final = 10.0
+"""A peer that accepts no byte of a block for this long is disconnected."""
 
 UNCONFIRMED_BYTES: Final = 16 * 1024 * 1024
 """The last bytes written to a data connection, up to this many, may not have arrived yet."""
@@ -91,6 +95,9 @@ class PeerUploader:
         self._sending_count = 0  # chunks being written to a socket
         self._idle = asyncio.Event()
         self._idle.set()
+        self._next_block = asyncio.Lock()  # held by the block that gets the next free connection
+        self._with_block: set[DataConnection] = set()
+        self._block_sent = asyncio.Event()
 
     def serve(self, request: int, name: bytes, *, secure: bool) -> None:
         """Queue a chunk for upload. Rejects the request if the queue is full or this node is stopping."""
@@ -127,14 +134,45 @@ class PeerUploader:
         """Wait until all started uploads have been written to their sockets."""
         await self._idle.wait()
 
+    async def send_block(self, name: bytes, sealed: memoryview, turn: Callable[[], Awaitable[None]]) -> bool:
+        """Send a sealed block on the next free data connection, once `turn()` has returned.
+
+        A connection takes one block at a time, so that a chunk waits behind no more than that. Returns False if there
+        is no connection or it has closed. Raises TimeoutError if the peer does not read.
+        """
+        self._busy.set()
+        async with self._next_block:
+            while self._peer.lanes and self._with_block.issuperset(self._peer.lanes):
+                self._block_sent.clear()
+                await self._block_sent.wait()
+            await turn()
+            free = (each for each in self._peer.lanes if each not in self._with_block)
+            connection = min(free, key=lambda each: (each.has_more, each.began_at_s), default=None)
+        if connection is None:
+            return False
+        self._with_block.add(connection)
+        self._peer.upload.add(len(sealed), time.monotonic())
+        clock, slow_rate = asyncio.get_running_loop().time, max(BLOCK_RATE // len(self._peer.lanes), LEAST_RATE)
+        try:
+            async with asyncio.timeout(SILENCE_S) as limit:  # it may have to wait for a chunk first
+
+                def progress() -> None:
+                    if not limit.expired():
+                        limit.reschedule(clock() + DRAIN_S)
+
+                return await connection.send_bytes(name, sealed, slow_rate, progress)
+        finally:
+            self._with_block.remove(connection)
+            self._block_sent.set()
+
     @property
     def has_backlog(self) -> bool:
-        """Whether chunks are waiting for a data connection."""
-        return not self._plain.empty()
+        """Whether chunks or blocks are waiting for a data connection."""
+        return not self._plain.empty() or self._next_block.locked()
 
     async def wait_for_work(self) -> None:
-        """Wait until a chunk awaits a data connection, or there is none. This spares idle peers periodic wakeups."""
-        if self._peer.lanes and self._plain.empty():
+        """Wait until something awaits a data connection, or there is none. This spares idle peers periodic wakeups."""
+        if self._peer.lanes and not self.has_backlog and not self._with_block:
             self._busy.clear()
             await self._busy.wait()
 

@@ -18,7 +18,7 @@ class Taker:
 
     def __init__(self, number, *, takes=True):
         self.number, self.takes = number, takes
-        self.got, self.closed = [], False
+        self.got, self.is_closed, self.lanes = [], False, []
 
     def send(self, message):
         self.got.append(message)
@@ -28,7 +28,7 @@ class Taker:
             await asyncio.Event().wait()
 
     def close(self):
-        self.closed = True
+        self.is_closed = True
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def driver():
         left.append(size)
 
     core = SimpleNamespace(blocks=SimpleNamespace(served=served.append))
-    driver = BlockUploader(core, SimpleNamespace(throttle_upload=throttle_upload), TrafficPriority())
+    driver = BlockUploader(core, SimpleNamespace(throttle_upload=throttle_upload, upload_bytes=0), TrafficPriority())
 
     async def read(_manifest, _block, **_):
         return BLOCK
@@ -69,7 +69,7 @@ async def test_a_peer_that_stops_reading_blocks_no_other_peer(driver):
 async def test_a_peer_that_stops_reading_is_disconnected(driver):
     deaf = Taker(1, takes=False)
     await send_all(driver, deaf, 1)
-    assert deaf.closed
+    assert deaf.is_closed
     assert driver.served == [1]
 
 

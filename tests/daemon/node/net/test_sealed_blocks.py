@@ -67,4 +67,4 @@ def test_keys_of_unanswered_requests_do_not_pile_up():
     for request in range(1000):
         keys.issue(request)
     keys.forget(999)
-    assert keys.requests() == list(range(936, 999))
+    assert keys.requests() == list(range(744, 999))
