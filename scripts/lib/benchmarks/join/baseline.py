@@ -14,6 +14,8 @@ from local_fleet import scratch
 from local_fleet.local_servers import find_nginx, run_nginx
 from measuring.processes import cpu_s
 
+from .reserve import warm_memory
+
 DOWNLOADS = 3
 
 
@@ -30,7 +32,10 @@ def cpu_per_copy_s(file: Path, disk: Path) -> float:
         key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", identity]
         names = ["-subj", "/CN=bench", "-addext", "subjectAltName=IP:127.0.0.1"]
         subprocess.run(["openssl", "req", "-x509", *key, *names, "-out", identity], check=True, capture_output=True)
-        with run_nginx(file.parent, folder / "nginx", identity) as (url, server):
+        with (
+            run_nginx(file.parent, folder / "nginx", identity) as (url, server),
+            warm_memory(DOWNLOADS * file.stat().st_size),
+        ):
             curl = ["curl", "-q", "-fsS", "--noproxy", "*", "--cacert", str(identity), f"{url}/{file.name}", "-o"]
             return statistics.median(_copy_s(curl, folder / str(number), server) for number in range(DOWNLOADS))
 

@@ -76,7 +76,7 @@ def rebuild(swarm: Swarm) -> Iterator[Result]:
 
 
 def _together(title: str, swarm: Swarm, hosts: Sequence[Node], limits: Mapping[str, float] = JOIN) -> Result:
-    with swarm.measuring() as span:
+    with swarm.measuring(len(hosts)) as span:
         _join(swarm, hosts)
     return _joined(title, swarm, span, hosts, limits)
 

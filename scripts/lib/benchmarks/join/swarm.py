@@ -29,10 +29,13 @@ from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.config.schema import NOT_SERVED
 from patchswarm.daemon.ipc.fleet import Registration
 
+from .reserve import warm_memory
+
 SITE = "rollout"
 QUIET_S = 0.5
 _AS_SERVE: dict[str, object] = {"slots": 1, "rebuild": "on_demand"}
 _HEAP_SAMPLE_S = 0.02
+_HEAP_BYTES = 256 << 20
 
 
 @dataclass
@@ -133,8 +136,8 @@ class Swarm:
                     raise SystemExit(f"{host.name} has another header than was published")
 
     @contextlib.contextmanager
-    def measuring(self) -> Iterator[Span]:
-        """Measure the running daemons from when they are idle until they are idle again after the context."""
+    def measuring(self, copies: int = 1) -> Iterator[Span]:
+        """Measure the running daemons, from idle to idle, while they make so many copies of the model."""
         nodes = {name: node for name, node in self.fleet.nodes.items() if node.running}
         meters, span = {name: Meter.of(node) for name, node in nodes.items()}, Span()
         pids, heaps = [each.pid for each in meters.values()], dict.fromkeys(nodes, 0)
@@ -144,7 +147,8 @@ class Swarm:
 
         before = {name: traffic(node) for name, node in nodes.items()}  # a scrape costs the daemon time
         wait_until_idle(pids, QUIET_S)
-        with self._profiling(nodes), meter.repeating(sample, _HEAP_SAMPLE_S):
+        memory = warm_memory(copies * (2 * self.model.size_bytes + _HEAP_BYTES))
+        with memory, self._profiling(nodes), meter.repeating(sample, _HEAP_SAMPLE_S):
             before, began_s = {name: before[name] | _counters(meters[name]) for name in nodes}, time.monotonic()
             yield span
             span.wall_s = time.monotonic() - began_s
