@@ -39,6 +39,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     i64 = scratch(_I64)
     rows = scratch(types.uint32, 2)
     pairs = scratch(_I64, 2)
+    queued = types.Tuple((u32, u64, pairs, rows))
     chunk, events = _numba.typeof(OpenChunk.allocate(1, 1)), _numba.typeof(Events.allocate(1, 1))
     out: list[tuple[Any, tuple[Any, ...]]] = [
         (hash_each, (i64, i64, _I64, _I64)),
@@ -64,8 +65,9 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (merge.split_runs, (pairs, _I64, _I64, _I64, _I64, pairs)),
         (moving.place_records, (given(types.uint8), pairs, pairs, rows, pairs, pairs, pairs, scratch(_I64, 3), i64)),
         (moving.list_records, (pairs, pairs, pairs)),
-        (moving.move_sparse, (pairs, pairs, pairs, u8, rows, u32, u64)),
-        (moving.move_dense, (i64, _I64, _I64, pairs, u32, u64)),
+        (moving.move_sparse, (pairs, pairs, pairs, u8, rows, queued)),
+        (moving.move_dense, (i64, _I64, _I64, pairs, queued)),
+        (moving.empty_queues, (pairs, rows)),
         (steps.keep_steps, (pairs, pairs, pairs)),
         (steps.take_batch, (pairs, pairs, _I64, _I64, pairs, pairs)),
         (stepping.count_falls, (_I64, i64, i64, i64)),

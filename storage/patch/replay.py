@@ -74,8 +74,8 @@ CACHE_BYTES: Final = 256 << 20
 _BATCH_BYTES: Final = 64 << 20
 """A call takes the steps of about this many bytes of chunks at a time."""
 
-_THREAD_BYTES: Final = 4 << 20
-"""Another thread is started for each so many bytes of chunks to read. For less, it would only contend for the GIL."""
+_THREAD_BYTES: Final = 256 << 10
+"""One more thread reads chunks for each so many bytes in one. Small chunks need the GIL most of the time."""
 
 _THREAD_READS: Final = 8
 
@@ -448,7 +448,7 @@ class Replay:
             return chunk.size_bytes
 
         chunks = ((patch, number) for patch in patches for number in range(len(patch.hop.chunks)))
-        size_bytes = sum(map(survey, islice(chunks, 1))) * sum(len(patch.hop.chunks) for patch in patches)
+        size_bytes = max(map(survey, islice(chunks, 4)), default=0)
         for_each(survey, chunks, self._threads_for(size_bytes))
         for patch, both in found.items():
             patch.survey = _Survey(*(np.array(rows, np.int64).reshape(-1, _SIZE + 1) for rows in both))
@@ -521,7 +521,7 @@ class Replay:
                 chunks.append(chunk)
             else:
                 missing.append(partial(self._chunk, patch, number, again=again))
-                size_bytes += size
+                size_bytes = max(size_bytes, size)
         for_each(lambda load: chunks.append(load()), missing, self._threads_for(size_bytes))
         return chunks
 

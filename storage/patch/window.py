@@ -30,7 +30,9 @@ _SPANS_PER_CHUNK: Final = 8
 _THREAD_BYTES: Final = 64 << 20
 """A thread gets at least this much of a window, because both threads decode a record that lies across their border."""
 
-_DENSE_TILE: Final = 4096
+_QUEUE_ENTRIES: Final = 8192
+"""The most changes that wait for one tile, which is four for each cache line. A thread's queues then take 8 MiB."""
+
 _OBJECT_BYTES: Final = 2048
 
 
@@ -123,9 +125,14 @@ def _move_between(
     most, is_dense = listed.max(axis=0, initial=0), listed[:, CHANGES] < 0
     stream = np.empty(most[STREAM_BYTES] + moving.STREAM_PADDING, np.uint8)
     table = np.empty((1, 1 << CODE_BITS), np.uint32)
-    ranks, steps = (np.empty(max(most[CHANGES], _DENSE_TILE), dtype) for dtype in (np.uint32, np.uint64))
-    if not moving.move_sparse(rows, listed[~is_dense], parts, stream, table, ranks, steps):
+    ranks, steps = (np.empty(max(most[CHANGES], moving.DENSE_EVENTS), dtype) for dtype in (np.uint32, np.uint64))
+    entries = min(max(int(listed[:, CHANGES].sum()) // moving.QUEUES, 256), _QUEUE_ENTRIES) + 16  # no common stride
+    heads = np.zeros((moving.QUEUES, moving.HEAD_COLUMNS), np.int64)
+    queues = np.empty((moving.QUEUES, entries), np.uint32)
+    scratch = ranks, steps, heads, queues
+    if not moving.move_sparse(rows, listed[~is_dense], parts, stream, table, scratch):
         raise CodecError("a record's streams do not decode")
     for chunk, record in listed[is_dense][:, (CHUNK, RECORD)].tolist():
         source = dense_steps(chunks[chunk].index, record)
-        moving.move_dense(rows[chunk], record, address_of(source), parts, ranks[:_DENSE_TILE], steps[:_DENSE_TILE])
+        moving.move_dense(rows[chunk], record, address_of(source), parts, scratch)
+    moving.empty_queues(heads, queues)

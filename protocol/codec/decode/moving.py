@@ -3,6 +3,9 @@
 Bytes are named by *addresses* that the caller gives to the regions. Memory is reached only through `parts` (n, 3): the
 rising, disjoint ranges of addresses that are held, each with a pointer to its writable bytes. An element moves only if
 one part has all of it. Steps commute, so the records may be taken in any order. No checksum is checked.
+
+A step changes few elements, so each change would wait for memory. Those of up to 16 bits are therefore first collected
+in a *queue* for their tile, across all records, and then written together.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from ..format.bitstream import read_events
 from ..format.huffman import CODE_BITS
 from ..format.record import MAX_BANDS, SPARSE, STEPS
 from ..format.ulp import order_of
-from ..kernels.bits import helper, leaf_kernel, prefetch
+from ..kernels.bits import helper, leaf_kernel, lowest_bit, prefetch
 from ..kernels.memory import array_at, copy_bytes, element_at, frozen_at, start_of
 from .batches import first_at_least
 from .chunk_index import BAND, BANDS, COUNTS, ELEMENTS, END, EVENTS, FIRST, KIND, LENGTH, PAYLOAD, SPLIT, TYPE
@@ -33,7 +36,18 @@ NO_REGION: Final = -1
 MISFIT: Final = -2
 
 STREAM_PADDING: Final = 32
+DENSE_EVENTS: Final = 4096
 
+QUEUES: Final = 256
+"""Tiles share the queues in turn. This many span two of the largest records."""
+
+# The columns of a queue's head. An entry of the queue is an element's number from POINTER on, and then its step.
+# SUM only keeps the compiler from dropping some loads.
+_POINTER, _PART, _KIND, _FILL, _SUM = range(5)
+HEAD_COLUMNS: Final = 5
+
+_TILE_SHIFT: Final = 17  # an entry has 32 bits
+_LINE_BYTES: Final = 64
 _ROW_BYTES: Final = 8 * (COUNTS + MAX_BANDS)
 _BITS: Final = np.array([BITS[kind] for kind in Kind], np.int64)
 _CLASS_BITS: Final = np.array([max(BITS[kind].bit_length(), 3) for kind in Kind], np.int64)
@@ -139,7 +153,7 @@ def list_records(chunks: Any, parts: Any, out: Any) -> Any:
 
 
 @leaf_kernel
-def _move_elements(elements: Any, first: Any, ranks: Any, steps: Any, flip: Any, sign: Any) -> None:
+def _move_wide(elements: Any, first: Any, ranks: Any, steps: Any, flip: Any, sign: Any) -> None:
     """Move `elements`, the first of which has the rank `first`. Ranks outside them are left out."""
     for j in range(ranks.size):
         prefetch(elements, np.int64(ranks[np.uint64(min(j + AHEAD, ranks.size - 1))]) - first)
@@ -149,50 +163,100 @@ def _move_elements(elements: Any, first: Any, ranks: Any, steps: Any, flip: Any,
 
 
 @leaf_kernel
-def _move_nibbles(packed: Any, first: Any, ranks: Any, steps: Any, flip: Any, sign: Any) -> None:
-    """Do the same for bytes with two elements each."""
-    for j in range(ranks.size):
-        prefetch(packed, np.int64(ranks[np.uint64(min(j + AHEAD, ranks.size - 1))]) - first >> 1)
-        place = np.int64(ranks[j]) - first
-        if 0 <= place < 2 * packed.size:
-            byte, shift = np.int64(packed[place >> 1]), 4 - 4 * (place & 1)
-            old = byte << shift & 0xF0
-            packed[place >> 1] = byte ^ ((old ^ moved(old, np.int64(steps[j]) * sign, flip, 4, 1)) & 0xF0) >> shift
+def _empty_queue(head: Any, queue: Any) -> None:
+    """Take the steps in a queue."""
+    entries, bits, flip = queue[: head[_FILL]], _BITS[head[_KIND]], _FLIPS[head[_KIND]]
+    octets, words = array_at(head[_POINTER], 0, np.uint8), array_at(head[_POINTER], 0, np.uint16)
+    head[_FILL] = 0
+    if 2 * entries.size * _LINE_BYTES >= 1 << _TILE_SHIFT:
+        # Loads in order start the CPU's own prefetching, which is several times as fast as prefetch instructions.
+        low, high, total = np.uint32(entries[0]), np.uint32(entries[0]), 0
+        for j in range(entries.size):
+            low, high = min(low, entries[j]), max(high, entries[j])
+        for line in range((np.int64(low) >> bits) * bits >> 3, (np.int64(high) >> bits) * bits >> 3, _LINE_BYTES):
+            total += octets[np.uint64(line)]
+        head[_SUM] = total
+    else:
+        for entry in entries:
+            prefetch(octets, (np.int64(entry) >> bits) * bits >> 3)
+    if bits == 16:
+        for entry in entries:
+            at = np.uint64(entry >> 16)
+            words[at] = moved(words[at], entry, flip, 0, 2)
+    elif bits == 8:
+        for entry in entries:
+            at = np.uint64(entry >> 8)
+            octets[at] = moved(octets[at], entry, flip, 0, 1)
+    else:
+        for entry in entries:
+            at, shift = np.uint64(entry >> 5), 4 - (np.int64(entry) >> 2 & 4)
+            old = np.int64(octets[at]) << shift & 0xF0
+            octets[at] ^= ((old ^ moved(old, entry, flip, 4, 1)) & 0xF0) >> shift
 
 
 @leaf_kernel
-def _move_segment(parts: Any, start: Any, end: Any, origin: Any, kind: Any, sign: Any, ranks: Any, steps: Any) -> None:
-    """Move the held elements between two addresses. The first has the rank `origin`, and `ranks` rise."""
+def empty_queues(heads: Any, queues: Any) -> None:
+    """Take the steps that `move_sparse` and `move_dense` have left in the queues."""
+    for number in range(QUEUES):
+        _empty_queue(heads[number], queues[number])
+
+
+@leaf_kernel
+def _enqueue(place: Any, kind: Any, sign: Any, ranks: Any, steps: Any, heads: Any, queues: Any) -> None:
+    """Queue the steps of rising ranks. `place` has their part, and an earlier element's address, pointer and rank."""
+    (part, address, pointer, first), bits = place, _BITS[kind]
+    scale = lowest_bit(np.uint64(bits))
+    tile_shift, mask = _TILE_SHIFT + 3 - scale, (1 << bits) - 1
+    origin, j = address << 3 >> scale, 0  # the element's number, counted from address 0
+    while j < ranks.size:
+        tile = origin + np.int64(ranks[j]) - first >> tile_shift
+        skipped = (tile << tile_shift) - origin
+        head, queue, start = heads[tile & QUEUES - 1], queues[tile & QUEUES - 1], pointer + (skipped * bits >> 3)
+        if head[_POINTER] != start or head[_PART] != part or head[_KIND] != kind or head[_FILL] == queue.size:
+            _empty_queue(head, queue)
+            head[_POINTER], head[_PART], head[_KIND] = start, part, kind
+        fill = head[_FILL]
+        for _ in range(min(ranks.size - j, queue.size - fill)):
+            number = np.int64(ranks[np.uint64(j)]) - first - skipped
+            if number >> tile_shift:
+                break
+            queue[np.uint64(fill)] = number << bits | np.int64(steps[np.uint64(j)]) * sign & mask
+            fill, j = fill + 1, j + 1
+        head[_FILL] = fill
+
+
+@leaf_kernel
+def _move_segment(parts: Any, segment: Any, kind: Any, sign: Any, events: Any, scratch: Any) -> None:
+    """Move the held elements of a segment: its start, its end and its first rank. `scratch` has its record's events."""
+    (start, end, origin), (ranks, steps, heads, queues) = segment, scratch
     bits, flip = _BITS[kind], _FLIPS[kind]
     width = max(bits >> 3, 1)
     for part in range(_first_after(parts, start), len(parts)):
         if parts[part, 0] >= end:
             break
-        skipped = (max(parts[part, 0] - start, 0) + width - 1) // width * width
-        count = (min(parts[part, 1], end) - start - skipped) // width
+        address = start + (max(parts[part, 0] - start, 0) + width - 1) // width * width
+        count, first = (min(parts[part, 1], end) - address) * 8 // bits, origin + (address - start) * 8 // bits
         if count <= 0:
             continue
-        pointer, first = parts[part, 2] + start + skipped - parts[part, 0], origin + skipped * 8 // bits
-        own = slice(first_at_least(ranks, first), first_at_least(ranks, first + count * width * 8 // bits))
-        if bits == 16:
-            _move_elements(array_at(pointer, count, np.uint16), first, ranks[own], steps[own], flip, sign)
-        elif bits == 8:
-            _move_elements(array_at(pointer, count, np.uint8), first, ranks[own], steps[own], flip, sign)
-        elif bits == 32:
-            _move_elements(array_at(pointer, count, np.uint32), first, ranks[own], steps[own], flip, sign)
+        pointer = parts[part, 2] + address - parts[part, 0]
+        own = slice(first_at_least(ranks[:events], first), first_at_least(ranks[:events], first + count))
+        if bits == 32:
+            _move_wide(array_at(pointer, count, np.uint32), first, ranks[own], steps[own], flip, sign)
         elif bits == 64:
-            _move_elements(array_at(pointer, count, np.uint64), first, ranks[own], steps[own], flip, sign)
+            _move_wide(array_at(pointer, count, np.uint64), first, ranks[own], steps[own], flip, sign)
         else:
-            _move_nibbles(array_at(pointer, count, np.uint8), first, ranks[own], steps[own], flip, sign)
+            _enqueue((part, address, pointer, first), kind, sign, ranks[own], steps[own], heads, queues)
 
 
 @leaf_kernel
-def move_sparse(chunks: Any, listed: Any, parts: Any, stream: Any, table: Any, ranks: Any, steps: Any) -> Any:
-    """Take the steps of the `listed` sparse records. Return False at the first whose streams do not decode.
+def move_sparse(chunks: Any, listed: Any, parts: Any, stream: Any, table: Any, scratch: Any) -> Any:
+    """Take the steps of the `listed` sparse records, best in order of LOW. Return False if some streams do not decode.
 
-    The other arrays are scratch space for the largest record: `stream` for its bytes and STREAM_PADDING, `table`
-    (1, 4096) for its code table, and `ranks` (uint32) and `steps` (uint64) for its changes.
+    `stream` needs room for the longest record and STREAM_PADDING, and `table` (1, 4096) for a code table. `scratch` has
+    ranks (uint32) and steps (uint64) with room for the changes of any one record, heads (QUEUES, HEAD_COLUMNS) that
+    begin as zeros, and queues (QUEUES, n) uint32.
     """
+    ranks, steps = scratch[:2]
     for each in listed:
         chunk = chunks[each[CHUNK]]
         row, edges = _record(chunk, each[RECORD])
@@ -201,31 +265,31 @@ def move_sparse(chunks: Any, listed: Any, parts: Any, stream: Any, table: Any, r
         copy_bytes(start_of(stream), chunk[DATA] + row[PAYLOAD], size)
         for at in range(size, size + STREAM_PADDING):
             stream[at] = 0
-        counts, own = array_at(start_of(row[COUNTS:]), 1, np.int64), slice(row[EVENTS])
+        counts = array_at(start_of(row[COUNTS:]), 1, np.int64)
         if not read_events(stream, row[SPLIT], size, counts, table, _CLASS_BITS[kind], row[ELEMENTS], ranks, steps):
             return False
         for at in range(0, edges.size, 2):
-            _move_segment(parts, edges[at], edges[at + 1], origin, kind, chunk[SIGN], ranks[own], steps[own])
+            _move_segment(parts, (edges[at], edges[at + 1], origin), kind, chunk[SIGN], row[EVENTS], scratch)
             origin += (edges[at + 1] - edges[at]) * 8 // _BITS[kind]
     return True
 
 
 @leaf_kernel
-def move_dense(chunk: Any, number: Any, source: Any, parts: Any, ranks: Any, steps: Any) -> None:
+def move_dense(chunk: Any, number: Any, source: Any, parts: Any, scratch: Any) -> None:
     """Take the steps of a dense record. `source` must point to one for each element, as `dense_steps` returns them.
 
-    `ranks` (uint32) and `steps` (uint64) are scratch space of any equal, even size.
+    `scratch` is as for `move_sparse`, with room for DENSE_EVENTS.
     """
-    row, edges = _record(chunk, number)
+    (row, edges), (ranks, steps) = _record(chunk, number), scratch[:2]
     bits = _BITS[row[KIND]]
-    width, tile = max(bits >> 3, 1), ranks.size * bits >> 3
-    for j in range(ranks.size):
+    width, size = max(bits >> 3, 1), DENSE_EVENTS * bits >> 3
+    for j in range(DENSE_EVENTS):
         ranks[j] = j
     for at in range(0, edges.size, 2):
-        for start in range(edges[at], edges[at + 1], tile):
-            end = min(start + tile, edges[at + 1])
-            count = (end - start) * 8 // bits
-            for j in range(count):
+        for start in range(edges[at], edges[at + 1], size):
+            end = min(start + size, edges[at + 1])
+            events = (end - start) * 8 // bits
+            for j in range(events):
                 steps[j] = element_at(source + j * width, width) >> np.uint64(bits & 4)
-            _move_segment(parts, start, end, np.int64(0), row[KIND], chunk[SIGN], ranks[:count], steps[:count])
-            source += count * width
+            _move_segment(parts, (start, end, np.int64(0)), row[KIND], chunk[SIGN], events, scratch)
+            source += events * width
