@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from benchmarks.engine_cost import Moe
 from benchmarks.join import baseline
+from benchmarks.join import cases as join
 from benchmarks.step import command as step
 from benchmarks.step import meter, model
 from benchmarks.step.terabyte import measurement
@@ -214,7 +215,7 @@ STEP_RUNS = {
         {"gil", "sharded", "sharded on_read", "terabyte", "projection"},
     ),
     "disk,large": ("--disk-mib 16 --cycle-steps 2 --large-gib 0.04", {"disk, each_step", "disk, on_demand", "large"}),
-    "one-machine,background,join": ("--disk-mib 16", set(step.CASES)),
+    "one-machine,background": ("--disk-mib 16", set(step.CASES)),
 }
 
 
@@ -229,7 +230,6 @@ def test_step(run, monkeypatch, rank_server, rows):
     # The GIL meter has a test of its own. Daemons that preload it cannot come from the fork server.
     monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
     monkeypatch.setattr("benchmarks.step.fleet.WARM_UP_STEPS", 0)
-    monkeypatch.setattr("benchmarks.step.join.BACKLOG_STEPS", 2)
     monkeypatch.setattr(step, "MISSED_STEPS", 2)
     monkeypatch.setattr(step, "OTHER_SHARES", (0.01,))
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)
@@ -240,7 +240,33 @@ def test_step(run, monkeypatch, rank_server, rows):
     assert titles <= run("benchmarks.step.command", f"--only {rows} --steps 1 {arguments}").keys()
 
 
+JOIN_SOURCES = {
+    "snapshot": {"snapshot": ["a snapshot"]},
+    "neighbor": {"neighbor": ["blocks"]},
+    "eight": {"eight": ["blocks"] * 2},
+    "100-steps": {"100-steps": ["blocks"]},
+    "sharded": {"sharded, first publish": [], "sharded, snapshot": ["a snapshot"], "sharded, neighbor": ["blocks"]},
+    "staggered": {"staggered": ["blocks"] * 2},
+    "sites": {"sites": ["a snapshot"] * 2},
+    "sites-blocks": {"sites-blocks": ["blocks"] * 2},
+    "mirror": {"mirror": ["a snapshot"] * 2},
+    "rebuilding": {"rebuilding": ["blocks"]},
+    "sharded-rebuilding": {"sharded-rebuilding": ["blocks"]},
+    "busy": {"busy, snapshot": ["a snapshot"], "busy, neighbor": ["blocks"], "busy, base": ["a base"]},
+    "supplier": {"supplier": []},
+    "first-publish": {"first-publish": []},
+    "rebuild": {"rebuild, 2 steps": [], "rebuild, 3 steps": []},
+}
+
+
 @pytest.mark.slow
+@pytest.mark.real_sync
 @pytest.mark.skipif(bool(baseline.missing()), reason=f"needs {baseline.missing()}")
-def test_join(run):
-    assert run("benchmarks.join.command", "--only snapshot --mib 16 --no-gil")["snapshot"]["sources"] == ["a snapshot"]
+@pytest.mark.parametrize("name", join.CASES)
+def test_join(run, monkeypatch, rank_server, name):
+    monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
+    monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)
+    for constant, value in {"STEPS": 2, "MANY_STEPS": 3, "CROWD": 2, "SEVERAL": 2}.items():
+        monkeypatch.setattr(join, constant, value)
+    found = run("benchmarks.join.command", f"--only {name} --mib 16")
+    assert {title: found[title]["sources"] for title in JOIN_SOURCES[name]} == JOIN_SOURCES[name]

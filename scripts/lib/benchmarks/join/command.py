@@ -4,14 +4,24 @@ The head has the defaults of `init`, and the hosts have the settings of `serve` 
 start is not counted: each is running and idle when a measurement begins. The joined files are compared byte for byte.
 
 cases:
-  snapshot       a host joins the first version
-  neighbor       a host joins beside one that is 20 steps ahead of its files
-  eight          eight hosts do so at once
-  100-steps      a host joins beside one that is 100 steps ahead of its files
-  first-publish  the head publishes the first version
-  rebuild        a host rebuilds its files after 20 and after 100 steps
+  snapshot            a host joins the first version
+  neighbor            a host joins beside one that is 20 steps ahead of its files
+  eight               eight hosts do so at once
+  100-steps           a host joins beside one that is 100 steps ahead of its files
+  sharded             first-publish, snapshot and neighbor, for a stream that two trainer nodes publish
+  staggered           four hosts start one after another with a step in between, so they aim at different versions
+  sites               eight hosts join two empty sites at once
+  sites-blocks        the same for a stream that has no snapshot
+  mirror              four hosts join from a mirror while the head is down
+  rebuilding          a host joins while its neighbor rebuilds its files twice
+  sharded-rebuilding  the same for a sharded stream
+  busy                hosts join from a snapshot, a neighbor and a local base while steps arrive, and then take deltas
+  supplier            a host's step time while it supplies a joiner, over that without one
+  first-publish       the head publishes the first version
+  rebuild             a host rebuilds its files after 20 and after 100 steps
 
-Needs nginx, curl, openssl and a C compiler, memory for four times the model, and disk space for 14 times.
+Needs nginx, curl, openssl and a C compiler, memory for four times the model, and disk space for 25 times.
+The sharded cases need torch, and the case mirror needs obstore.
 """
 
 from __future__ import annotations
@@ -31,10 +41,12 @@ from benchmarks.step.fleet import Figures, Setup
 from benchmarks.step.model import TENSOR_BYTES
 
 from . import baseline, projection
-from .cases import CASES, JOIN, Result
+from .cases import CASES
+from .results import JOIN, Result
 from .swarm import Swarm
 
 _UNITS = {"over": "x", "CPU": " s/GiB", "GIL": " s/GiB", "loop": " s/GiB", "heap": " GB"}
+_UNITS |= {"time": " s", "steps": "", "versions": ""}
 """By the first of these words that a figure's name has. The other figures are in models."""
 
 
@@ -104,7 +116,7 @@ def main() -> int:
     with other_build(arguments.daemons) if arguments.daemons else contextlib.nullcontext(setup.python) as python:
         for name in arguments.only:
             with contextlib.ExitStack() as stack:
-                for result in CASES[name](Swarm(stack, replace(setup, python=python), arguments.profile)):
+                for result in CASES[name](name, Swarm(stack, replace(setup, python=python), arguments.profile)):
                     results.append(result)
                     targets += show(result, count_gil=setup.count_gil)
     joins = [each for each in results if each.limits == JOIN and setup.count_gil]

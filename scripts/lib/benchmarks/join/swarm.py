@@ -55,6 +55,8 @@ class Swarm:
     def __init__(self, stack: contextlib.ExitStack, setup: Setup, profiler: str = "") -> None:
         self.stack, self.setup, self._profiler = stack, setup, profiler
         self._memory = stack.enter_context(scratch(setup.folder))
+        self.readers = stack.enter_context(ThreadPoolExecutor(1))
+        """Outlives the daemons, whose end wakes a reader that waits."""
         self.fleet = stack.enter_context(LocalFleet(stack.enter_context(scratch(setup.disk))))
         self.model = Model(self._memory / "trainer", setup.size_bytes, setup.share)
         self.version = 0
@@ -78,11 +80,9 @@ class Swarm:
         else:
             self.version = self.fleet.head.client.publish(self.model.file.parent, stream=STREAM).version
 
-    def publish_base(self) -> Path:
-        """Publish the model as a base, which has no snapshot, and return its folder."""
-        base = self.copy_of_model()
-        self.version = self.fleet.head.client.publish(base, stream=STREAM, base=True).version
-        return base
+    def publish_base(self) -> None:
+        """Publish the model as a base, which has no snapshot."""
+        self.version = self.fleet.head.client.publish(self.copy_of_model(), stream=STREAM, base=True).version
 
     def copy_of_model(self) -> Path:
         """Return a folder that keeps the present version."""
@@ -122,6 +122,11 @@ class Swarm:
             host.reach(STREAM, self.version)
         if (behind := self.version - files_version(host)) != steps:
             raise SystemExit(f"{host.name} is {behind} steps ahead of its files instead of {steps}")
+
+    def wait_for(self, hosts: Sequence[Node]) -> None:
+        """Wait until hosts have committed the latest version."""
+        for host in hosts:
+            host.reach(STREAM, self.version)
 
     def check(self, hosts: Sequence[Node]) -> None:
         """Exit unless each host's files are the published ones, at whichever version they are."""

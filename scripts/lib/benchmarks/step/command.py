@@ -15,14 +15,13 @@ rows:
   disk         a host with its slots on disk that rebuilds on demand, and one that rebuilds at each step
   one-machine  several ranks that publish through one daemon
   background   a background publish from one process
-  join         a host that joins from a snapshot while steps arrive
   terabyte     a host and one of eight ranks, with real steps of a synthetic model of 1 TB
   trainer      one of 16 trainer nodes and the head, with that model's number of tensors
   project      the time until an engine serves 1 TB, from terabyte, trainer, and sharded at two sizes
   large        a model of --large-gib from end to end, with real bytes
   against      step with 1% changed, for this checkout and the one that --against names
 
-With --against, the rows from one-machine to join also run on the other checkout.
+With --against, the rows one-machine and background also run on the other checkout.
 Needs free memory for four times the model, or seven times with two slots. Measuring the GIL needs a C compiler.
 The row terabyte needs up to 20 GB of disk, and the row large twice its model.
 """
@@ -53,7 +52,7 @@ from .projection import TRAINERS, Projection, host_stages
 from .terabyte import measurement
 from .trainer_side import measurement as trainer_side
 
-CASES = ("one-machine", "background", "join")
+CASES = ("one-machine", "background")
 """Rows with a module of their own, which has `run`, `TARGETS` and perhaps `RATIOS`, the targets under `--against`."""
 ROWS = (
     "step",
@@ -356,7 +355,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--no-gil", action="store_true", help="do not measure the GIL, and print no projection")
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="a tmpfs to work in")  # noqa: S108
     parser.add_argument("--disk", type=Path, default=Setup.disk, help="a folder on a disk (default: %(default)s)")
-    parser.add_number("--disk-mib", 1024, "model size from disk to join")
+    parser.add_number("--disk-mib", 1024, "model size from disk to background")
     parser.add_number("--cycle-steps", 1024, "most steps of the row disk")
     parser.add_number("--layers", 365, "layers of the row terabyte; 365 make 1 TB")
     parser.add_number("--large-gib", 0.0, "size of the row large's model", least=0)
