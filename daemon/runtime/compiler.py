@@ -72,10 +72,11 @@ def all_variants() -> list[Variant]:
     from ...protocol.codec import signatures
     from ...protocol.sharding import blake3_tree
     from ...storage import file_hashing
-    from ...storage.patch import job
+    from ...storage.patch import job, snapshot
     from ...storage.shares import intake
+    from ...storage.slots import direct, settled
 
-    modules = signatures, job, file_hashing, blake3_tree, intake
+    modules = signatures, job, snapshot, direct, settled, file_hashing, blake3_tree, intake
     return [Variant(*pair) for module in modules for pair in module.signatures()]
 
 

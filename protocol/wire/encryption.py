@@ -50,7 +50,7 @@ class ChunkSealer:
     def _aad(self, ordinal: int) -> bytes:
         return b"patchswarm chunk 1\0" + self._context + ordinal.to_bytes(4, "big")
 
-    def seal(self, ordinal: int, contents: bytes) -> memoryview:
+    def seal(self, ordinal: int, contents: bytes | memoryview) -> memoryview:
         """Encrypt a chunk's contents. The result is 16 bytes longer."""
         sealed = unfilled(len(contents) + TAG_BYTES)
         self._aead.encrypt_into(ordinal.to_bytes(12, "big"), contents, self._aad(ordinal), sealed)

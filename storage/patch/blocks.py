@@ -44,6 +44,7 @@ from .job import (
     STRADDLE,
 )
 from .scratch import Scratch
+from .snapshot import SnapshotChunks, read_block
 from .sources import (
     CHECK_BYTES,
     Checker,
@@ -152,6 +153,11 @@ class BlockPass:
             yield range(first, min(stop, len(ends)))
             first = stop
 
+    def large_blocks(self, blocks: range, least_bytes: int) -> range:
+        """Return the first of some blocks, as far as they lie in one file and have at least `least_bytes` each."""
+        end = min(int(self.tables.file_ends[self.file_of(blocks.start)]), blocks.stop, blocks.start + _RUN_BLOCKS)
+        return range(blocks.start, end - int(self.shared.blocks[end - 1, SIZE] < least_bytes))
+
     def file_of(self, block: int) -> int:
         """Return the number of a block's file."""
         return int(self.shared.blocks[block, FILE])
@@ -242,8 +248,7 @@ class BlockReader:
             )  # fmt: skip
         if reason == job.UNREADABLE:
             self._events.counts[:] = self._events.elements[:] = 0
-            self._read(range(stop, stop + 1))  # raises an error that names the cause, unless that has passed
-            raise StorageError(f"{self._pass.source.layout.files[self._pass.file_of(stop)].path} could not be read")
+            raise self._unreadable(stop)
         builder.finish_batch(self._events)
         del mappings
         files = range(file, self._pass.file_of(stop - 1) + 1)
@@ -251,6 +256,34 @@ class BlockReader:
         self._window.files[files.start : files.stop, PATCH_BYTES] = 0
         left = self._take_left(scratch, first if tap.ask else None if tap.read else run.start)
         return Run(range(run.start, stop), left, builder.has_full_chunk or reason == job.NEARLY_FULL, sizes, scratch)
+
+    def snapshot_chunks(self, blocks: range, maker: SnapshotChunks) -> Iterator[tuple[memoryview, int]]:
+        """Hash some blocks of one file that has no parent, and yield what `maker` makes of each."""
+        shared, source, building = self._pass.shared, self._pass.source, self._pass.building
+        rows = self._blocks[blocks.start : blocks.stop, : EXTRA + 1].tolist()
+        file, first, end = rows[0][FILE], rows[0][START], rows[-1][START] + rows[-1][SIZE] + rows[-1][EXTRA]
+        data, buffer = address_of(self._batch), address_of(self._window.buffer)
+        with contextlib.ExitStack() as stack:
+            tap = self._tap(blocks, stack)[1] or Tap(0, -1)
+            handle = int(self._window.files[file, HANDLE])
+            held = source.files.view(file, first, end - first) if isinstance(source, HeldSlot) else None
+            base = 0 if held is None else address_of(held) - first
+            target = stack.enter_context(building.overwriting(file, first, end - first)) - first if building else 0
+            for number, (_, start, size, skip, extra) in zip(blocks, rows, strict=True):
+                if held is None and not tap.read:
+                    source.read_into(file, start, self._batch[: size + extra])
+                at = data if held is None else base + start
+                count = read_block(shared, number, tap.read, tap.ask, handle, tap.base, at, buffer, maker.ranges)
+                if count < 0:
+                    break
+                yield from maker.encode(count, size - skip + extra, target + start + skip if building else 0)
+            else:
+                return
+        raise self._unreadable(number)
+
+    def _unreadable(self, block: int) -> StorageError:
+        self._read(range(block, block + 1))  # raises an error that names the cause, unless that has passed
+        return StorageError(f"{self._pass.source.layout.files[self._pass.file_of(block)].path} could not be read")
 
     def _file_end(self, file: int) -> int:
         return int(self._pass.tables.file_ends[file])

@@ -17,6 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
@@ -34,6 +35,7 @@ from .blocks import BlockPass, BlockReader, Run
 from .damage import damage_in_blocks
 from .job import DAMAGED, STRADDLE
 from .scratch import Scratch
+from .snapshot import NotReproducedError, SnapshotChunks
 from .sources import NewBytes, Parent, c_function
 
 MAX_CONTENTS: Final = 4 * 1024 * 1024
@@ -46,6 +48,9 @@ _SPARE: Final = 8
 _MIN_BATCHES: Final = 64
 _MEMCMP: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(c_function("memcmp"))
 _LOWEST: Final = 19
+
+_SNAPSHOT_JOB_BLOCKS: Final = 32
+_JOBS_PER_THREAD: Final = 4
 
 
 def batch_bytes(model_bytes: int) -> int:
@@ -98,7 +103,8 @@ class PatchEncoder:
 
     Without `building`, chunks are verified in memory. A job covers `job_bytes` of input and yields a chunk, or more if
     that would exceed `chunk_bytes`. Each thread holds one batch and one chunk, whatever the size of a job. With `nice`,
-    threads run at the lowest priority.
+    threads run at the lowest priority. A snapshot has no chunk of more than a block, and takes larger jobs as long as
+    that leaves several for each thread.
 
     `seal(ordinal, contents)` encrypts a chunk. Worker threads call `made` with each new chunk and `advanced` with the
     bytes of each finished job. Set `stop` to end the pass early.
@@ -110,7 +116,7 @@ class PatchEncoder:
         parent: Parent | None,
         building: SlotWriter | None,
         store: ChunkStore,
-        seal: Callable[[int, bytes], bytes | memoryview],
+        seal: Callable[[int, bytes | memoryview], bytes | memoryview],
         made: Callable[[StoredChunk], None],
         advanced: Callable[[int], None],
         *,
@@ -148,7 +154,8 @@ class PatchEncoder:
 
     def run(self) -> DiffResult:
         """Do the whole pass. Raises SourceChangedError, NoSpaceError, DiffStoppedError and what the store raises."""
-        jobs = self._pass.jobs(self._job_blocks)
+        even_blocks = min(len(self._pass.tables.blocks) // (_JOBS_PER_THREAD * self._threads), _SNAPSHOT_JOB_BLOCKS)
+        jobs = self._pass.jobs(self._job_blocks if self._parent else max(self._job_blocks, even_blocks))
         with ThreadPoolExecutor(self._threads, "diff", _be_nice if self._nice else None) as pool:
             running: set[Future[None]] = set()
             try:
@@ -188,9 +195,16 @@ class PatchEncoder:
         clock = _Clock()
         builder = ChunkBuilder(self._codec, self._chunk_bytes)
         first = at = blocks.start
+        is_direct = self._parent is None and (self._building is None or self._building.writes_directly)
         while at < blocks.stop:
-            if self.stop.is_set():
-                raise DiffStoppedError("the publish was stopped")
+            self._check_stop()
+            if is_direct and (large := self._pass.large_blocks(range(at, blocks.stop), self._piece_bytes // 2)):
+                if self._building is not None and first < at:
+                    self._verify(chunks := builder.take(flush=True), range(first, at), self._building, clock)
+                    self._keep(chunks, clock)
+                self._snapshot(large, clock)
+                first = at = large.stop
+                continue
             run = self._local.reader.encode(range(at, blocks.stop), builder)
             clock.lap("encode")
             into = self._building or run.scratch
@@ -207,10 +221,34 @@ class PatchEncoder:
                 first = at
             with self._lock:
                 self._result.file_bytes.update(run.file_bytes)
+        self._keep(builder.take(flush=True), clock)  # without a slot, small blocks are verified but may still wait
         with self._lock:
             for stage, seconds in clock.laps.items():
                 self._result.seconds[stage] = self._result.seconds.get(stage, 0.0) + seconds
         self._advanced(self._pass.size_of(blocks))
+
+    def _check_stop(self) -> None:
+        if self.stop.is_set():
+            raise DiffStoppedError("the publish was stopped")
+
+    def _snapshot(self, blocks: range, clock: _Clock) -> None:
+        """Encode, verify and store blocks of one file that are large enough for chunks of their own."""
+        if not hasattr(self._local, "maker"):
+            self._local.maker = SnapshotChunks(
+                self._codec, self._piece_bytes, self._chunk_bytes, self._pass.tables.most_regions
+            )
+        patch_bytes = 0
+        try:
+            with closing(self._local.reader.snapshot_chunks(blocks, self._local.maker)) as chunks:
+                for contents, elements in chunks:
+                    clock.lap("encode")
+                    self._keep_one(contents, elements, clock)
+                    patch_bytes += len(contents)
+                    self._check_stop()
+        except NotReproducedError:
+            raise self._does_not_decode(blocks.start) from None
+        with self._lock:
+            self._result.file_bytes[self._pass.file_of(blocks.start)] += patch_bytes
 
     def _encode_left(self, run: Run, builder: ChunkBuilder, into: SlotWriter | Scratch, clock: _Clock) -> int:
         """Encode the spans that got no sparse record. Returns how many of their bytes were verified and stored.
@@ -268,21 +306,21 @@ class PatchEncoder:
 
     def _keep(self, chunks: Sequence[EncodedChunk], clock: _Clock) -> None:
         for chunk in chunks:
-            with self._lock:
-                ordinal = next(self._ordinals)
-            if ordinal >= MAX_CHUNKS:
-                raise StorageError(
-                    f"the patch needs more than {MAX_CHUNKS} chunks: split the model over several streams"
-                )
-            sealed = self._seal(ordinal, chunk.data)
-            clock.lap("seal")
-            name = self._store.add(sealed)
-            made = StoredChunk(ordinal, name, len(sealed))
-            with self._lock:
-                self._result.changed += chunk.changed
-                self._result.chunks.append(made)
-            clock.lap("store")
-            self._made(made)
+            self._keep_one(chunk.data, chunk.changed, clock)
+
+    def _keep_one(self, contents: bytes | memoryview, changed: int, clock: _Clock) -> None:
+        with self._lock:
+            ordinal = next(self._ordinals)
+        if ordinal >= MAX_CHUNKS:
+            raise StorageError(f"the patch needs more than {MAX_CHUNKS} chunks: split the model over several streams")
+        sealed = self._seal(ordinal, contents)
+        clock.lap("seal")
+        made = StoredChunk(ordinal, self._store.add(sealed), len(sealed))
+        with self._lock:
+            self._result.changed += changed
+            self._result.chunks.append(made)
+        clock.lap("store")
+        self._made(made)
 
 
 def _pieces(span: Span, most: int) -> Iterator[Span]:

@@ -120,7 +120,7 @@ class Window(NamedTuple):
 
 
 @leaf_kernel
-def _transfer(function: int, handle: int, address: int, size: int, offset: int) -> bool:
+def transfer(function: int, handle: int, address: int, size: int, offset: int) -> bool:
     """Call `function` until it has moved the `size` bytes at `address`. Return False if it keeps failing."""
     done = failures = 0
     while done < size and failures < _TRIES:
@@ -258,7 +258,7 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
     kept, base = start_of(window.batch) + events.counts[SCANNED], base if ask else base + start
     if ask:
         copy_bytes(small, start_of(block), REQUEST_BYTES)
-        if not (_transfer(ask, handle, small, REQUEST_BYTES, _ZERO) and _transfer(read, handle, small, _ONE, _ZERO)):
+        if not (transfer(ask, handle, small, REQUEST_BYTES, _ZERO) and transfer(read, handle, small, _ONE, _ZERO)):
             return UNREADABLE
     twin, twin_address = _twin(shared, window, block)
     if len(shared.sum_modes):  # a batch may begin again
@@ -269,7 +269,7 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
     while at < size:
         length = TILE_BYTES if size - at >= TILE_BYTES + LEAF_BYTES else size - at
         tile, wanted = buffer if read and not ask else base + at, min(length + STRADDLE, size + block[EXTRA] - at)
-        if tile == buffer and not _transfer(read, handle, tile, wanted, start + at):
+        if tile == buffer and not transfer(read, handle, tile, wanted, start + at):
             return UNREADABLE
         values, ahead = buffer + _VALUES_AT + at // LEAF_BYTES * VALUE_BYTES, twin_address + at if twin >= 0 else tile
         if len(shared.digests):

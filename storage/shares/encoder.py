@@ -18,16 +18,19 @@ import numpy as np
 
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
 from ...protocol.codec.encode.events import REGION
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.errors import MessageError
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import Mode
 from ...protocol.wire.layout import Layout, match_regions
 from ..checkpoint.mapped_files import Bytes
+from ..dense.encode import SOURCE
 from ..errors import StorageError
+from ..patch.snapshot import NotReproducedError, SnapshotChunks
 from ..patch.sources import Parent, ParentVerifier
 from . import intake
 from .baseline import Baseline, pack_sums
-from .batches import BatchLayout, PlacedBatch
+from .batches import BatchLayout, BatchTable, PlacedBatch
 from .in_place import NOT_REPRODUCED, InPlaceChunk, Rank, ShareUpdate
 from .spool import Spool
 
@@ -35,8 +38,8 @@ _MIN_CHUNK_BYTES: Final = 32 * 1024
 _MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024
 _MAX_COVERED_BYTES: Final = 256 * 1024 * 1024
 
-Outlet = Callable[[bytes], bool]
-"""Takes a verified chunk and returns True, or declines it. Called from several threads."""
+Outlet = Callable[[bytes | memoryview], bool]
+"""Takes a verified chunk and returns True, or declines it. Called from several threads. A view must not be kept."""
 
 
 def chunk_bytes_for(covered_bytes: int) -> int:
@@ -94,6 +97,7 @@ class PatchSpool:
         self._covered_bytes = covered_bytes
         self._outlet = outlet
         self._idle: list[_OpenChunk] = []
+        self._makers: list[SnapshotChunks] = []  # those that no thread is using
         self._lock = threading.Lock()
         spool.clear()
 
@@ -117,10 +121,29 @@ class PatchSpool:
             self._idle.append(_OpenChunk(chunk.builder) if full else chunk)
         return records
 
+    def add_whole(self, table: BatchTable, number: int, new: Bytes) -> None:
+        """Encode a batch that has no old bytes, and verify it. A large one gets chunks of its own."""
+        limit_bytes, (size, first, end) = chunk_bytes_for(self._covered_bytes), table.batches[number].tolist()
+        if 2 * size < limit_bytes:
+            _encode_apart(self, table.placed[number], None, new)
+            return
+        with self._lock:
+            maker = self._makers.pop() if self._makers else None
+        if maker is None or len(maker.ranges) < end - first:
+            maker = SnapshotChunks(self._codec, limit_bytes - limit_bytes // 8, limit_bytes, table.most_extents)
+        maker.ranges[: end - first] = table.extents[first:end, : SOURCE + 1]  # the last column is AT
+        maker.ranges[: end - first, SOURCE] += address_of(new)
+        try:
+            for contents, elements in maker.encode(end - first, size):
+                self._keep(contents, elements)
+        except NotReproducedError:
+            raise StorageError(NOT_REPRODUCED) from None
+        self._makers.append(maker)
+
     def flush(self) -> int:
         """Close the partly filled chunks and return the number of chunks."""
         with self._lock:
-            idle, self._idle = self._idle, []
+            idle, self._idle, self._makers = self._idle, [], []
         for chunk in idle:
             self.keep(chunk.builder.take(flush=True))
         return self.count
@@ -128,11 +151,14 @@ class PatchSpool:
     def keep(self, chunks: Sequence[EncodedChunk]) -> None:
         """Add verified chunks."""
         for chunk in chunks:
-            if self._outlet is None or not self._outlet(chunk.data):
-                self.chunks.append(chunk.data)
-            with self._lock:
-                self.count += 1
-                self.changed += chunk.changed
+            self._keep(chunk.data, chunk.changed)
+
+    def _keep(self, contents: bytes | memoryview, changed: int) -> None:
+        if self._outlet is None or not self._outlet(contents):
+            self.chunks.append(contents)
+        with self._lock:
+            self.count += 1
+            self.changed += changed
 
 
 class ShareEncoder:
@@ -252,11 +278,14 @@ class ShareEncoder:
         for number in chunk.apart():
             batch, new = placed[number], run[number]
             old = self._slot.read(batch) if self._slot and self.mode is not Mode.SNAPSHOT else None
-            _encode_apart(self.patches[0], batch, old, new)
+            if old is None:
+                self.patches[0].add_whole(update.table, number, new)
+            else:
+                _encode_apart(self.patches[0], batch, old, new)
             self._baseline.store(batch.key, new)
             update.sum_anew(number, new)
         for number, new in run.items() if self.mode is Mode.BOTH else ():
-            _encode_apart(self.patches[1], placed[number], None, new)
+            self.patches[1].add_whole(update.table, number, new)
 
 
 def _united(tables: Iterable[dict[str, bytes]]) -> dict[str, bytes]:

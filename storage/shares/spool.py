@@ -21,7 +21,7 @@ class Spool:
         self._path = path
         self._lock = threading.Lock()
 
-    def append(self, entry: bytes, *more: bytes | memoryview) -> None:
+    def append(self, entry: bytes | memoryview, *more: bytes | memoryview) -> None:
         """Add an entry, which `more` continues. Raises NoSpaceError."""
         with self._lock, named(self._path), self._path.open("ab") as file:
             size = len(entry) + sum(memoryview(part).nbytes for part in more)

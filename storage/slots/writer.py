@@ -1,7 +1,8 @@
 """Apply chunks to a slot in parallel, then commit or abort.
 
 Each chunk is decoded once, in batches. Their changes go to the undo journal, the slot and the change log, and a block
-is hashed as soon as it is complete. Python works once for each batch, not for each record or block.
+is hashed as soon as it is complete. Python works once for each batch, not for each record or block. A snapshot's chunk
+needs neither old values nor a change log, so one kernel call does all of that.
 """
 
 from __future__ import annotations
@@ -17,17 +18,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec.decode.batches import AppliedChunk, Batch, decode_chunk
+from ...protocol.codec.format.record import MAGIC, VERSION
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.dtypes import BITS, Kind
 from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
-from ..block_table import block_table
-from ..checkpoint.mapped_files import Bytes, MappedFiles
+from ..checkpoint.mapped_files import MAPPED_FILES, Bytes, MappedFiles
 from ..errors import NoSpaceError, StorageError
 from ..files import Files, make_folders
 from ..memory_map import prefault
 from ..parallel import for_each
-from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_blocks, hash_ranges
+from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_blocks
+from . import direct
 from .change_log import ChangeLog, ChangeRecorder
 from .disk.integrity import SlotTree
 from .disk.journal import WHOLE, Journal, Touched, read_journal
@@ -37,9 +39,11 @@ from .disk.state import JOURNAL_NAME
 from .disk.undo import UndoLog
 from .doubts import IN_WEIGHTS, Damage
 from .inventory import Slot
+from .settled import MODES, NO_HASH, SettledBlocks
 from .write_watch import WriteWatch
 
 _PREFAULT_BYTES: Final = 256 << 10
+_NO_TABLES: Final = MAGIC + bytes((VERSION, 0))  # the start of a chunk that has no sparse record
 
 EXTENT_BYTES: Final = 16 * BLOCK_BYTES
 """The journal lists writes in units of this size, which an abort copies back from another slot."""
@@ -65,72 +69,6 @@ class SlotOwner(Protocol):
 
     def abort_building(self, building: SlotWriter) -> None:
         """Roll the writer's directory back, or drop it."""
-
-
-class SettledBlocks:
-    """Tracks which blocks of `layout` are *settled*, that is completely written, and keeps their hashes. Thread-safe.
-
-    Blocks are numbered as in `Layout.blocks`. Each byte should be written once: a further write to a settled block
-    discards its hash, and the block never settles again.
-    """
-
-    def __init__(self, layout: Layout) -> None:
-        self.blocks, self._sizes, self._firsts = layout.derived(_blocks_of)
-        """Rows of (file, offset, size)."""
-        self._left = self._sizes.copy()
-        self._digests: dict[int, bytes] = {}
-        self._lock = threading.Lock()
-
-    def written(self, file: int, offset: int, size: int) -> list[int]:
-        """Note that a range of a file has been written. Returns the blocks that this write has completed."""
-        settled, left, end = [], self._left, offset + size
-        number, edge = self._firsts[file] + offset // BLOCK_BYTES, offset - offset % BLOCK_BYTES
-        with self._lock:
-            while offset < end:
-                edge += BLOCK_BYTES
-                left[number] -= min(end, edge) - offset
-                if left[number] == 0:
-                    settled.append(number)
-                elif left[number] < 0:
-                    self._digests.pop(number, None)
-                number, offset = number + 1, edge
-        return settled
-
-    def hashed(self, number: int, digest: bytes) -> None:
-        """Store the hash of a settled block, unless the block was written to meanwhile."""
-        with self._lock:
-            if self._left[number] == 0:
-                self._digests[number] = digest
-
-    def finished(self, number: int, digest: bytes) -> None:
-        """Keep the hash of a block that its caller knows to be complete. A later write still discards it."""
-        with self._lock:
-            self._left[number], self._digests[number] = 0, digest
-
-    def block(self, number: int) -> tuple[int, int, int]:
-        """(file, offset, size) of a block."""
-        file, offset, size = self.blocks[number].tolist()
-        return file, offset, size
-
-    def digests(self) -> dict[int, bytes]:
-        """BLAKE3 of the settled blocks that were hashed, by number."""
-        with self._lock:
-            return dict(self._digests)
-
-    @property
-    def hashed_share(self) -> float:
-        """The share of the blocks that have a stored hash."""
-        return len(self._digests) / max(len(self._sizes), 1)
-
-    def unhashed_bytes(self) -> int:
-        """Return the total size of the blocks that have no stored hash."""
-        return int(self.blocks[:, 2].sum() - self.blocks[list(self.digests()), 2].sum())
-
-
-def _blocks_of(layout: Layout) -> tuple[NDArray[np.int64], list[int], list[int]]:
-    """Return the (file, offset, size) of every block, the sizes alone, and the number of each file's first block."""
-    blocks = block_table(layout)
-    return blocks, blocks[:, 2].tolist(), np.searchsorted(blocks[:, 0], np.arange(len(layout.files))).tolist()
 
 
 class SlotWriter:
@@ -163,6 +101,9 @@ class SlotWriter:
         self._hash_block: BlockHash = block_digest
         self._hashing = False  # writes are counted only once there are hashes that they could invalidate
         self._journaled: set[tuple[int, int]] = set()
+        self._bases = np.zeros(len(self._settled.blocks), np.int64)  # as `direct.write_chunk` takes them
+        self._mappings: list[Bytes] = []  # keeps those addresses valid
+        self._decoders: list[direct.Decoder] = []
         self._applying = 0
         self._ended = False
         self._broken: str | None = None
@@ -182,6 +123,11 @@ class SlotWriter:
     def hashed_bytes(self) -> int:
         """About how much is completely written and hashed. Any thread may read it at any time."""
         return round(self._settled.hashed_share * self.layout.size)
+
+    @property
+    def writes_directly(self) -> bool:
+        """Whether whole ranges can be overwritten with no record of their old or new values."""
+        return not (self.keep_old or self.recorder.is_recording or len(self.layout.files) > MAPPED_FILES)
 
     def apply(self, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
         """Apply a chunk in place. With `hashing`, hash each block as soon as it is complete and still in cache.
@@ -224,6 +170,21 @@ class SlotWriter:
         self.recorder.discard()
         self.replay(Batch(Kind.BYTES, np.array([(region, offset, len(data))], np.int64), None, None, data))
 
+    @contextmanager
+    def overwriting(self, file: int, offset: int, size: int) -> Iterator[int]:
+        """Journal a range of a file and yield its address, for the caller to write. This needs `writes_directly`.
+
+        Raises SlotDamagedError if the file was lost meanwhile.
+        """
+        assert self.writes_directly
+        with self._working() as mapped:
+            ranges, data = np.array([(file, offset, size)], np.int64), mapped.view(file, offset, size)
+            self._journal_extents(ranges)
+            if self._hashing:
+                self._settled.count(ranges)
+            yield address_of(data)
+            mapped.view(file, offset, size)
+
     def hash_with(self, hash_block: BlockHash) -> None:
         """Choose the hash that `apply` computes; `block_digest` by default. Not while a chunk is being applied."""
         if hash_block is not self._hash_block:
@@ -238,11 +199,48 @@ class SlotWriter:
                 self._settled.finished(number, digest.tobytes())
 
     def _apply(self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
+        if self.writes_directly and (written := self._write_directly(mapped, contents, hashing=hashing)):
+            return written
         done = AppliedChunk()
         for batch in decode_chunk(contents, mapped):
             self._write(mapped, batch, hashing=hashing, log=self.recorder.append)
             done.add(batch.kind, batch.size_bytes * 8 // BITS[batch.kind], batch.new.size, batch.records)
         return done
+
+    def _write_directly(
+        self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool
+    ) -> AppliedChunk | None:
+        """Write a snapshot's chunk. Return None for any other, and for a malformed one, whose error `_apply` finds."""
+        if contents[: len(_NO_TABLES)] != _NO_TABLES:
+            return None
+        if hashing:
+            self._hashing = True
+        mode = MODES[self._hash_block] if hashing else NO_HASH if self._hashing else direct.UNCOUNTED
+        data, settled = np.frombuffer(memoryview(contents).toreadonly(), np.uint8), self._settled
+        try:
+            decoder = self._decoders.pop()
+        except IndexError:
+            decoder = direct.Decoder.allocate()
+        while True:
+            result, elements, size, records = direct.write_chunk(
+                data, mapped.layout.derived(direct.region_rows), self._bases, settled.firsts, settled.blocks,
+                settled.states, mode, decoder.scratch, decoder.expander.address,
+            )  # fmt: skip
+            if result < 0:
+                break
+            self._open_extent(mapped, result)
+        if result == direct.DECLINED:
+            return None
+        self._decoders.append(decoder)
+        return AppliedChunk(elements, elements, size, records)
+
+    def _open_extent(self, mapped: MappedFiles, block: int) -> None:
+        """Journal the extent that a block lies in, and let the kernel write to its blocks."""
+        file, offset, _ = self._settled.block(block)
+        self._journal_extents(self._settled.blocks[block : block + 1])
+        self._mappings.append(data := mapped.writable(file))
+        first, left = block - offset % EXTENT_BYTES // BLOCK_BYTES, data.size - offset + offset % EXTENT_BYTES
+        self._bases[first : first - (-min(left, EXTENT_BYTES) // BLOCK_BYTES)] = address_of(data)
 
     def _write(self, mapped: MappedFiles, batch: Batch, *, hashing: bool, log: Log | None) -> None:
         """Journal, write and log a batch, and hash the blocks that it completes."""
@@ -260,12 +258,10 @@ class SlotWriter:
             self.scanned = True
         if hashing:
             self._hashing = True
-        settled = [n for each in ranges.tolist() for n in self._settled.written(*each)] if self._hashing else []
-        if settled and hashing:
-            blocks = self._settled.blocks[settled]
-            addresses, _owner = mapped.file_addresses(blocks)
-            for number, digest in zip(settled, hash_ranges(addresses, blocks[:, 2], self._hash_block), strict=True):
-                self._settled.hashed(number, digest.tobytes())
+            addresses, _owner = mapped.file_addresses(ranges)
+            self._settled.add(ranges, addresses, self._hash_block)
+        elif self._hashing:
+            self._settled.count(ranges)
 
     def _journal_extents(self, ranges: NDArray[np.int64]) -> None:
         """Append the extents that cover (file, offset, size) rows to the journal, each only once."""
@@ -301,6 +297,7 @@ class SlotWriter:
                 self._relayout(plan(self.layout, layout, same_bytes=True))
                 self._journaled.clear()
             self._settled, self._hashing = SettledBlocks(layout), False
+            self._bases, self._mappings = np.zeros(len(self._settled.blocks), np.int64), []
             self.recorder.begin_patch(layout)
             self.watch.start(SlotTree(self._files, self.directory, layout).folders())
 
@@ -416,6 +413,7 @@ class SlotWriter:
 
     def _end(self) -> None:
         self._ended = True
+        self._mappings, self._decoders = [], []
         self.journal.close()
         self.recorder.finish()
         with suppress(OSError):  # the next overflow replaces the file

@@ -11,6 +11,7 @@ from ....protocol.wire.encryption import INDEX_ENTRY
 from ....protocol.wire.manifest import PAGE_ENTRIES, IndexPage, Opening
 from ....protocol.wire.signatures import sign
 from ....storage.patch.encoder import StoredChunk
+from ...runtime.threads import hand_over
 from ..net.driver import SwarmDriver
 
 FIRST_DELAY_S: Final = 0.01
@@ -19,7 +20,10 @@ LAST_DELAY_S: Final = 0.2
 
 
 class IndexPages:
-    """Sends a page when it is full, or shortly after its first entry. Unless `streamed`, pages wait for `flush`."""
+    """Sends a page when it is full, or shortly after its first entry. Unless `streamed`, pages wait for `flush`.
+
+    Only `add` may be called outside the event loop.
+    """
 
     def __init__(self, opening: Opening, key: Ed25519PrivateKey, driver: SwarmDriver, *, streamed: bool) -> None:
         self._opening = opening
@@ -27,19 +31,24 @@ class IndexPages:
         self._driver = driver
         self._waiting: dict[int, StoredChunk] = {}
         self._next = 0
+        self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._delay_s = FIRST_DELAY_S
         self._open = streamed
 
     def add(self, made: StoredChunk) -> None:
-        """List a stored chunk."""
+        """List a stored chunk. The event loop is woken only if no page is due anyway."""
         self._waiting[made.ordinal] = made
+        if self._open and (self._timer is None or len(self._waiting) >= PAGE_ENTRIES):
+            hand_over(self._loop, self._send_soon, None)
+
+    def _send_soon(self, _: None) -> None:
         if not self._open:
             return
         if len(self._waiting) >= PAGE_ENTRIES:
             self.flush()
-        elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._delay_s, self.flush)
+        elif self._waiting and self._timer is None:
+            self._timer = self._loop.call_later(self._delay_s, self.flush)
             self._delay_s = min(2 * self._delay_s, LAST_DELAY_S)
 
     def close(self) -> None:
@@ -50,7 +59,7 @@ class IndexPages:
 
     def flush(self) -> None:
         """List the waiting chunks up to the first gap in their indexes."""
-        self._timer = None
+        self._timer = None  # first, so that `add` either sees this or has its chunk listed now
         ready: list[StoredChunk] = []
         while (made := self._waiting.pop(self._next, None)) is not None:
             ready.append(made)

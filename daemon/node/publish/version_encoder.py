@@ -244,7 +244,7 @@ class VersionEncoder:
                     building,
                     self._context.store,
                     sealer.seal,
-                    made=lambda made: hand_over(loop, pages.add, made),
+                    made=pages.add,
                     advanced=lambda size: hand_over(loop, self._advance, size),
                     codec=self._context.codec_for(draft.stream, self._size, self._patch_share()),
                     job_bytes=job_bytes,

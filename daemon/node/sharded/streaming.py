@@ -47,7 +47,7 @@ class ChunkStream:
         self._delay_s = FIRST_DELAY_S
         self._closed = False
 
-    def take(self, contents: bytes) -> bool:
+    def take(self, contents: bytes | memoryview) -> bool:
         """Store a verified chunk under the next index, or return False if none is left. Thread-safe."""
         with self._lock:
             ordinal = next(self._free, None)
@@ -55,7 +55,8 @@ class ChunkStream:
             return False
         sealed = self._sealer.seal(ordinal, contents)
         self._stored[ordinal] = self._store.add(sealed), len(sealed)
-        hand_over(self._loop, self._tell_soon, None)
+        if self._timer is None:  # otherwise `_tell` finds it, because that clears the timer before it looks
+            hand_over(self._loop, self._tell_soon, None)
         return True
 
     @property

@@ -61,7 +61,7 @@ def plane_bodies(payload: memoryview, count: int) -> list[tuple[int, memoryview]
 def read_elements(bodies: Sequence[tuple[int, memoryview]], count: int, *, rotated: bool) -> NDArray[np.uint8]:
     """Return the bytes of `count` elements from the method and body of each plane. Raises CodecError."""
     planes = [
-        np.frombuffer(body, np.uint8) if method == HUFFMAN else _expand(body, method, count) for method, body in bodies
+        np.frombuffer(body, np.uint8) if method == HUFFMAN else expand(body, method, count) for method, body in bodies
     ]
     starts = np.array([address_of(plane) for plane in planes], np.int64)
     sizes = np.array([len(body) if method == HUFFMAN else -1 for method, body in bodies], np.int64)
@@ -71,7 +71,7 @@ def read_elements(bodies: Sequence[tuple[int, memoryview]], count: int, *, rotat
     return out
 
 
-def _expand(body: memoryview, method: int, size: int) -> NDArray[np.uint8]:
+def expand(body: memoryview, method: int, size: int) -> NDArray[np.uint8]:
     """Return the `size` bytes of a plane that is stored, or compressed with zstd or lz4. Raises CodecError."""
     if method == STORED:
         if len(body) != size:

@@ -213,7 +213,7 @@ def _arrange(
 
 
 @leaf_kernel
-def _put_varint(out: Any, at: int, value: int) -> int:
+def put_varint(out: Any, at: int, value: int) -> int:
     """Write `value` as LEB128 to `out` at index `at`, and return the next index."""
     rest: Any = np.uint64(value)
     while rest > np.uint64(127):
@@ -239,18 +239,18 @@ def _put_check(out: Any, at: int, values: Any, size: int) -> int:
 
 
 @leaf_kernel
-def _put_segments(out: Any, at: int, pieces: Any, width: int) -> int:
+def put_segments(out: Any, at: int, pieces: Any, width: int) -> int:
     """Write the pieces as a list of segments, and return the next index."""
-    at = _put_varint(out, at, len(pieces))
+    at = put_varint(out, at, len(pieces))
     region, end, size = 0, 0, -1
     for piece in pieces:
         step = piece[REGION] - region
         given, same = piece[OFFSET] != (end if step == 0 else 0), piece[SIZE] == size
-        at = _put_varint(out, at, (2 * step if step >= 0 else -2 * step - 1) << 2 | same << 1 | given)
+        at = put_varint(out, at, (2 * step if step >= 0 else -2 * step - 1) << 2 | same << 1 | given)
         if given:
-            at = _put_varint(out, at, np.int64(np.uint64(piece[OFFSET]) // np.uint64(width)))
+            at = put_varint(out, at, np.int64(np.uint64(piece[OFFSET]) // np.uint64(width)))
         if not same:
-            at = _put_varint(out, at, piece[SIZE] // width)
+            at = put_varint(out, at, piece[SIZE] // width)
         region, end, size = piece[REGION], piece[OFFSET] + piece[SIZE], piece[SIZE]
     return at
 
@@ -355,12 +355,12 @@ def _write_record(chunk: Any, events: Any, pieces: Any, kind: Any, found: Any, c
 
     head = np.empty(30 * len(pieces) + 256, np.uint8)
     head[0], head[1] = SPARSE, number
-    at = _put_segments(head, np.int64(2), pieces, width)
+    at = put_segments(head, np.int64(2), pieces, width)
     for size in sizes:
-        at = _put_varint(head, at, size)
+        at = put_varint(head, at, size)
     for row in range(1, 3):
         at = _put_check(head, at, rows[row], found * width)
-    at = _put_varint(head, _put_varint(head, at, first), second)
+    at = put_varint(head, put_varint(head, at, first), second)
 
     size = at + first + second
     if size > covered + MAX_OVERHEAD:

@@ -82,6 +82,28 @@ def _repeats(probe: Any, window_bytes: Any, seen: Any) -> Any:
 
 
 @kernel
+def code_plane(plane: Any, body: Any) -> Any:
+    """Write a plane's Huffman body to `body`, which has 8 bytes more. Returns its size, or STORE for no gain."""
+    counts, lengths = np.zeros(256, np.int64), np.empty(256, np.uint8)
+    codes, pairs = np.zeros(256, np.uint32), np.zeros(1 << 16, np.uint32)
+    starts, streams = np.empty(STREAMS, np.int64), np.empty(STREAMS, np.int64)
+    count_bytes(plane, pairs, counts)
+    if _coded_size(counts, lengths) >= plane.size:
+        return STORE
+    starts[:] = HEAD_BYTES
+    assign_codes(lengths, codes)
+    pair_codes(codes, pairs)
+    write_plane(plane, codes, pairs, starts, body, streams)
+    for at in range(128):
+        body[at] = lengths[2 * at] | lengths[2 * at + 1] << 4
+    size, listed = HEAD_BYTES, array_at(start_of(body) + 128, STREAMS, np.uint32)
+    for k in range(STREAMS):
+        listed[k] = streams[k]
+        size += streams[k]
+    return size
+
+
+@kernel
 def code_planes(values: int, count: int, width: int, turn: int, planes: Any, bodies: Any, sizes: Any) -> None:
     """Split elements into byte planes, and Huffman-code the planes that have no repeated sequences.
 
@@ -96,8 +118,7 @@ def code_planes(values: int, count: int, width: int, turn: int, planes: Any, bod
     elif width == 8:
         fill_planes(frozen_at(values, count, np.uint64), turn, planes)
     counts, lengths = np.empty(256, np.int64), np.empty(256, np.uint8)
-    codes, pairs = np.empty(256, np.uint32), np.empty(1 << 16, np.uint32)
-    starts, streams = np.empty(STREAMS, np.int64), np.empty(STREAMS, np.int64)
+    seen = np.empty(1 << _HASH_BITS, np.uint32)
     for b in range(width):
         sizes[b] = UNDECIDED
         if count < PROBE_BYTES:
@@ -109,25 +130,10 @@ def code_planes(values: int, count: int, width: int, turn: int, planes: Any, bod
             counts[probe[at]] += 1
         size = _coded_size(counts, lengths)
         # The window is long enough that independent bytes rarely repeat by chance.
-        if _repeats(probe, 4 if 4 * size > 3 * PROBE_BYTES else 8, pairs) > _FEW_REPEATS:
+        if _repeats(probe, 4 if 4 * size > 3 * PROBE_BYTES else 8, seen) > _FEW_REPEATS:
             continue
-        sizes[b] = STORE
-        if size >= WORTH * PROBE_BYTES + 32:
-            continue
-        plane, body = frozen_at(start, count, np.uint8), bodies[b]
-        counts[:], pairs[:], codes[:], starts[:] = 0, 0, 0, HEAD_BYTES
-        count_bytes(plane, pairs, counts)
-        if _coded_size(counts, lengths) >= count:
-            continue
-        assign_codes(lengths, codes)
-        pair_codes(codes, pairs)
-        write_plane(plane, codes, pairs, starts, body, streams)
-        for at in range(128):
-            body[at] = lengths[2 * at] | lengths[2 * at + 1] << 4
-        sizes[b], listed = HEAD_BYTES, array_at(start_of(body) + 128, STREAMS, np.uint32)
-        for k in range(STREAMS):
-            listed[k] = streams[k]
-            sizes[b] += streams[k]
+        is_noise = size >= WORTH * PROBE_BYTES + 32
+        sizes[b] = STORE if is_noise else code_plane(frozen_at(start, count, np.uint8), bodies[b])
 
 
 @intrinsic

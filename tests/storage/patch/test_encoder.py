@@ -12,6 +12,7 @@ from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.storage.errors import SourceChangedError, StorageError
 from patchswarm.storage.patch.encoder import DiffStoppedError
+from patchswarm.storage.patch.snapshot import encode_part
 from patchswarm.storage.patch.sources import Checker, Parent
 from patchswarm.storage.verify import block_digests
 
@@ -162,9 +163,9 @@ def test_a_chunk_leaves_while_the_next_of_its_block_is_still_to_be_encoded(tmp_p
 
     def encode(*arguments):
         made_before.append(len(head.made))
-        return encode_spans(*arguments)
+        return encode_part(*arguments)
 
-    monkeypatch.setattr("patchswarm.storage.patch.encoder.encode_spans", encode)
+    monkeypatch.setattr("patchswarm.storage.patch.snapshot.encode_part", encode)
     head.diff(None, None, chunk_bytes=1 << 20, threads=1).run()
     assert made_before == [0, 1, 2, 3]
 

@@ -147,7 +147,7 @@ class Rows:
         return encoder
 
     def take(self, chunk):
-        self.left.append(chunk)
+        self.left.append(bytes(chunk))
         return True
 
     def patched(self):
