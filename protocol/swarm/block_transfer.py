@@ -1,26 +1,45 @@
-"""Schedule requests for 4 MiB blocks from peers' slots, for repairs and joins.
+"""Schedule requests for 4 MiB blocks from peers' slots and partial copies, for repairs and joins.
 
 Peers that advertise the version come first, same-site peers before others. After a reject, a wrong block or a timeout,
-a peer is not asked for that version again. One that stalls is passed over until it answers, if another has a copy. The
+a download does not ask that peer again. One that stalls is passed over until it answers, if another has a copy. The
 caller verifies the blocks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+import math
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from bitarray import bitarray
+
 from ..gossip.state import Gossip
-from ..wire.messages import BlockReject, BlockRequest, Message, Reason
+from ..rng import Rng
+from ..wire.manifest import TRADING_REVISION
+from ..wire.messages import BlockHave, BlockReject, BlockRequest, Message, Reason
+from .block_trade import BlockTrade
 from .effects import Effect, Send, ServeBlock
 from .peer import PeerState
 
 BLOCKS_PER_PEER: Final = 4
-"""The most blocks requested from one peer at a time."""
+"""The blocks requested from a whole copy at a time, until its rate calls for more."""
 
 SERVED_PER_PEER: Final = 16
 """The most block requests accepted from one peer at a time. Further ones are rejected."""
+
+SERVED_PER_TRADER: Final = 64
+"""The same between nodes of TRADING_REVISION."""
+
+_WORK_S: Final = 0.03
+"""The time that both ends need for a block besides the round trip."""
+
+_RATE_S: Final = 0.5
+"""The time over which a rate is averaged."""
+
+_LEAST_TRADED: Final = 8
+"""The blocks requested from all partners at a time, until their rate calls for more."""
 
 SILENCE_S: Final = 60.0
 """A peer that sends nothing for this long is not asked for that version again."""
@@ -36,8 +55,39 @@ SLOW_S: Final = 10.0
 
 
 @dataclass(slots=True)
-class _PendingBlock:
+class _Pace:
+    """The recent rate at which blocks arrive, and how long the last one took."""
+
+    count: float = 0.0
+    at_s: float = 0.0
+    took_s: float = 0.0
+
+    def add(self, took_s: float, now_s: float) -> None:
+        self.count, self.at_s, self.took_s = self.count * math.exp((self.at_s - now_s) / _RATE_S) + 1, now_s, took_s
+
+    def window(self, rtt_s: float) -> int:
+        """Return twice the bandwidth-delay product, in blocks."""
+        return math.ceil(2 * self.count / _RATE_S * (rtt_s + _WORK_S))
+
+
+@dataclass(slots=True, eq=False)
+class _Wanted:
+    """The missing blocks of one download. The nodes in `refused` are no longer asked."""
+
+    key: Hashable
     manifest: bytes
+    pin: bool = True
+    within_site: bool = False
+    trade: BlockTrade | None = None  # only its partners are asked
+    blocks: set[int] = field(default_factory=set)
+    unasked: set[int] = field(default_factory=set)
+    refused: set[bytes] = field(default_factory=set)
+    sources: list[PeerState] | None = None  # the peers to ask, until something about them changes
+
+
+@dataclass(slots=True)
+class _PendingBlock:
+    wanted: _Wanted
     block: int
     deadline_s: float
     asked_s: float
@@ -46,29 +96,29 @@ class _PendingBlock:
     is_whole: bool = False
 
 
-@dataclass(slots=True)
-class _Wanted:
-    """The missing blocks of one version. The nodes in `refused` are no longer asked."""
-
-    blocks: set[int]
-    asked: set[int] = field(default_factory=set)
-    refused: set[bytes] = field(default_factory=set)
-    pin: bool = True
-    within_site: bool = False
-
-
 class BlockTransfer:
-    """One node's outgoing and incoming block requests."""
+    """One node's outgoing and incoming block requests. Only `begin_trade` needs `rng`."""
 
     def __init__(
-        self, gossip: Gossip, peers: Mapping[int, PeerState], emit: Callable[[Effect], None], site: str
+        self,
+        gossip: Gossip,
+        peers: Mapping[int, PeerState],
+        emit: Callable[[Effect], None],
+        site: str,
+        rng: Rng | None = None,
     ) -> None:
         self._gossip = gossip
         self._peers = peers
         self._emit = emit
+        self._rng = rng
         self.site = site
-        self._wanted: dict[bytes, _Wanted] = {}
+        self._wanted: dict[Hashable, _Wanted] = {}
+        self._trades: dict[str, BlockTrade] = {}
         self._requests: dict[tuple[int, int], _PendingBlock] = {}  # by connection and request number
+        self._load = Counter[int]()  # their number, by connection
+        self._paces: dict[int, _Pace] = {}
+        self._trade_pace = _Pace()
+        self._heard_s: dict[int, float] = {}  # connection -> when part of a block last came
         self._serving: dict[int, int] = {}  # blocks being sent, by connection
         self._slow: dict[bytes, float] = {}  # node -> until when other holders are preferred
         self._stalled: dict[int, float] = {}  # connection -> until when it is passed over
@@ -76,20 +126,61 @@ class BlockTransfer:
         self._next = 0
         self._idle_until_s = 0.0
 
+    # -- trading --------------------------------------------------------------------------------------------
+
+    def begin_trade(self, stream: str, manifest: bytes, have: bitarray, window: int, now_s: float) -> BlockTrade:
+        """Offer the blocks of a partial copy to other joiners, in place of the stream's earlier copy."""
+        assert self._rng is not None
+        trade = self._trades[stream] = BlockTrade(
+            stream, manifest, have, window, self._peers, self._emit, self._rng, now_s
+        )
+        trade.site, trade.is_passed_over = self.site, lambda number: number in self._stalled
+        for peer in self._peers.values():
+            trade.greet(peer)
+        return trade
+
+    def end_trade(self, stream: str, now_s: float) -> None:
+        """Stop trading a stream's blocks."""
+        if trade := self._trades.pop(stream, None):
+            self.unwant(trade)
+            trade.end(now_s)
+
+    def peer_connected(self, peer: PeerState) -> None:
+        """Offer this node's partial copies to a new peer."""
+        self._reconsider()
+        for trade in self._trades.values():
+            trade.greet(peer)
+
     # -- requests -------------------------------------------------------------------------------------------
 
     def want(
-        self, manifest: bytes, blocks: Iterable[int], now_s: float, *, pin: bool = True, within_site: bool = False
+        self,
+        manifest: bytes,
+        blocks: Iterable[int],
+        now_s: float,
+        *,
+        pin: bool = True,
+        within_site: bool = False,
+        key: Hashable = None,
+        trade: BlockTrade | None = None,
     ) -> None:
-        """Request blocks of a version. With `pin`, peers are asked to keep that version meanwhile."""
-        wanted = self._wanted.setdefault(manifest, _Wanted(set(), pin=pin, within_site=within_site))
-        wanted.blocks.update(blocks)
+        """Request blocks of a version, as the download `key`, which defaults to `manifest`.
+
+        With `pin`, peers are asked to keep that version meanwhile. With `trade`, only its partners are asked. If that
+        is also the key, the download goes on with the blocks that the trade picks.
+        """
+        key = manifest if key is None else key
+        wanted = self._wanted.setdefault(key, _Wanted(key, manifest, pin, within_site, trade))
+        new = set(blocks) - wanted.blocks
+        wanted.blocks |= new
+        wanted.unasked |= new
         self.request(now_s)
 
-    def unwant(self, manifest: bytes) -> None:
-        """Stop fetching a version and forget who refused it. Blocks in flight are dropped on arrival."""
-        self._wanted.pop(manifest, None)
-        self._requests = {key: pending for key, pending in self._requests.items() if pending.manifest != manifest}
+    def unwant(self, key: Hashable) -> None:
+        """End a download and forget who refused it. Blocks in flight are dropped on arrival."""
+        if (wanted := self._wanted.pop(key, None)) is not None:
+            for each in [each for each, pending in self._requests.items() if pending.wanted is wanted]:
+                self._close(each)
 
     def holders(self, manifest: bytes, *, within_site: bool = False) -> list[PeerState]:
         """Return the connected peers that advertise a version, nearest first."""
@@ -97,41 +188,64 @@ class BlockTransfer:
         advertised = [peer for peer in peers if self._advertises(peer, manifest)]
         return sorted(advertised, key=lambda peer: (peer.site != self.site, peer.path.min_rtt_s or 1.0, peer.number))
 
-    def unobtainable(self, manifest: bytes) -> set[int]:
-        """Return the unrequested blocks of a version if every connected peer has refused it, else an empty set."""
-        wanted = self._wanted.get(manifest)
+    def unobtainable(self, key: Hashable) -> set[int]:
+        """Return the unrequested blocks of a download that no connected peer is left to ask for."""
+        wanted = self._wanted.get(key)
         if wanted is None:
             return set()
-        if self._sources(manifest, wanted):
-            return set()
-        return wanted.blocks - wanted.asked
+        if wanted.trade is not None:
+            return {block for block in wanted.unasked if not self._sources_of(wanted, block)}
+        return set() if self._sources_of(wanted, 0) else set(wanted.unasked)
 
     def request(self, now_s: float) -> None:
-        """Request wanted blocks from the peers that have room."""
-        if now_s < self._idle_until_s:
-            return
-        load: dict[int, int] = {}
-        for number, _ in self._requests:
-            load[number] = load.get(number, 0) + 1
-        for manifest, wanted in self._wanted.items():
-            sources = self._sources(manifest, wanted)
-            for block in sorted(wanted.blocks - wanted.asked):
-                ready = [peer for peer in sources if load.get(peer.number, 0) < BLOCKS_PER_PEER]
-                if not ready:
+        """Request wanted blocks from the peers that have room, and announce those that have come."""
+        for wanted in self._wanted.values() if now_s >= self._idle_until_s else ():
+            if wanted.trade is not None and wanted.key is wanted.trade:
+                self._request_picked(wanted, wanted.trade, now_s)
+                continue
+            for block in sorted(wanted.unasked):
+                ready = [peer for peer in self._sources_of(wanted, block) if self._has_room(peer, BLOCKS_PER_PEER)]
+                if ready:
+                    self._send_request(min(ready, key=self._rank), block, wanted, now_s)
+                elif wanted.trade is None:
                     break
-                peer = min(ready, key=lambda each: self._rank(each, manifest, load))
-                self._send_request(peer, manifest, block, wanted, now_s)
-                load[peer.number] = load.get(peer.number, 0) + 1
+        for trade in self._trades.values():
+            trade.announce(now_s)
 
-    def _rank(self, peer: PeerState, manifest: bytes, load: Mapping[int, int]) -> tuple[bool, bool, int, float, int]:
-        elsewhere = peer.site != self.site
-        return (
-            not self._advertises(peer, manifest),
-            elsewhere,
-            load.get(peer.number, 0),
-            peer.path.min_rtt_s or 1.0,
-            peer.number,
-        )
+    def _request_picked(self, wanted: _Wanted, trade: BlockTrade, now_s: float) -> None:
+        """Fill a trade's window from the partners that answer soonest."""
+        if wanted.unasked:
+            trade.release(wanted.unasked)
+            wanted.blocks -= wanted.unasked
+            wanted.unasked.clear()
+        room = min(trade.window, _LEAST_TRADED + self._trade_pace.window(0.0)) - len(wanted.blocks)
+        if room <= 0:
+            return
+        least = max(BLOCKS_PER_PEER // max(len(trade.partners), 1), 1)
+        for number in sorted(trade.hopeful - self._stalled.keys(), key=lambda each: self._took_s(each, now_s)):
+            while self._has_room(peer := self._peers[number], least):
+                if (block := trade.pick(number, now_s)) is None:
+                    break
+                wanted.blocks.add(block)
+                self._send_request(peer, block, wanted, now_s)
+                if not (room := room - 1):
+                    return
+
+    def _took_s(self, number: int, now_s: float) -> float:
+        """Return how long a peer's last block took. That fades, so that every peer is tried again."""
+        pace = self._paces.get(number)
+        return 0.0 if pace is None else pace.took_s - (now_s - pace.at_s) / 16
+
+    def _has_room(self, peer: PeerState, least: int) -> bool:
+        """Whether a peer may be asked for another block. It still counts a request for a moment after answering."""
+        load = self._load[peer.number]
+        if load < least:
+            return True
+        pace = self._paces.get(peer.number)
+        return pace is not None and load < min(pace.window(peer.path.min_rtt_s or 0.0), _most_served(peer) * 3 // 4)
+
+    def _rank(self, peer: PeerState) -> tuple[bool, int, float, int]:
+        return peer.site != self.site, self._load[peer.number], peer.path.min_rtt_s or 1.0, peer.number
 
     def _advertises(self, peer: PeerState, manifest: bytes) -> bool:
         record = self._gossip.nodes.get(peer.node)
@@ -149,33 +263,55 @@ class BlockTransfer:
 
     def can_spare(self, number: int, manifest: bytes) -> bool:
         """Whether a silence of STALL_S on a connection is reason to get a version elsewhere."""
-        refused = self._wanted[manifest].refused if manifest in self._wanted else set()
+        refused = {node for each in self._wanted.values() if each.manifest == manifest for node in each.refused}
         others = (peer for peer in self._peers.values() if peer.number != number and peer.node not in refused)
         return number not in self._patient and self._has_copy(others, manifest)
 
+    def _reconsider(self) -> None:
+        for wanted in self._wanted.values():
+            wanted.sources = None
+
+    def _sources_of(self, wanted: _Wanted, block: int) -> list[PeerState]:
+        if (trade := wanted.trade) is not None:
+            numbers = (each for each in trade.partners if trade.offers(each, wanted.manifest, block))
+            peers = (self._peers[number] for number in numbers if number not in self._stalled)
+            return [p for p in peers if p.node not in wanted.refused and (p.site == self.site) == wanted.within_site]
+        if wanted.sources is None:
+            wanted.sources = self._sources(wanted.manifest, wanted)
+        return wanted.sources
+
     def _sources(self, manifest: bytes, wanted: _Wanted) -> list[PeerState]:
-        """Return the peers to ask now. Other sites wait for holders at this one, and relaying heads for any holder."""
+        """Return the peers to ask now. Other sites wait for holders at this one, and other peers for any holder."""
         peers = [peer for peer in self._peers.values() if peer.record and peer.node not in wanted.refused]
         if self._stalled and self._has_copy(peers, manifest):
             peers = [peer for peer in peers if peer.number not in self._stalled]
         holders = [peer for peer in peers if self._advertises(peer, manifest)]
         if wanted.within_site or any(peer.site == self.site for peer in holders):
             peers, holders = ([peer for peer in each if peer.site == self.site] for each in (peers, holders))
-        if any(peer.node not in self._slow for peer in holders):
-            peers = [peer for peer in peers if peer.node not in self._slow]
-        if not any(peer.record and peer.record.seeding for peer in peers) or manifest not in self._gossip.manifests:
+        if holders:
+            return [peer for peer in holders if peer.node not in self._slow] or holders
+        if not wanted.within_site or manifest not in self._gossip.manifests:
             return peers
         stream = self._gossip.manifests[manifest].stream
         near = (peer.record for peer in self._peers.values() if peer.record and peer.site == self.site)
-        if holders or (wanted.within_site and any(head.stream == stream for each in near for head in each.all_heads)):
+        if any(head.stream == stream for each in near for head in each.all_heads):  # a relaying head is no neighbor
             return [peer for peer in peers if peer.record and stream not in peer.record.seeding]
         return peers
 
-    def _send_request(self, peer: PeerState, manifest: bytes, block: int, wanted: _Wanted, now_s: float) -> None:
+    def _send_request(self, peer: PeerState, block: int, wanted: _Wanted, now_s: float) -> None:
         number, self._next = self._next, (self._next + 1) % 2**31
-        self._requests[peer.number, number] = _PendingBlock(manifest, block, now_s + SILENCE_S, now_s, now_s)
-        wanted.asked.add(block)
-        self._emit(Send(peer.number, BlockRequest(number, manifest, block, wanted.pin)))
+        self._requests[peer.number, number] = _PendingBlock(wanted, block, now_s + SILENCE_S, now_s, now_s)
+        self._load[peer.number] += 1
+        wanted.unasked.discard(block)
+        self._emit(Send(peer.number, BlockRequest(number, wanted.manifest, block, wanted.pin)))
+
+    def _close(self, key: tuple[int, int]) -> _PendingBlock | None:
+        """Forget a request. Its block is requested again if it is still missing."""
+        if (pending := self._requests.pop(key, None)) is not None:
+            self._load[key[0]] -= 1
+            if pending.block in pending.wanted.blocks:
+                pending.wanted.unasked.add(pending.block)
+        return pending
 
     # -- events ---------------------------------------------------------------------------------------------
 
@@ -183,7 +319,7 @@ class BlockTransfer:
         """Handle a message about blocks."""
         match message:
             case BlockRequest(number, manifest, block, pin, key):
-                if self._serving.get(peer.number, 0) >= SERVED_PER_PEER:
+                if self._serving.get(peer.number, 0) >= _most_served(peer):
                     self._emit(Send(peer.number, BlockReject(number, Reason.BUSY)))
                     return
                 self._serving[peer.number] = self._serving.get(peer.number, 0) + 1
@@ -191,6 +327,12 @@ class BlockTransfer:
             case BlockReject(number, _):
                 self._stalled.pop(peer.number, None)
                 self._refused(peer, number, now_s)
+            case BlockHave() if message.stream in self._trades:
+                self._trades[message.stream].handle(peer, message)
+                self.request(now_s)
+            case BlockHave():
+                if message.asks:
+                    self._emit(Send(peer.number, BlockHave(message.stream)))
             case _:
                 raise AssertionError(message)
 
@@ -202,16 +344,20 @@ class BlockTransfer:
     def pending_block(self, number: int, request: int) -> tuple[bytes, int] | None:
         """Return the (manifest, block) of a pending request on connection `number`, or None."""
         pending = self._requests.get((number, request))
-        return None if pending is None else (pending.manifest, pending.block)
+        return None if pending is None else (pending.wanted.manifest, pending.block)
+
+    def download_of(self, number: int, request: int) -> Hashable:
+        """Return the key of the download that a pending request belongs to, or None."""
+        pending = self._requests.get((number, request))
+        return None if pending is None else pending.wanted.key
 
     def note_progress(self, number: int, now_s: float) -> None:
         """Extend the deadlines of all requests on a connection, because part of a block has arrived on it."""
         if self._stalled.pop(number, None) is not None:
             self._patient.add(number)
-        for (peer, _), pending in self._requests.items():
-            if peer == number:
-                pending.heard_s = now_s
-                pending.deadline_s = min(now_s + SILENCE_S, pending.asked_s + LONGEST_S)
+            self._reconsider()
+        if number in self._peers:
+            self._heard_s[number] = now_s
 
     def received(self, number: int, request: int) -> None:
         """Record that a block's last byte has come. The time to verify and store it is no stall of the peer."""
@@ -230,74 +376,93 @@ class BlockTransfer:
     def arrived(self, number: int, request: int, now_s: float, *, good: bool) -> None:
         """Close a request whose block has arrived. A corrupt block is requested from another peer."""
         if not good:
-            peer = self._peers.get(number)
-            if peer is not None:
+            if (peer := self._peers.get(number)) is not None:
                 peer.strike(now_s)
-                self._refused(peer, request, now_s)
+                self._failed(peer, request, now_s)
             return
-        pending = self._requests.pop((number, request), None)
-        wanted = None if pending is None else self._wanted.get(pending.manifest)
-        if pending is not None and wanted is not None:
-            wanted.asked.discard(pending.block)
+        if (pending := self._close((number, request))) is not None:
+            wanted = pending.wanted
             wanted.blocks.discard(pending.block)
-            for (other, _), each in self._requests.items():
-                is_same = (each.manifest, each.block) == (pending.manifest, pending.block)
-                if is_same and each.asked_s < pending.asked_s and other in self._peers:
+            wanted.unasked.discard(pending.block)
+            self._paces.setdefault(number, _Pace()).add(now_s - pending.asked_s, now_s)
+            if wanted.trade is not None:
+                wanted.trade.delivered(number)
+                if wanted.key is wanted.trade:
+                    wanted.trade.gained([pending.block], now_s, traded=True)
+                    self._trade_pace.add(0.0, now_s)
+            for (other, _), each in self._requests.items() if pending.is_doubled else ():
+                if each.wanted is wanted and each.block == pending.block and each.asked_s < pending.asked_s:
                     self._slow[self._peers[other].node] = now_s + LONGEST_S
+                    self._reconsider()
         self.request(now_s)
 
     def request_again(self, number: int, request: int, now_s: float) -> None:
         """Request a block again whose data connection failed. That is no fault of the peer."""
-        pending = self._requests.pop((number, request), None)
-        if pending is not None and pending.manifest in self._wanted:
-            self._wanted[pending.manifest].asked.discard(pending.block)
+        self._close((number, request))
         self.request(now_s)
 
     def peer_lost(self, peer: PeerState, now_s: float) -> None:
         """Request the pending blocks of a disconnected peer elsewhere."""
-        self._serving.pop(peer.number, None)
-        self._stalled.pop(peer.number, None)
+        for trade in self._trades.values():
+            trade.forget(peer.number)
+        self._ask_others(peer.number)
+        for by_connection in self._serving, self._stalled, self._load, self._paces, self._heard_s:
+            by_connection.pop(peer.number, None)
         self._patient.discard(peer.number)
-        self._ask_others(peer.number, now_s)
-
-    def _ask_others(self, number: int, now_s: float) -> None:
-        for key in [key for key in self._requests if key[0] == number]:
-            pending = self._requests.pop(key)
-            if pending.manifest in self._wanted:
-                self._wanted[pending.manifest].asked.discard(pending.block)
         self.request(now_s)
+
+    def _ask_others(self, number: int) -> None:
+        self._reconsider()
+        for key in [key for key in self._requests if key[0] == number]:
+            self._close(key)
 
     def tick(self, now_s: float) -> None:
         """Treat requests past their deadline as refused, and double the slow ones. Call once a second."""
         self._slow = {node: until_s for node, until_s in self._slow.items() if until_s > now_s}
         self._stalled = {number: until_s for number, until_s in self._stalled.items() if until_s > now_s}
+        self._reconsider()
+        for trade in self._trades.values():
+            trade.site = self.site
         for (number, request), pending in list(self._requests.items()):
-            peer = self._peers.get(number)
-            if peer is not None and pending.deadline_s <= now_s:
-                self._refused(peer, request, now_s)
-            elif (
-                not pending.is_whole and now_s - pending.heard_s >= STALL_S and self.can_spare(number, pending.manifest)
-            ):
-                self._stalled[number] = now_s + LONGEST_S
-                self._ask_others(number, now_s)
+            if (number, request) not in self._requests:
+                continue
+            heard_s = self._heard_s.get(number, -math.inf)
+            if max(pending.deadline_s, min(heard_s + SILENCE_S, pending.asked_s + LONGEST_S)) <= now_s:
+                self._failed(self._peers[number], request, now_s)
+            elif not pending.is_whole and now_s - max(pending.heard_s, heard_s) >= STALL_S:
+                is_partner = pending.wanted.trade is not None and number not in self._patient
+                if is_partner or self.can_spare(number, pending.wanted.manifest):
+                    self._stalled[number] = now_s + LONGEST_S
+                    self._ask_others(number)
         self.request(now_s)
         for pending in list(self._requests.values()):
             if not pending.is_doubled and now_s >= max(pending.asked_s + SLOW_S, self._idle_until_s):
                 self._double(pending, now_s)
 
     def _double(self, pending: _PendingBlock, now_s: float) -> None:
-        manifest, wanted = pending.manifest, self._wanted[pending.manifest]
-        busy = {number for number, _ in self._requests}
-        idle = (peer for peer in self._sources(manifest, wanted) if peer.number not in busy)
-        holder = next((peer for peer in idle if self._advertises(peer, manifest)), None)
+        wanted = pending.wanted
+        idle = (peer for peer in self._sources_of(wanted, pending.block) if not self._load[peer.number])
+        holder = next((peer for peer in idle if wanted.trade or self._advertises(peer, wanted.manifest)), None)
         if holder is not None and pending.block in wanted.blocks:
-            pending.is_doubled = True
-            self._send_request(holder, manifest, pending.block, wanted, now_s)
+            self._send_request(holder, pending.block, wanted, now_s)
+            pending.is_doubled = self._requests[next(reversed(self._requests))].is_doubled = True
+
+    def _failed(self, peer: PeerState, request: int, now_s: float) -> None:
+        """Close a request that got a wrong block, or none in time."""
+        if (pending := self._requests.get((peer.number, request))) and pending.wanted.trade:
+            pending.wanted.trade.ban(peer)
+        self._refused(peer, request, now_s)
 
     def _refused(self, peer: PeerState, request: int, now_s: float) -> None:
-        pending = self._requests.pop((peer.number, request), None)
-        wanted = None if pending is None else self._wanted.get(pending.manifest)
-        if pending is not None and wanted is not None:
-            wanted.asked.discard(pending.block)
-            wanted.refused.add(peer.node)
+        if (pending := self._close((peer.number, request))) is not None:
+            wanted = pending.wanted
+            wanted.sources = None
+            if wanted.trade is not None:
+                wanted.trade.refused(peer.number, now_s)
+            if wanted.key is not wanted.trade:
+                wanted.refused.add(peer.node)
         self.request(now_s)
+
+
+def _most_served(peer: PeerState) -> int:
+    return SERVED_PER_TRADER if peer.speaks(TRADING_REVISION) else SERVED_PER_PEER

@@ -25,6 +25,7 @@ from ..scheduler.downloader import Downloader
 from ..wire.manifest import COUNTING_REVISION, FOLLOWERS_REVISION, MAX_SURVIVED, Beacon, NodeRecord, Revocation
 from ..wire.messages import (
     PROTOCOL_VERSION,
+    BlockHave,
     BlockReject,
     BlockRequest,
     Buckets,
@@ -114,7 +115,7 @@ class Swarm:
             settings.inflight_limit,
         )
         self.downloader.plans.is_offline = lambda node: node in self.gossip.nodes and not self.presence.is_online(node)
-        self.blocks = BlockTransfer(self.gossip, self.peers, self._effects.append, settings.site)
+        self.blocks = BlockTransfer(self.gossip, self.peers, self._effects.append, settings.site, rng)
         self._anti_entropy = AntiEntropy(
             self.gossip,
             self.peers,
@@ -278,7 +279,7 @@ class Swarm:
                 self._hangup(peer, message.reason)
             case Summary() | Buckets() | Inventory() | Headers() | Pull() | Object():
                 self._anti_entropy.handle_message(peer, message, now_s)
-            case BlockRequest() | BlockReject():
+            case BlockRequest() | BlockReject() | BlockHave():
                 self.blocks.handle_message(peer, message, now_s)
             case Subscribe() | Report():
                 self.reports.handle_message(peer, message, now_s)
@@ -331,6 +332,7 @@ class Swarm:
         self._anti_entropy.peer_connected(peer, now_s)
         self.reports.peer_connected(peer)
         self.downloader.inventory.advertise_to(peer)
+        self.blocks.peer_connected(peer)
         self.downloader.request(now_s)
 
     def _refuse_outdated(self, peer: PeerState) -> None:

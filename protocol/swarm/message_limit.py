@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from ..wire.messages import (
+    BlockHave,
     BlockPiece,
     BlockReject,
     BlockRequest,
@@ -36,7 +37,8 @@ PING: Final = 20.0
 """The cost of a ping, which needs an answer. Honest peers send at most one per second."""
 
 BUCKETS: Final = 200.0
-"""The cost of bucket digests, whose answer lists every differing bucket. Honest peers send them once a second."""
+"""The cost of bucket digests, whose answer lists every differing bucket. Honest peers send them once a second.
+A request for a map of blocks costs the same."""
 
 RANGES: Final = 16
 """A HAVE or CLAIM costs one more token per this many ranges."""
@@ -55,6 +57,8 @@ class MessageLimit:
         """Charge for a received message."""
         if isinstance(message, Buckets):
             self._pay(BUCKETS, now_s)
+        elif isinstance(message, BlockHave):
+            self._pay((BUCKETS if message.asks else 1.0) + len(message.ranges + message.claims) // RANGES, now_s)
         elif isinstance(message, Have | Claim):
             self._pay(1.0 + len(message.ranges) // RANGES, now_s)
         elif not isinstance(message, _FREE):

@@ -31,7 +31,9 @@ FOLLOWERS_REVISION: Final = 3
 """From this revision on, a node heeds `NodeRecord.follow` when it chooses neighbors and offers chunks."""
 COUNTING_REVISION: Final = 4
 """From this revision on, a node's gossip window counts versions instead of version numbers."""
-REVISION: Final = 4
+TRADING_REVISION: Final = 5
+"""From this revision on, joining nodes trade blocks, and a node accepts more block requests at a time."""
+REVISION: Final = 5
 """This release's revision of format 1. The first release is revision 0: it ignores extra fields, but it closes a
 connection on a message type that it does not know."""
 

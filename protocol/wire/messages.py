@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from ..errors import MessageError
-from ..ids import Attempt, ChunkSize, Digest, Key, Ordinal
+from ..ids import Attempt, ChunkSize, Digest, Key, MaybeDigest, Ordinal, StreamName
 from .framing import MAX_FRAME_BYTES
 from .layout import BLOCK_BYTES
 from .manifest import PAGE_ENTRIES
@@ -32,12 +32,14 @@ RELEASED: Final = 255
 
 PIECE_BYTES: Final = 48 * 1024
 MAX_BLOCK_RANGES: Final = 256
+MAX_RANGES: Final = 4096
+MAX_CLAIMS: Final = 256
 
 SignedBytes = Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES + 1, max_length=MAX_SIGNED_BYTES)]
 HeaderBytes = Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES + 1, max_length=256)]
 BlockOffset = Annotated[int, msgspec.Meta(ge=0, le=BLOCK_BYTES)]
 Text = Annotated[str, msgspec.Meta(max_length=256)]
-Ranges = Annotated[tuple[tuple[Ordinal, Ordinal], ...], msgspec.Meta(max_length=4096)]
+Ranges = Annotated[tuple[tuple[Ordinal, Ordinal], ...], msgspec.Meta(max_length=MAX_RANGES)]
 """Inclusive (first, last) ranges of ordinals, ascending and not adjacent."""
 
 
@@ -285,6 +287,24 @@ class RangePiece(msgspec.Struct, frozen=True, array_like=True, tag=80):
     data: Annotated[bytes, msgspec.Meta(max_length=PIECE_BYTES)] = b""
 
 
+class BlockHave(msgspec.Struct, frozen=True, array_like=True, tag=81):
+    """The sender's partial copy of `manifest` has `count` blocks, and has gained `ranges`. For revision 5 or later.
+
+    A `count` of 0 means that it has no partial copy of the stream.
+    """
+
+    stream: StreamName
+    manifest: MaybeDigest = b""
+    count: Ordinal = 0
+    ranges: Ranges = ()
+    claims: Annotated[tuple[tuple[Ordinal, Ordinal], ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
+    """All the blocks that it is importing into its site."""
+    is_first: bool = False
+    """Replaces all that it has said of this stream."""
+    asks: bool = False
+    """Asks for the receiver's own blocks."""
+
+
 class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=65):
     """A signed `reports.Subscription`, flooded to peers of revision 1 or later."""
 
@@ -353,6 +373,7 @@ Message = (
     | BlockPiece
     | RangeRequest
     | RangePiece
+    | BlockHave
 )
 
 
@@ -376,12 +397,19 @@ def check_message(message: Message) -> Message:
     """Check what the types cannot: ranges are ascending and not adjacent, and a piece lies within its chunk."""
     match message:
         case Have() | Claim():
-            previous = -2
-            for first, last in message.ranges:
-                if first <= previous + 1 or last < first:
-                    raise MessageError(f"ordinal ranges do not rise: {first}..{last} after {previous}")
-                previous = last
+            _check_ranges(message.ranges)
+        case BlockHave():
+            _check_ranges(message.ranges)
+            _check_ranges(message.claims)
         case Piece() | BlockPiece() if message.offset + len(message.data) > message.size:
             end = message.offset + len(message.data)
             raise MessageError(f"piece ends at {end}, beyond its chunk of {message.size} bytes")
     return message
+
+
+def _check_ranges(ranges: Ranges) -> None:
+    previous = -2
+    for first, last in ranges:
+        if first <= previous + 1 or last < first:
+            raise MessageError(f"ordinal ranges do not rise: {first}..{last} after {previous}")
+        previous = last

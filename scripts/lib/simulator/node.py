@@ -33,8 +33,8 @@ _OPEN_INDEX_S: Final = 0.001
 _LOOK_S: Final = 0.1
 """As daemon/node/net/driver.py: how often it is looked how much has come."""
 
-_SILENT: Final = (Lie.SILENCE, Lie.FALSE_SILENCE)
-_BOASTING: Final = (Lie.FALSE_HAVE, Lie.FALSE_SILENCE)
+SILENT: Final = (Lie.SILENCE, Lie.FALSE_SILENCE)
+BOASTING: Final = (Lie.FALSE_HAVE, Lie.FALSE_SILENCE)
 
 
 def address_of(number: int) -> str:
@@ -278,7 +278,7 @@ class Node:
 
     def _serve(self, effect: Serve) -> None:
         wire = self.wires.get(effect.link)
-        if wire is None or self.host.lie in _SILENT:
+        if wire is None or self.host.lie in SILENT:
             return
         if effect.name not in self.store:
             self.world.violations.append(f"node {self.number} was to serve a chunk that it has not verified")
@@ -331,10 +331,10 @@ class Node:
 
     def _twist(self, link: int, messages: list[Message]) -> list[Message]:
         """What a liar sends instead."""
-        if self.host.lie in _SILENT:
+        if self.host.lie in SILENT:
             messages = [message for message in messages if not isinstance(message, Reject)]
         release = self.world.releases[0]
-        if self.host.lie not in _BOASTING or release.attempt not in self.swarm.downloader.inventory.patches:
+        if self.host.lie not in BOASTING or release.attempt not in self.swarm.downloader.inventory.patches:
             return messages
         if link in self._said_false:
             return messages

@@ -20,6 +20,7 @@ from patchswarm.protocol.wire.manifest import (
     PAGE_ENTRIES,
     REVISION,
     BlobRef,
+    Head,
     Header,
     IndexPage,
     Manifest,
@@ -80,9 +81,9 @@ class Identity:
     membership: bytes
     incarnation: bytes
 
-    def record(self, serial: int, site: str, addresses: tuple[str, ...]) -> bytes:
+    def record(self, serial: int, site: str, addresses: tuple[str, ...], heads: tuple[Head, ...] = ()) -> bytes:
         """Its signed node record."""
-        record = NodeRecord(self.public, self.incarnation, serial, site, addresses, (), self.membership, REVISION)
+        record = NodeRecord(self.public, self.incarnation, serial, site, addresses, heads, self.membership, REVISION)
         return sign(record, self.key)
 
 

@@ -1,0 +1,426 @@
+"""Choose where a joining host gets each block, so that hosts that join together import one copy and trade it.
+
+Joiners of a stream are *partners*. They tell each other which blocks they have, and *claim* those that they are
+importing into their site. A block comes from the first of these that has it:
+
+1. a partner at this site with the same version, one block at a time;
+2. a partner at this site with another version;
+3. a partner at another site, unless this site has a whole copy;
+4. a whole copy.
+
+The last three supply *runs* of nearby blocks, because steps are applied to a run at once. A host waits for a claimed
+block, unless whole copies supply it much faster than its partners do. Maps and claims are only hints: the caller
+verifies every block.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from bitarray import bitarray
+from bitarray.util import intervals
+
+from ..rng import Rng
+from ..wire.manifest import TRADING_REVISION
+from ..wire.messages import MAX_CLAIMS, MAX_RANGES, BlockHave
+from .effects import Effect, Send
+from .peer import PeerState
+
+ANSWER_S: Final = 1.0
+"""The longest that a new joiner waits for its peers' maps before it imports."""
+
+PROBE_S: Final = 5.0
+"""A host that does not know how fast whole copies are tries them after it has only traded for this long."""
+
+OVERTAKING_GAIN: Final = 3.0
+"""Claims and maps are ignored while whole copies are this many times as fast as the partners."""
+
+REFUSING_S: Final = 6.0
+"""A partner that has only rejected requests for this long is dropped. Its commit interrupts it more briefly."""
+
+_PAUSE_S: Final = 0.25
+_RATE_KNOWN_S: Final = 600.0
+_LEAST_PERIOD_S: Final = 1.0
+_RUN_S: Final = 2.0
+"""Partners get a run's blocks only when it is complete, so it should take no longer than this."""
+_RUNS_EACH: Final = 16
+"""A model has at least this many runs for each joiner, so that little of it is claimed at a time."""
+_LONE_IMPORTS: Final = 3
+_IMPORTS: Final = 2
+_CONVERSIONS: Final = 4
+_NEWS_BLOCKS: Final = 8
+_NEWS_S: Final = 0.25
+"""New blocks are announced once there are _NEWS_BLOCKS of them, or after this long."""
+_NEWS_RATE: Final = 250.0
+"""The most announcements of new blocks per second, to all partners together."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Run:
+    """Rising block numbers, to be made from partners' blocks of the version `source`, or from whole copies if b""."""
+
+    blocks: list[int]
+    source: bytes
+    is_near: bool
+    began_s: float
+
+    @property
+    def is_claimed(self) -> bool:
+        """Whether the run brings blocks that no partner at this site has."""
+        return not (self.source and self.is_near)
+
+
+@dataclass(slots=True)
+class _Partner:
+    manifest: bytes
+    have: bitarray
+    cursor: int
+    claims: Sequence[tuple[int, int]] = ()
+    refusing_since_s: float = math.inf
+    paused_until_s: float = 0.0
+
+
+@dataclass(slots=True)
+class _Offers:
+    """The blocks of the partners on one side of the site's border."""
+
+    by_version: dict[bytes, bitarray] = field(default_factory=dict)
+    promised: bitarray = field(default_factory=bitarray)  # held or claimed
+
+
+class BlockTrade:
+    """One partial copy of the version `manifest`, which has the blocks `have`. Times are seconds of any clock.
+
+    About `window` blocks are requested from partners at a time, and one and a half times as many are in runs.
+    """
+
+    def __init__(
+        self,
+        stream: str,
+        manifest: bytes,
+        have: bitarray,
+        window: int,
+        peers: Mapping[int, PeerState],
+        emit: Callable[[Effect], None],
+        rng: Rng,
+        now_s: float,
+    ) -> None:
+        self.stream = stream
+        self.manifest = manifest
+        self.window = window
+        self.site = ""
+        self.partners: dict[int, _Partner] = {}
+        """By connection number."""
+        self.hopeful: set[int] = set()
+        """The connections of the partners that may have a block for `pick`."""
+        self.is_passed_over: Callable[[int], bool] = lambda _: False
+        self._peers = peers
+        self._emit = emit
+        self._rng = rng
+        self._have = have
+        self._wanted = self._none()
+        self._free = self._none()  # wanted, and not on their way
+        self._urgent: Sequence[int] = ()
+        self._only_whole = self._none()  # partners have failed to supply these
+        self._runs: list[Run] = []
+        self._cursor = -1
+        self._recent: list[bytes] = []  # the partners' versions that were used last, whose steps are prepared
+        self._banned: set[bytes] = set()
+        self._unanswered: set[int] = set()
+        self._began_s = now_s
+        self._news: list[int] = []
+        self._news_s, self._told_s = math.inf, -math.inf
+        self._claims_changed = False
+        self._import_rate, self._import_s, self._imported_s = 0.0, 0.0, -math.inf  # of the last run from whole copies
+        self._trade_rate, self._traded, self._period_s = math.inf, 0, now_s
+
+    def _none(self) -> bitarray:
+        return bitarray(len(self._have))
+
+    # -- the copy -------------------------------------------------------------------------------------------
+
+    def want(self, blocks: bitarray, now_s: float, urgent: Sequence[int] = ()) -> None:
+        """Replace the blocks to fetch, while none is on its way. The `urgent` ones are imported first."""
+        self._wanted, self._free, self._urgent = blocks.copy(), blocks.copy(), urgent
+        self._runs.clear()
+        self._claims_changed = True
+        self._trade_rate, self._traded, self._period_s = math.inf, 0, now_s
+        self.hopeful.update(self.partners)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether every wanted block has come."""
+        return not self._wanted.any()
+
+    def gained(self, blocks: Iterable[int], now_s: float, *, traded: bool = False) -> None:
+        """Record that blocks were verified and written."""
+        for block in blocks:
+            self._traded += traded and self._wanted[block]
+            self._wanted[block] = self._free[block] = 0
+            if not self._have[block]:
+                self._have[block] = 1
+                self._news.append(block)
+                self._news_s = min(self._news_s, now_s)
+
+    def release(self, blocks: Iterable[int]) -> None:
+        """Record that blocks are no longer on their way."""
+        for block in blocks:
+            self._free[block] = self._wanted[block]
+        self.hopeful.update(self.partners)
+
+    # -- partners -------------------------------------------------------------------------------------------
+
+    def greet(self, peer: PeerState) -> None:
+        """Send the whole map to a peer that may be joining too, and ask for its own."""
+        if peer.record and peer.speaks(TRADING_REVISION) and peer.follows(self.stream):
+            if all(head.stream != self.stream for head in peer.record.all_heads):
+                self._unanswered.add(peer.number)
+            self._send_map(peer.number, asks=True)
+
+    def handle(self, peer: PeerState, message: BlockHave) -> None:
+        """Take in a peer's map or its news. A copy with another number of blocks is of no use."""
+        number, count = peer.number, len(self._have)
+        self._unanswered.discard(number)
+        if message.asks:
+            self._send_map(number, asks=False)
+        if message.count != count or peer.node in self._banned:
+            self.forget(number)
+            return
+        if message.is_first:
+            self.partners[number] = _Partner(message.manifest, self._none(), self._rng.randrange(count))
+        if (partner := self.partners.get(number)) is not None and partner.manifest == message.manifest:
+            for first, last in message.ranges:
+                partner.have[first : last + 1] = 1
+            partner.claims = message.claims
+            self.hopeful.add(number)
+
+    def forget(self, number: int) -> None:
+        """Drop a partner and its claims."""
+        self.partners.pop(number, None)
+        self.hopeful.discard(number)
+        self._unanswered.discard(number)
+
+    def ban(self, peer: PeerState) -> None:
+        """Trade no more with a peer that has sent a wrong block, or none."""
+        self._banned.add(peer.node)
+        self.forget(peer.number)
+
+    def refused(self, number: int, now_s: float) -> None:
+        """Leave a partner alone for a moment, because it has rejected a block of its map."""
+        if partner := self.partners.get(number):
+            partner.paused_until_s = now_s + _PAUSE_S
+            partner.refusing_since_s = min(partner.refusing_since_s, now_s)
+            if now_s - partner.refusing_since_s >= REFUSING_S:
+                self.forget(number)
+
+    def delivered(self, number: int) -> None:
+        """Record that a partner has sent a good block."""
+        if partner := self.partners.get(number):
+            partner.refusing_since_s = math.inf
+
+    def offers(self, number: int, manifest: bytes, block: int) -> bool:
+        """Whether a partner has announced a block of a version."""
+        partner = self.partners.get(number)
+        return partner is not None and partner.manifest == manifest and partner.have[block : block + 1].any()
+
+    @property
+    def has_claims(self) -> bool:
+        """Whether some partner is importing."""
+        return any(partner.claims for partner in self.partners.values())
+
+    # -- announcing -----------------------------------------------------------------------------------------
+
+    def announce(self, now_s: float) -> None:
+        """Send the news that is due. New claims go at once, or a neighbor would import the same blocks."""
+        if not self._claims_changed:
+            is_due = len(self._news) >= _NEWS_BLOCKS or now_s - self._news_s >= _NEWS_S or self.is_done
+            if not (self._news and is_due and now_s - self._told_s >= len(self.partners) / _NEWS_RATE):
+                return
+        news, has_claims = sorted(self._news), self._claims_changed
+        self._news, self._news_s, self._told_s, self._claims_changed = [], math.inf, now_s, False
+        messages = self._messages(_ranges(news), is_first=False, asks=False) if self.partners else []
+        for number, partner in self.partners.items():
+            if not partner.have.all() and (has_claims or not partner.have[news].all()):
+                for message in messages:
+                    self._emit(Send(number, message))
+
+    def end(self, now_s: float) -> None:
+        """Tell the partners that the copy is given up. A complete one stays on offer, since a slot takes it over."""
+        if self._have.all():
+            self._told_s = -math.inf
+            self.announce(now_s)
+            return
+        for number in self.partners:
+            self._emit(Send(number, BlockHave(self.stream)))
+
+    def _send_map(self, number: int, *, asks: bool) -> None:
+        ranges = [(start, stop - 1) for value, start, stop in intervals(self._have) if value]
+        for message in self._messages(ranges, is_first=True, asks=asks):
+            self._emit(Send(number, message))
+
+    def _messages(self, ranges: list[tuple[int, int]], *, is_first: bool, asks: bool) -> list[BlockHave]:
+        claimed = sorted({block for run in self._runs if run.is_claimed for block in run.blocks})
+        claims, count = tuple(_ranges(claimed)[:MAX_CLAIMS]), len(self._have)
+        return [
+            BlockHave(
+                self.stream, self.manifest, count, tuple(ranges[at : at + MAX_RANGES]), claims,
+                is_first and not at, asks and not at,
+            )
+            for at in range(0, max(len(ranges), 1), MAX_RANGES)
+        ]  # fmt: skip
+
+    # -- choosing -------------------------------------------------------------------------------------------
+
+    def pick(self, number: int, now_s: float) -> int | None:
+        """Return a block to request from a partner at this site that has the same version, and count it as coming."""
+        partner = self.partners[number]
+        if now_s < partner.paused_until_s:
+            return None
+        block = -1
+        if partner.manifest == self.manifest and self._peers[number].site == self.site:
+            block = _next(partner.have & self._free, partner.cursor)
+        if block < 0:
+            self.hopeful.discard(number)
+            return None
+        self._free[block], partner.cursor = 0, block + 1
+        return block
+
+    def next_run(self, now_s: float, *, is_near: bool, can_import: bool = True) -> Run | None:
+        """Return a run to fetch now, if any. Call `finished` for it.
+
+        With `is_near`, this site has a whole copy. Without `can_import`, none can be reached.
+        """
+        if self.is_done or (self._unanswered and now_s < self._began_s + ANSWER_S):
+            return None
+        near, far = self._offers(is_near=True), self._offers(is_near=False)
+        imports = sum(not run.source for run in self._runs)
+        run = None
+        if len(self._runs) - imports < _CONVERSIONS:
+            usable = self._free & ~self._only_whole
+            if (same := near.by_version.pop(self.manifest, None)) is not None:
+                usable &= ~same
+            run = self._conversion(usable, near, now_s, is_near=True)
+            if run is None and not is_near:
+                run = self._conversion(usable & ~near.promised, far, now_s, is_near=False)
+        if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
+            promised = near.promised if is_near else near.promised | far.promised
+            unowned = self._free & ~promised if is_near or not self._is_origin_busy() else self._none()
+            run = self._import(unowned | self._free & self._only_whole, now_s, is_near=is_near)
+        if run is not None:
+            self._free[run.blocks] = 0
+            self._runs.append(run)
+            self._claims_changed |= run.is_claimed
+        return run
+
+    def finished(self, run: Run, left: Sequence[int], now_s: float) -> None:
+        """Record that a run has ended, and that all of its blocks except those `left` were written."""
+        self._runs.remove(run)
+        made = sorted(set(run.blocks).difference(left))
+        self.gained(made, now_s, traded=bool(run.source))
+        if left:
+            self.release(left)
+            if run.source:
+                self._only_whole[list(left)] = 1
+        elif not run.source:
+            self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
+            self._import_rate = len(made) / self._import_s
+        self._claims_changed |= run.is_claimed
+
+    def _offers(self, *, is_near: bool) -> _Offers:
+        offers = _Offers(promised=self._none())
+        for number, partner in self.partners.items():
+            if (self._peers[number].site == self.site) == is_near and not self.is_passed_over(number):
+                if partner.manifest in offers.by_version:
+                    offers.by_version[partner.manifest] |= partner.have
+                else:
+                    offers.by_version[partner.manifest] = partner.have.copy()
+                for first, last in partner.claims:
+                    offers.promised[first : last + 1] = 1
+        for blocks in offers.by_version.values():
+            offers.promised |= blocks
+        return offers
+
+    def _is_origin_busy(self) -> bool:
+        """Whether the whole copies have joiners at their own sites, which import everything and pass it on."""
+        joiners, copies = Counter[str](), Counter[str]()
+        for number, peer in self._peers.items():
+            if number in self.partners:
+                joiners[peer.site] += not self.is_passed_over(number)
+            elif peer.record and any(head.stream == self.stream for head in peer.record.block_heads):
+                copies[peer.site] += 1
+        copies.pop(self.site, None)
+        return bool(copies) and all(joiners[site] >= count for site, count in copies.items())
+
+    def _conversion(self, usable: bitarray, offers: _Offers, now_s: float, *, is_near: bool) -> Run | None:
+        versions = offers.by_version
+        for version in dict.fromkeys([self.manifest, *self._recent, *versions]):
+            if version in versions and (blocks := usable & versions[version]).any():
+                self._recent = [version, *(each for each in self._recent if each != version)][:_CONVERSIONS]
+                count = max(self.window // 4, 1) if is_near else min(self._share(), max(self.window // 4, 1))
+                return Run(self._nearby(blocks, self._anywhere(blocks), count), version, is_near, now_s)
+        return None
+
+    def _import(self, unowned: bitarray, now_s: float, *, is_near: bool) -> Run | None:
+        """Return a run of blocks that no partner will supply or, if partners are too slow, of any others."""
+        count = max(self.window // 2, 1)
+        if self.partners:
+            count = min(count, self._share(), max(int(self._import_rate * _RUN_S), 1) if self._import_rate else 2)
+        if urgent := [block for block in self._urgent if unowned[block]][:count]:
+            return Run(urgent, b"", is_near, now_s)
+        if unowned.any():
+            self._traded, self._period_s = 0, now_s
+            follows = 0 <= self._cursor < len(unowned) and unowned[self._cursor]
+            first = self._cursor if follows else self._anywhere(unowned) if self.partners else unowned.find(1)
+            blocks = self._nearby(unowned, first, count)
+            self._cursor = blocks[-1] + 1
+            return Run(blocks, b"", is_near, now_s)
+        if not self._overtakes(now_s):
+            return None
+        late = self._free if self._free.any() else self._wanted.copy()
+        for run in self._runs if late is not self._free else ():
+            late[run.blocks] &= bitarray([bool(run.source)] * len(run.blocks))
+        return Run(self._nearby(late, self._anywhere(late), count), b"", is_near, now_s) if late.any() else None
+
+    def _overtakes(self, now_s: float) -> bool:
+        """Whether to take from whole copies what partners should supply: to measure them, or as they are faster."""
+        is_known = now_s - self._imported_s < _RATE_KNOWN_S
+        period_s = max(_LEAST_PERIOD_S, OVERTAKING_GAIN * self._import_s) if is_known else PROBE_S
+        if now_s - self._period_s >= period_s:
+            self._trade_rate = self._traded / (now_s - self._period_s)
+            self._traded, self._period_s = 0, now_s
+            if not is_known:
+                return all(run.source for run in self._runs)
+        return is_known and OVERTAKING_GAIN * self._trade_rate < self._import_rate
+
+    def _share(self) -> int:
+        return max(len(self._have) // (_RUNS_EACH * (len(self.partners) + 1)), 1)
+
+    def _anywhere(self, blocks: bitarray) -> int:
+        """Return the first block of a random stretch of `blocks`, or a random one of a long stretch."""
+        block = _next(blocks, self._rng.randrange(len(blocks)))
+        start = blocks.find(0, 0, block, right=True) + 1
+        return start if block - start < self.window else block
+
+    def _nearby(self, blocks: bitarray, first: int, count: int) -> list[int]:
+        return list(islice(blocks.search(1, first, first + max(self.window // 2, count)), count))
+
+
+def _next(blocks: bitarray, start: int) -> int:
+    """Return the first of `blocks` from `start` on, going round, or -1."""
+    return block if (block := blocks.find(1, start)) >= 0 else blocks.find(1, 0, start)
+
+
+def _ranges(blocks: Iterable[int]) -> list[tuple[int, int]]:
+    """Return rising block numbers as inclusive (first, last) ranges."""
+    ranges: list[tuple[int, int]] = []
+    for block in blocks:
+        if ranges and ranges[-1][1] + 1 == block:
+            ranges[-1] = ranges[-1][0], block
+        else:
+            ranges.append((block, block))
+    return ranges
