@@ -119,6 +119,9 @@ class BlockTrade:
         self.hopeful: set[int] = set()
         """The connections of the partners that may have a block for `pick`."""
         self.is_passed_over: Callable[[int], bool] = lambda _: False
+        """Whether a connection has stalled."""
+        self.can_use: Callable[[bytes], bool] = lambda _: True
+        """Whether this version can be made from another."""
         self._peers = peers
         self._emit = emit
         self._rng = rng
@@ -156,6 +159,11 @@ class BlockTrade:
     def is_done(self) -> bool:
         """Whether every wanted block has come."""
         return not self._wanted.any()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no wanted block is on its way."""
+        return self._free == self._wanted
 
     def gained(self, blocks: Iterable[int], now_s: float, *, traded: bool = False) -> None:
         """Record that blocks were verified and written."""
@@ -334,7 +342,7 @@ class BlockTrade:
     def _offers(self, *, is_near: bool) -> _Offers:
         offers = _Offers(promised=self._none())
         for number, partner in self.partners.items():
-            if (self._peers[number].site == self.site) == is_near and not self.is_passed_over(number):
+            if (self._peers[number].site == self.site) == is_near and self._counts(number):
                 if partner.manifest in offers.by_version:
                     offers.by_version[partner.manifest] |= partner.have
                 else:
@@ -345,12 +353,16 @@ class BlockTrade:
             offers.promised |= blocks
         return offers
 
+    def _counts(self, number: int) -> bool:
+        manifest = self.partners[number].manifest
+        return not self.is_passed_over(number) and (manifest == self.manifest or self.can_use(manifest))
+
     def _is_origin_busy(self) -> bool:
         """Whether the whole copies have joiners at their own sites, which import everything and pass it on."""
         joiners, copies = Counter[str](), Counter[str]()
         for number, peer in self._peers.items():
             if number in self.partners:
-                joiners[peer.site] += not self.is_passed_over(number)
+                joiners[peer.site] += self._counts(number)
             elif peer.record and any(head.stream == self.stream for head in peer.record.block_heads):
                 copies[peer.site] += 1
         copies.pop(self.site, None)

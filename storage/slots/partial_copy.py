@@ -27,6 +27,7 @@ from ..files import Files, make_folders, remove_file, remove_tree
 from ..memory_map import prefault
 from ..parallel import for_each
 from ..verify import DIGEST_BYTES, hash_blocks
+from .disk.page_cache import write_back
 from .disk.relayout import make_anew
 
 DIRECTORY_NAME: Final = ".join"
@@ -77,10 +78,17 @@ class PartialCopy:
         return self.layout.size * self.present // max(len(self._blocks), 1)
 
     def missing(self, limit: int) -> list[int]:
-        """Return the numbers of `limit` missing blocks. Files of one block come first, since steps replace them."""
-        blocks = np.flatnonzero(~self._present)
-        is_small = self.layout.derived(_is_whole_file)[blocks]
-        return [int(block) for block in np.concatenate((blocks[is_small], blocks[~is_small]))[:limit]]
+        """Return the numbers of `limit` missing blocks, beginning with `missing_files`."""
+        others = np.flatnonzero(~self._present & ~self.layout.derived(_is_whole_file))
+        return [*self.missing_files(), *others[:limit].tolist()][:limit]
+
+    def missing_files(self) -> list[int]:
+        """Return the missing blocks that are whole files. They are urgent, since steps replace such files."""
+        return [*np.flatnonzero(~self._present & self.layout.derived(_is_whole_file)).tolist()]
+
+    def matching(self) -> NDArray[np.bool_]:
+        """Return whether each block is here at the target version."""
+        return self._matches[self.manifest] & self._present
 
     def versions(self) -> set[bytes]:
         """Return the versions of the blocks that are here."""
@@ -178,6 +186,10 @@ class PartialCopy:
         self.recognize(self.manifest, self.layout, self.digests)
         self._mapped.check()
         return bool(self._present.all())
+
+    def sync(self) -> None:
+        """Write the files to disk. Peers can read them meanwhile, which they cannot during a commit."""
+        write_back(self._files, self.directory, self.layout)
 
     def detach(self) -> None:
         """Close the copy, and leave only the version's own files. Raises SlotDamagedError if a write was lost."""

@@ -1,26 +1,30 @@
 """Download and verify 4 MiB blocks of a version's files.
 
-Within a site, blocks travel encrypted on data connections. Otherwise, and with older peers, they go over TLS in pieces.
+Blocks travel encrypted on data connections. Without one, and from older peers, they come over TLS in pieces.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
-from weakref import WeakValueDictionary
 
 import msgspec
+from bitarray import bitarray
 
 from ....protocol.errors import ProtocolError
 from ....protocol.ids import digest
+from ....protocol.swarm.block_trade import BlockTrade
 from ....protocol.swarm.block_transfer import SILENCE_S
 from ....protocol.swarm.core import Swarm
+from ....protocol.wire.encryption import TAG_BYTES
 from ....protocol.wire.layout import BLOCK_BYTES
 from ....protocol.wire.messages import BlockPiece, BlockRequest
 from ....storage.verify import DIGEST_BYTES
-from ...runtime.threads import within
+from ...runtime.threads import finish, within
 from .block_uploader import BlockUploader, is_slow
 from .data.sealed_blocks import Awaited, BlockKeys, open_block
 
@@ -34,15 +38,37 @@ LOOK_S: Final = 0.5
 """Interval at which a download checks whether any peer is left to ask."""
 
 Body = bytes | bytearray | memoryview
+Store = Callable[[int, Body], object]
+"""Takes a verified block and its number. It may block, and runs in several threads at once."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Job:
-    """One download. A request stays open until its block leaves the queue, which bounds it."""
+    """One download. A request stays open until its block is stored, which bounds the memory."""
 
     digests: bytes
-    verified: asyncio.Queue[tuple[int, int, int, Body] | None] = field(default_factory=asyncio.Queue)
-    """(connection, request, block, data), or None to have the download check whether any peer is left."""
+    store: Store
+    left: set[int] = field(default_factory=set)
+    checking: set[asyncio.Future[bool | None]] = field(default_factory=set)
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when it may have ended."""
+    error: BaseException | None = None
+
+    def keep(self, block: int, key: bytes, body: Body) -> bool | None:
+        """Store a block if it is right, and return whether it is. None means that it does not open with `key`."""
+        data = open_block(key, memoryview(body)) if key else body
+        if data is None:
+            return None
+        if is_good := self.digests.startswith(digest(data), DIGEST_BYTES * block):
+            self.store(block, data)
+        return is_good
+
+    async def wait(self) -> None:
+        """Wait for a change or for LOOK_S. Raises what `store` has raised."""
+        await within(LOOK_S, self.changed.wait())
+        self.changed.clear()
+        if self.error is not None:
+            raise self.error
 
 
 @dataclass(slots=True)
@@ -72,10 +98,9 @@ class BlockTransferDriver:
         self._chunk_io = chunk_io
         self._run_effects = run_effects
         self._now = now
-        self._jobs: dict[bytes, _Job] = {}
+        self._jobs: dict[Hashable, _Job] = {}
         self._pieces: dict[tuple[int, int], bytearray] = {}
         self._suppliers: dict[int, _Supplier] = {}
-        self._download_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     async def fetch(
         self, manifest: bytes, numbers: Iterable[int], digests: bytes, *, pin: bool = False
@@ -83,7 +108,7 @@ class BlockTransferDriver:
         """Return verified blocks of a version, leaving out those that no peer serves."""
         got: dict[int, bytes] = {}
 
-        async def keep(block: int, data: Body) -> None:
+        def keep(block: int, data: Body) -> None:
             got[block] = bytes(data)
 
         await self.download(manifest, numbers, digests, keep, pin=pin)
@@ -94,48 +119,69 @@ class BlockTransferDriver:
         manifest: bytes,
         numbers: Iterable[int],
         digests: bytes,
-        consume: Callable[[int, Body], Awaitable[None]],
+        store: Store,
         *,
-        pin: bool,
+        pin: bool = False,
         within_site: bool = False,
-    ) -> int:
-        """Pass verified blocks to `consume(number, data)` until all have come or every peer has refused.
+        trade: BlockTrade | None = None,
+    ) -> None:
+        """Pass verified blocks to `store` until all have come or every peer has refused. Raises what `store` raises.
 
-        Returns how many came. With `pin`, peers are asked to keep the version meanwhile. With `within_site`, only
-        peers of this node's site are asked.
+        With `pin`, peers are asked to keep the version meanwhile. With `within_site`, only peers of this node's site
+        are asked. With `trade`, only its partners are: those at this site, or else those at other sites.
         """
-        blocks, left, count = self._swarm.blocks, set(numbers), 0
-        async with self._download_locks.setdefault(manifest, asyncio.Lock()):
-            job = self._jobs[manifest] = _Job(digests)
-            try:
-                blocks.want(manifest, left, self._now(), pin=pin, within_site=within_site)
-                self._run_effects()
-                while not left <= blocks.unobtainable(manifest):
-                    arrival = await within(LOOK_S, job.verified.get())
-                    if arrival is not None:
-                        number, request, block, data = arrival
-                        self._close(number, request, good=True)
-                        if block in left:
-                            await consume(block, data)
-                            left.remove(block)
-                            count += 1
-            finally:
-                del self._jobs[manifest]
-                blocks.unwant(manifest)
-        return count
+        blocks, job = self._swarm.blocks, _Job(digests, store, set(numbers))
+        async with self._running(job, job):
+            blocks.want(manifest, job.left, self._now(), pin=pin, within_site=within_site, key=job, trade=trade)
+            self._run_effects()
+            while not job.left <= blocks.unobtainable(job):
+                await job.wait()
+
+    def begin_trade(self, stream: str, manifest: bytes, have: bitarray, window: int) -> BlockTrade:
+        """Offer the blocks of a partial copy to other joiners, until `end_trade`."""
+        trade = self._swarm.blocks.begin_trade(stream, manifest, have, window, self._now())
+        self._run_effects()
+        return trade
+
+    def end_trade(self, stream: str) -> None:
+        """Stop trading a stream's blocks."""
+        self._swarm.blocks.end_trade(stream, self._now())
+        self._run_effects()
+
+    async def download_picked(self, trade: BlockTrade, digests: bytes, store: Store) -> None:
+        """Pass the blocks that a trade picks to `store`, until cancelled. Raises what `store` raises."""
+        async with self._running(trade, job := _Job(digests, store)):
+            self._swarm.blocks.want(
+                trade.manifest, (), self._now(), pin=False, within_site=True, key=trade, trade=trade
+            )
+            self._run_effects()
+            while True:
+                await job.wait()
+
+    def request(self) -> None:
+        """Send the requests and announcements that are due."""
+        self._swarm.blocks.request(self._now())
+        self._run_effects()
+
+    @asynccontextmanager
+    async def _running(self, key: Hashable, job: _Job) -> AsyncIterator[None]:
+        """Accept a download's blocks. When the context ends, no thread is storing one any more."""
+        self._jobs[key] = job
+        try:
+            yield
+        finally:
+            del self._jobs[key]
+            self._swarm.blocks.unwant(key)
+            if job.checking:
+                await finish(asyncio.wait(job.checking))
 
     def refused(self) -> None:
         """Wake the downloads after a peer has refused a block."""
         for job in self._jobs.values():
-            if job.verified.empty():
-                job.verified.put_nowait(None)
-
-    def _close(self, number: int, request: int, *, good: bool) -> None:
-        self._swarm.blocks.arrived(number, request, self._now(), good=good)
-        self._run_effects()
+            job.changed.set()
 
     def with_key(self, peer: Peer, request: BlockRequest) -> BlockRequest:
-        """Return a request for a peer at this site, with a key if its block may come on a data connection."""
+        """Return a request with a key if its block may come on a data connection."""
         supplier = self._suppliers.setdefault(peer.number, _Supplier())
         if not peer.lanes or self._now() < supplier.tls_until_s or is_slow(self._chunk_io.limits.download):
             return request
@@ -171,20 +217,10 @@ class BlockTransferDriver:
                 self._swarm.blocks.request_again(number, request, self._now())
             self._run_effects()
 
-    async def check_sealed(self, number: int, connection: DataConnection, asked: Awaited, sealed: memoryview) -> None:
-        """Decrypt a block that came on a data connection, and go on as `check` does."""
+    def check_sealed(self, number: int, connection: DataConnection, asked: Awaited, sealed: memoryview) -> None:
+        """Start to decrypt, verify and store a block that came on a data connection."""
         self._swarm.blocks.note_progress(number, self._now())
-        if self._swarm.blocks.pending_block(number, asked.request) is None:
-            return
-        self._swarm.blocks.received(number, asked.request)
-        body = await asyncio.to_thread(open_block, asked.key, sealed)
-        if body is not None:
-            await self.check(number, asked.request, body)
-            return
-        connection.close()  # anyone on the path could have done this, so the peer is not blamed
-        self.connection_lost(number)
-        self._swarm.blocks.request_again(number, asked.request, self._now())
-        self._run_effects()
+        self._begin_check(number, asked, sealed, connection)
 
     def take(self, number: int, piece: BlockPiece) -> bytearray | None:
         """Add a piece of a block received on connection `number`. Returns the block once complete, for `check`.
@@ -207,23 +243,50 @@ class BlockTransferDriver:
 
     async def check(self, number: int, request: int, body: bytearray | memoryview) -> None:
         """Verify a received block and pass it to its download."""
-        self.count_received(number, len(body))
-        asked = self._swarm.blocks.pending_block(number, request)
-        job = self._jobs.get(asked[0]) if asked is not None else None
-        if asked is None:
+        if (checking := self._begin_check(number, Awaited(request, b""), body, None)) is not None:
+            await asyncio.wait([checking])
+
+    def _begin_check(
+        self, number: int, asked: Awaited, body: Body, connection: DataConnection | None
+    ) -> asyncio.Future[bool | None] | None:
+        blocks, size_bytes = self._swarm.blocks, len(body) - (TAG_BYTES if asked.key else 0)
+        self.count_received(number, size_bytes)
+        pending = blocks.pending_block(number, asked.request)
+        if pending is None or (job := self._jobs.get(blocks.download_of(number, asked.request))) is None:
+            return None
+        blocks.received(number, asked.request)
+        blocks.hold_off(self._now() + self._chunk_io.book_download(size_bytes))
+        checking = asyncio.get_running_loop().run_in_executor(None, job.keep, pending[1], asked.key, body)
+        job.checking.add(checking)
+        checking.add_done_callback(partial(self._checked, job, pending[1], number, asked.request, connection))
+        return checking
+
+    def _checked(
+        self,
+        job: _Job,
+        block: int,
+        number: int,
+        request: int,
+        connection: DataConnection | None,
+        checking: asyncio.Future[bool | None],
+    ) -> None:
+        job.checking.discard(checking)
+        if checking.cancelled():
             return
-        if job is None:  # the download has ended; just close the request
-            self._swarm.blocks.arrived(number, request, self._now(), good=True)
-            return
-        self._swarm.blocks.received(number, request)
-        block = asked[1]
-        name = await asyncio.to_thread(digest, body)
-        good = name == job.digests[DIGEST_BYTES * block : DIGEST_BYTES * (block + 1)]
-        self._swarm.blocks.hold_off(self._now() + self._chunk_io.book_download(len(body)))
-        if good and self._jobs.get(asked[0]) is job:
-            job.verified.put_nowait((number, request, block, body))
-        else:
-            self._close(number, request, good=good)
+        if (error := checking.exception()) is not None:
+            job.error = error
+            job.changed.set()
+        elif (is_good := checking.result()) is not None:
+            if is_good and block in job.left:
+                job.left.remove(block)
+                if not job.left:
+                    job.changed.set()
+            self._swarm.blocks.arrived(number, request, self._now(), good=is_good)
+        elif connection is not None:
+            connection.close()  # anyone on the path could have done this, so the peer is not blamed
+            self.connection_lost(number)
+            self._swarm.blocks.request_again(number, request, self._now())
+        self._run_effects()
 
     def peer_lost(self, number: int) -> None:
         """Drop the partial blocks of a closed connection."""

@@ -182,7 +182,7 @@ class Peers:
         if peer is None:
             return
         match effect:
-            case Send(_, BlockRequest() as asked) if self._scope(peer) == "site":
+            case Send(_, BlockRequest() as asked):
                 peer.send(self.blocks.with_key(peer, asked))
             case Send(_, message):
                 peer.send(message)
@@ -297,7 +297,7 @@ class Peers:
     def _new_connection(self, peer: Peer, codec: DataFrameCodec) -> DataConnection:
         def received(connection: DataConnection, name: bytes, body: memoryview) -> None:
             if asked := self.blocks.answered_by(peer.number, name):
-                self._spawn(self.blocks.check_sealed(peer.number, connection, asked, body))
+                self.blocks.check_sealed(peer.number, connection, asked, body)
             else:
                 self.chunk_came(peer, connection, name, body)
 

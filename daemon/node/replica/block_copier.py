@@ -4,29 +4,31 @@ The target stays fixed as long as its blocks can be made, so each is written onc
 steps that cannot be taken backwards. The copy then goes on at a later version, and the earlier blocks are brought
 forward in one pass at the end. No peer has to keep an old version.
 
-Of the hosts that join an empty site together, the first to have started takes blocks from other sites. The others read
-its partial copy.
+Hosts that join together trade their blocks. `BlockTrade` chooses where each one comes from.
 """
 
 from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from bitarray import bitarray
+
 from ....protocol.chain.two_way_paths import PathsTo
-from ....protocol.gossip.presence import downloads
-from ....protocol.wire.layout import BLOCK_BYTES
-from ....protocol.wire.manifest import Head, Manifest, NodeRecord, Route
+from ....protocol.swarm.block_trade import BlockTrade, Run
+from ....protocol.swarm.block_transfer import SILENCE_S
+from ....protocol.wire.manifest import TRADING_REVISION, Head, Manifest, Route
 from ....storage.block_table import block_table
 from ....storage.errors import NotRetainedError, StorageError
 from ....storage.patch.replay import Replay
 from ....storage.slots.partial_copy import PartialCopy
-from ...runtime.threads import finish
+from ...runtime.threads import cancellable, finish, ungrouped, within
 from ..net.driver import SwarmDriver
 from .copies import Copy, Distance, copies_elsewhere
 from .replica import Replica
@@ -38,13 +40,11 @@ STALL_S: Final = 15.0
 REFUSED_S: Final = 0.1
 """Pause after no copy gave some blocks. Peers may be about to commit their version, or the next one."""
 
-_LEADER_RATE: Final = 4 << 20
-"""A joining neighbor that supplies fewer bytes per second is no longer waited for."""
+_LOOK_S: Final = 0.1
+"""Interval at which partners' news is checked for a run to fetch."""
 
-_PROBE_S: Final = 600.0
-_PROBE_BLOCKS: Final = 16
-_PROBE_GAIN: Final = 4
-"""A waiting host regularly fetches a few blocks itself, and stops waiting if that is _PROBE_GAIN times faster."""
+_SURVEY_S: Final = 1.0
+"""Interval at which the whole copies are listed again."""
 
 _GUESSES: Final = 3
 """Node records lag behind the slots, so after a refusal this many of the newest versions are tried as well."""
@@ -71,24 +71,38 @@ class BlockCopier:
         self._stream = replica.stream
         self._reader = replica.reader
         self._copy = replica.reader.partial
-        self._of_joiners: dict[bytes, None] = {}  # the latest versions of the neighbors' partial copies
-        self._passed_over: set[bytes] = set()
+        self._blocks = driver.peers.blocks
         self._has_stalled = False
-        self._timed = b""  # the key of the leader, whose blocks since `_probed_s` are counted in `_gained`
-        self._probed_s, self._gained = 0.0, 0
-        self._progress_s = 0.0  # when a block last came or, from a leader, a whole window
+        self._progress_s = 0.0  # when a block last came
+        self._next_target = b""
 
     # -- sources --------------------------------------------------------------------------------------------
 
     def offered(self, *, within_site: bool = False) -> set[bytes]:
         """Return the versions of which other nodes supply blocks."""
+        return self._whole(within_site=within_site) or self._passed_on(within_site=within_site)
+
+    def _whole(self, *, within_site: bool = False) -> set[bytes]:
+        """Return the versions of the whole copies that this host can read."""
+        copies = copies_elsewhere(self._view, self._stream, b"")
+        return self._usable(copy.manifest for copy in copies if copy.distance is Distance.SITE or not within_site)
+
+    def _passed_on(self, *, within_site: bool) -> set[bytes]:
+        """Return the versions of joining peers. In a large fleet, only they may be connected to a whole copy."""
+        view = self._view
+        partial_copies = self._usable(
+            head.manifest
+            for peer in view.connected()
+            if peer.record and peer.speaks(TRADING_REVISION) and (peer.site == view.site or not within_site)
+            for head in peer.record.slot_heads
+        )
+        records = (each for node, each in view.online().items() if node != view.node) if partial_copies else ()
+        heads = (head for each in records if each.site == view.site or not within_site for head in each.block_heads)
+        return partial_copies if any(head.stream == self._stream for head in heads) else set()
+
+    def _usable(self, names: Iterable[bytes]) -> set[bytes]:
         known = self._view.records.manifests
-        return {
-            copy.manifest
-            for copy in copies_elsewhere(self._view, self._stream, b"")
-            if copy.manifest in known and known[copy.manifest].stream == self._stream
-            if copy.distance is Distance.SITE or not within_site
-        } - self._orphans()
+        return {name for name in names if name in known and known[name].stream == self._stream} - self._orphans()
 
     def torn(self) -> set[bytes]:
         """Return the latest version if only a part of its shares is left, and no host has it."""
@@ -114,8 +128,6 @@ class BlockCopier:
 
     def target(self) -> bytes:
         """Return the newest version that can be made, or b"". The latest one may have died with its origin."""
-        if (leader := self._leader()) and (theirs := self._partial_of(leader)):
-            return theirs[0]
         reached = self.offered(within_site=self._is_near())
         if self.is_skipped():  # the files also give the versions before theirs
             reached.update(*(self._reader.paths_to(slot.manifest).costs for slot in self._replica.slots.slots()))
@@ -143,39 +155,10 @@ class BlockCopier:
             target = max(self.offered(), key=self.order, default=b"")
         return target in near or (bool(near) and not near.isdisjoint(self._reader.paths_to(target).costs))
 
-    def _joiners(self) -> list[NodeRecord]:
-        site = self._view.site
-        return [
-            peer.record
-            for peer in self._view.connected()
-            if peer.record and peer.site == site and peer.speaks(3) and downloads(peer.record, self._stream)
-            if all(head.stream != self._stream for head in peer.record.all_heads)
-        ]
-
-    def _partial_of(self, record: NodeRecord) -> list[bytes]:
-        known = self._view.records.manifests
-        names = (head.manifest for head in record.slot_heads)
-        return [name for name in names if name in known and known[name].stream == self._stream]
-
-    def _leader(self) -> NodeRecord | None:
-        """Return the joining neighbor that this host leaves the other sites to."""
-        own = self._view.own_record
-        others = [each for each in self._joiners() if each.node_key not in self._passed_over]
-        if own is None or not others or self._is_near():
-            return None
-        first = min([own, *others], key=lambda each: (each.started_ms, each.node_key))
-        return None if first is own else first
-
-    def _copies(self, *, guessing: bool) -> Iterator[Copy]:
-        """Yield the copies that the reader does not know of."""
-        for record in self._joiners():
-            self._of_joiners |= dict.fromkeys(self._partial_of(record))
-        self._of_joiners = dict.fromkeys(list(self._of_joiners)[-_GUESSES:])
-        if not self._is_near():
-            yield from (Copy(name, Distance.SITE) for name in self._of_joiners)
-        elif guessing:
-            versions = {patch.target: patch.order for patch in self._view.records.routes(self._stream)}
-            yield from (Copy(name, Distance.SITE) for name in heapq.nlargest(_GUESSES, versions, versions.__getitem__))
+    def _guesses(self) -> list[Copy]:
+        """Return the copies that neighbors may have, although their records do not say so yet."""
+        versions = {patch.target: patch.order for patch in self._view.records.routes(self._stream)}
+        return [Copy(name, Distance.SITE) for name in heapq.nlargest(_GUESSES, versions, versions.__getitem__)]
 
     # -- copying --------------------------------------------------------------------------------------------
 
@@ -200,77 +183,118 @@ class BlockCopier:
         )
 
     async def complete(self) -> None:
-        """Return once every block is of one version, and verified."""
-        self._progress_s, runs = time.monotonic(), _Runs()
+        """Return once every block is of one version, and verified. The blocks stay on offer until `close`."""
+        self._progress_s, runs, copy = time.monotonic(), _Runs(), self._copy
         while True:
-            for source in self._copy.versions() - runs.keys() - {self._copy.manifest}:
+            for source in copy.versions() - runs.keys() - {copy.manifest}:
                 runs[source] = await self._plan_runs(source)
-            async with self._reader.reading(self._copy.manifest) as reading:
-                target = await self._fill(reading, runs)
-            if target:
-                await self.aim_at(target)
-                runs.pop(target, None)
-                if self._copy.layout != reading.layout:  # the blocks have other numbers
+            async with self._reader.reading(copy.manifest) as reading:
+                have = bitarray()
+                have.pack(copy.matching().tobytes())
+                trade = self._blocks.begin_trade(self._stream, copy.manifest, have, self._reader.window_blocks)
+                trade.can_use, self._next_target = reading.can_use, b""
+                with ungrouped():
+                    await cancellable(self._gather(reading, trade, runs))
+                await self._bring_forward(reading, trade, runs)
+            if self._next_target:
+                await self.aim_at(self._next_target)
+                runs.pop(self._next_target, None)
+                if copy.layout != reading.layout:  # the blocks have other numbers
                     runs.clear()
-            elif await finish(asyncio.to_thread(self._copy.verify)):
-                return
+            elif await finish(asyncio.to_thread(copy.verify)):
+                break
+        if trade.partners:
+            await finish(asyncio.to_thread(copy.sync))
 
-    async def _fill(self, reading: Reading, runs: _Runs) -> bytes:
-        """Write the missing blocks, then the outdated ones. Returns another version if the copy must go on there."""
-        copy, size, refusals = self._copy, self._reader.window_blocks, 0
-        while (blocks := copy.missing(size)) or any(runs.values()):
-            copies, leader = list(self._copies(guessing=refusals > 0)), self._leader()
-            if (key := leader.node_key if leader else b"") != self._timed:
-                self._timed, self._probed_s, self._gained = key, time.monotonic(), 0
-                self._progress_s = self._progress_s if leader else time.monotonic()
-            if blocks and leader is not None and time.monotonic() - self._probed_s > _PROBE_S:
-                await self._probe(reading, leader)
-                continue
+    def close(self) -> None:
+        """Stop trading."""
+        self._blocks.end_trade(self._stream)
+
+    async def _gather(self, reading: Reading, trade: BlockTrade, runs: _Runs) -> None:
+        """Write the missing blocks, except those whose old bytes `runs` need, until there is a next target."""
+        copy, wanted, changed = self._copy, bitarray(len(block_table(reading.layout))), asyncio.Event()
+        wanted[copy.missing(len(wanted))] = 1
+        wanted[[block for own in runs.values() for run in own for block in run.needs]] = 0
+        trade.want(wanted, time.monotonic(), copy.missing_files())
+        fetching: dict[Run, asyncio.Task[None]] = {}
+
+        async def fetch(run: Run) -> None:
+            if run.source:
+                partners = Copy(run.source, Distance.SITE if run.is_near else Distance.FAR, trade=trade)
+                left = await reading.blocks_from(partners, run.blocks, copy.write)
+            else:
+                left = await self._import(reading, run.blocks, is_near=run.is_near)
+            trade.finished(run, left, time.monotonic())
+            del fetching[run]
+            changed.set()
+
+        async with asyncio.TaskGroup() as tasks:
+            picking = tasks.create_task(self._blocks.download_picked(trade, reading.digests, copy.write))
+            surveyed_s, is_near, can_import, present = -math.inf, False, False, copy.present
+            while not trade.is_done and not (self._next_target and all(run.source for run in fetching)):
+                if (now_s := time.monotonic()) > surveyed_s + _SURVEY_S or (self._has_stalled and is_near):
+                    surveyed_s, is_near = now_s, self._is_near()
+                    can_import = bool(self._whole(within_site=is_near) or self._replica.slots.slots())
+                while not self._next_target and (
+                    run := trade.next_run(now_s, is_near=is_near, can_import=can_import or not trade.partners)
+                ):
+                    fetching[run] = tasks.create_task(fetch(run))
+                self._blocks.request()
+                await within(_LOOK_S, changed.wait())
+                changed.clear()
+                if present != copy.present:
+                    present, self._progress_s = copy.present, time.monotonic()
+                    self.show_progress()
+                elif not can_import and trade.is_idle:
+                    self._check_progress(SILENCE_S if trade.has_claims else 0.0)
+            for task in picking, *fetching.values():
+                task.cancel()
+        trade.want(bitarray(len(wanted)), time.monotonic())  # this withdraws the claims
+        self._blocks.request()
+
+    async def _bring_forward(self, reading: Reading, trade: BlockTrade, runs: _Runs) -> None:
+        """Write the blocks that are still missing, then the outdated ones, until there is a next target."""
+        copy, size = self._copy, self._reader.window_blocks
+        while not self._next_target and ((blocks := copy.missing(size)) or any(runs.values())):
+            copies = list[Copy]()
             if not blocks:
                 source = next(name for name, own in runs.items() if own)
                 blocks = copy.held_at(source, runs[source].pop(0).blocks)
                 copies.append(Copy(source, name="partial", read=partial(copy.read, source)))
             needed = set[int]().union(*(run.needs.intersection(blocks) for own in runs.values() for run in own))
             await finish(asyncio.to_thread(copy.set_aside, needed))
-            reach = Distance.SHARES if leader is not None or self._is_near() else Distance.FAR
-            left = await reading.blocks(blocks, copy.write, copies, reach)
-            self._gained += len(blocks) - len(left)
+            left = await self._import(reading, blocks, copies, is_near=self._is_near())
             copy.give_up(left)
             copy.release(lambda block: any(block in run.needs for own in runs.values() for run in own))
+            trade.gained(set(blocks).difference(left), time.monotonic())
+            self._blocks.request()
             self.show_progress()
-            if not left or (leader is None and len(left) < len(blocks)):
-                self._progress_s = time.monotonic()
-            if not left:
-                refusals = 0
-                continue
-            refusals += 1
-            self._check_progress(leader)
-            if refusals > 1 and (target := self.target()) not in (b"", copy.manifest):
-                return target
-            await asyncio.sleep(REFUSED_S if refusals > 1 else 0)
-        return b""
 
-    async def _probe(self, reading: Reading, leader: NodeRecord) -> None:
-        """Compare the leader's rate with this host's own, on the blocks that the leader will fetch last."""
-        blocks, began_s = self._copy.missing(len(block_table(reading.layout)))[-_PROBE_BLOCKS:], time.monotonic()
-        count = len(blocks) - len(await reading.blocks(blocks, self._copy.write))
-        now_s = time.monotonic()
-        if count * (began_s - self._probed_s) > _PROBE_GAIN * self._gained * (now_s - began_s):
-            self._passed_over.add(leader.node_key)
-        self._probed_s, self._gained = now_s, 0
+    async def _import(
+        self, reading: Reading, blocks: list[int], copies: Sequence[Copy] = (), *, is_near: bool
+    ) -> list[int]:
+        """Write blocks from whole copies, and return those that none gave. That may call for a next target."""
+        reach, write = Distance.SHARES if is_near else Distance.FAR, self._copy.write
+        left = await reading.blocks(blocks, write, copies, reach)
+        if left:
+            left = await reading.blocks(left, write, [*copies, *(self._guesses() if is_near else ())], reach)
+        if len(left) < len(blocks):
+            self._progress_s = time.monotonic()
+        if left:
+            self._check_progress()
+            if (target := self.target()) not in (b"", reading.manifest):
+                self._next_target = target
+            else:
+                await asyncio.sleep(REFUSED_S)
+        return left
 
-    def _check_progress(self, leader: NodeRecord | None) -> None:
-        """Turn to the next kind of source if this one has stalled. Raises StorageError after the last."""
-        window_bytes = self._reader.window_blocks * BLOCK_BYTES if leader and self._partial_of(leader) else 0
-        if time.monotonic() - self._progress_s <= STALL_S + window_bytes / _LEADER_RATE:
+    def _check_progress(self, extra_s: float = 0.0) -> None:
+        """Turn to other sites if this one has stalled. Raises StorageError if they have too."""
+        if time.monotonic() - self._progress_s <= STALL_S + extra_s:
             return
-        if leader is not None:
-            self._passed_over.add(leader.node_key)
-        elif self._is_near():
-            self._has_stalled = True
-        else:
+        if not self._is_near():
             raise StorageError(f"no connected peer serves blocks of version {self.order(self._copy.manifest)[1]}")
-        self._progress_s = time.monotonic()
+        self._has_stalled, self._progress_s = True, time.monotonic()
 
     async def _plan_runs(self, source: bytes) -> list[_Run]:
         """Plan the last pass over the blocks of `source`. Those that it cannot make are fetched before it begins."""

@@ -243,6 +243,7 @@ class Bootstrap:
             await finish(asyncio.to_thread(copy.remove))
         finally:
             self._has_failed = resumed is None or copy.present <= resumed
+            copier.close()
             copy.close()
             driver.set_joining(self._stream, None)
             driver.view.joins.pop(self._stream, None)

@@ -9,6 +9,7 @@ from enum import IntEnum
 from functools import partial
 from pathlib import Path
 
+from ....protocol.swarm.block_trade import BlockTrade
 from ....protocol.wire.layout import BLOCK_BYTES, Layout
 from ....protocol.wire.manifest import NodeRecord
 from ....storage.errors import FolderStuckError
@@ -30,12 +31,16 @@ class Distance(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """Some or all bytes of the version `manifest`. A local one has `read`, and a `name` that tells it from others."""
+    """Some or all bytes of the version `manifest`. A local one has `read`, and a `name` that tells it from others.
+
+    With `trade`, the bytes are in the partial copies of its partners.
+    """
 
     manifest: bytes
     distance: Distance = Distance.LOCAL
     name: str = ""
     read: Read = field(default=lambda *_: None, compare=False)
+    trade: BlockTrade | None = None
 
     @classmethod
     def of_files(cls, manifest: bytes, directory: Path, layout: Layout, mount: Mount | None = None) -> Copy:

@@ -18,6 +18,7 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from itertools import groupby, islice
 from typing import Final
+from weakref import WeakValueDictionary
 
 import structlog
 
@@ -63,6 +64,11 @@ _TRIES: Final = 6
 
 _RETRY_S: Final = 120.0
 """A copy whose steps could not be fetched is passed over for this long."""
+
+_PLAN_S: Final = 1.0
+"""How long a plan of paths is reused. Making one visits every record of the stream."""
+
+_DETOUR_SHARE: Final = 4
 
 _APPLY_SHARE: Final = 64
 """Applying this many bytes of a patch counts as much as downloading one from another site."""
@@ -166,10 +172,11 @@ class VersionReader:
         """Return those verified blocks of a copy in peers' slots that they supply."""
         is_near, got = copy.distance is Distance.SITE, Made()
 
-        async def keep(number: int, data: Body) -> None:
+        def keep(number: int, data: Body) -> None:
             got[number] = memoryview(data).toreadonly()  # `blocks.fetch` would copy it under the GIL
 
-        await self._driver.peers.blocks.download(copy.manifest, numbers, digests, keep, pin=False, within_site=is_near)
+        blocks = self._driver.peers.blocks
+        await blocks.download(copy.manifest, numbers, digests, keep, within_site=is_near, trade=copy.trade)
         return got
 
     async def download_parts(self, copy: Copy, extents: Sequence[Extent], layout: Layout) -> Read:
@@ -197,7 +204,7 @@ class VersionReader:
 
 
 class Reading:
-    """One version that is being read. One call at a time."""
+    """One version that is being read. Several calls may run at once."""
 
     def __init__(
         self, reader: VersionReader, manifest: bytes, layout: Layout, digests: bytes, kept: ExitStack, later_bytes: int
@@ -212,6 +219,14 @@ class Reading:
         self._history: Replay | None = None
         self._unreachable: dict[bytes, float] = {}  # by source, until when
         self._attempts: set[bytes] = set()
+        self._preparing: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._paths, self._planned_s = reader.paths_to(manifest), time.monotonic()
+
+    def can_use(self, source: bytes) -> bool:
+        """Whether the steps from another version are on offer, and cost much less than this version's bytes."""
+        cost = self._recent_paths().costs.get(source)
+        is_given_up = self._unreachable.get(source, 0) > time.monotonic()
+        return cost is not None and cost <= self.layout.size // _DETOUR_SHARE and not is_given_up
 
     async def blocks(
         self, numbers: Iterable[int], sink: Sink, copies: Sequence[Copy] = (), reach: Distance = Distance.FAR
@@ -221,9 +236,26 @@ class Reading:
         `sink` may block, and runs in several threads at once. What it raises ends the call. `copies` are further local
         copies, besides the slots. No copy beyond `reach` is asked.
         """
+        return await self._read(self._extents(numbers), sink, copies, reach, whole=True)
+
+    async def blocks_from(self, copy: Copy, numbers: Iterable[int], sink: Sink) -> list[int]:
+        """Do what `blocks` does for at most one window, and ask only `copy`."""
+        wanted = self._extents(numbers)
+        made = await self._try(copy, self._recent_paths().path(copy.manifest), wanted, whole=True) or {}
+        await self._hand_out(made, sink)
+        return [number for number in wanted if number not in made]
+
+    def _extents(self, numbers: Iterable[int]) -> Wanted:
         wanted = sorted(set(numbers))
-        extents: Wanted = dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
-        return await self._read(extents, sink, copies, reach, whole=True)
+        return dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
+
+    async def _hand_out(self, made: Made, sink: Sink) -> None:
+        await finish(asyncio.to_thread(for_each, lambda block: sink(*block), made.items(), self._reader.threads))
+
+    def _recent_paths(self, *, anew: bool = False) -> PathsTo:
+        if anew or time.monotonic() > self._planned_s + _PLAN_S:
+            self._paths, self._planned_s = self._reader.paths_to(self.manifest), time.monotonic()
+        return self._paths
 
     async def ranges(self, extents: Iterable[Extent], sink: RangeSink, reach: Distance = Distance.FAR) -> list[Extent]:
         """Do what `blocks` does for any extents, which are cut at the blocks' borders, but verify nothing.
@@ -245,10 +277,13 @@ class Reading:
             tried, tries = set[Copy](), Counter[Distance]()
             tries[Distance.SITE] -= sum(each.distance is Distance.SITE for each in self._reader.copies(self.manifest))
             while left:
-                paths, poor, began_s = self._reader.paths_to(self.manifest), self._reader.poor, time.monotonic()
+                known = [*copies, *self._reader.copies(self.manifest)]
+                lacks_path = any(each.manifest and each.manifest not in self._paths.costs for each in known)
+                paths = self._recent_paths(anew=bool(tried) or lacks_path)
+                poor, began_s = self._reader.poor, time.monotonic()
                 costs = {
                     copy: paths.costs[copy.manifest] + size_bytes * copy.distance // Distance.FAR
-                    for copy in (*copies, *self._reader.copies(self.manifest))
+                    for copy in known
                     if copy.manifest in paths.costs and copy not in tried and tries[copy.distance] < _TRIES
                     if copy.distance <= reach and self._unreachable.get(copy.manifest, 0) <= began_s
                 }
@@ -264,7 +299,7 @@ class Reading:
                     tried.add(copy)
                     if distance is Distance.SITE and (not made or time.monotonic() > began_s + SLOW_S):
                         poor.append(copy)
-                    await finish(asyncio.to_thread(for_each, lambda b: sink(*b), made.items(), self._reader.threads))
+                    await self._hand_out(made, sink)
                     size_bytes -= sum(left.pop(number)[2] for number in made)
             missing += left
         return missing
@@ -287,7 +322,8 @@ class Reading:
         by_blocks = whole and copy.distance in (Distance.SITE, Distance.FAR)
         if by_blocks and not path:
             return await reader.download(copy, [*wanted], self.digests)
-        replay, digests = await self._replay_from(copy, path)
+        async with self._preparing.setdefault(copy.manifest, asyncio.Lock()):
+            replay, digests = await self._replay_from(copy, path)
         history = await self._stored_history() if any(move.backward for move in path) else None
         if copy.distance is Distance.LOCAL:
             reader.note_read()

@@ -73,7 +73,7 @@ class Joiner(Node):
             self.clock.at(self.clock.now_s + _LOOK_S, self._look)
 
     def _go_on(self) -> None:
-        """Do what `daemon/node/replica/block_gatherer.py` does."""
+        """Do what the daemon's `BlockCopier` does."""
         trade, blocks, now_s, world = self._trade, self.swarm.blocks, self.clock.now_s, self._world
         assert trade is not None
         for run, left in list(self._left.items()):

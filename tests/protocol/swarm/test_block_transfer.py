@@ -55,17 +55,15 @@ def world():
 
 def test_the_nearest_holder_is_asked_first_and_each_for_a_few_at_a_time(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
-    asked = world.requests()
-    assert [peer for peer, _, _ in asked[:BLOCKS_PER_PEER]] == [HOLDS_TOO] * BLOCKS_PER_PEER
-    assert HOLDS not in [peer for peer, _, _ in asked], "a busy neighbor is no reason to ask another site"
-    assert [block for _, _, block in asked] == list(range(2 * BLOCKS_PER_PEER))
+    asked = [(peer, block) for peer, _, block in world.requests()]
+    assert asked == [(HOLDS_TOO, block) for block in range(BLOCKS_PER_PEER)], "nobody else is asked while it is busy"
 
 
 def test_an_arriving_block_makes_room_for_the_next(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
     peer, request, _ = world.requests()[0]
     world.blocks.arrived(peer, request, 1.0, good=True)
-    assert [(to, block) for to, _, block in world.requests()] == [(peer, 2 * BLOCKS_PER_PEER)]
+    assert [(to, block) for to, _, block in world.requests()] == [(peer, BLOCKS_PER_PEER)]
 
 
 @pytest.mark.parametrize("how", ["rejected", "wrong", "silent", "gone"])

@@ -1,6 +1,7 @@
 """A node makes any retained version from the nearest copy, and a head without a copy rolls back by a step."""
 
 import asyncio
+import time
 from itertools import islice
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -162,15 +163,14 @@ async def test_a_peer_that_trickles_is_left_for_another_after_a_minute(fleet):
 @pytest.mark.virtual_clock
 async def test_a_peer_is_not_passed_over_for_the_time_that_its_block_waits_here(fleet, monkeypatch):
     name, driver, checked = fleet.names[1], fleet.head.driver, []
-    digests, to_thread = await fleet.head.node.replicas["s"].metadata.digests_of(name), asyncio.to_thread
+    digests = await fleet.head.node.replicas["s"].metadata.digests_of(name)
 
-    async def busy(call, *arguments):
-        if call is block_transfer.digest:
-            checked.append(call)
-            await asyncio.sleep(8)
-        return await to_thread(call, *arguments)
+    def busy(data, real=block_transfer.digest):
+        checked.append(len(data))
+        time.sleep(8)
+        return real(data)
 
-    monkeypatch.setattr(block_transfer, "asyncio", SimpleNamespace(**vars(asyncio) | {"to_thread": busy}))
+    monkeypatch.setattr(block_transfer, "digest", busy)
     driver.swarm.blocks.can_spare = lambda *_: True
     assert await driver.peers.blocks.fetch(name, [0], digests) == {0: DATA[1]}
     assert (len(checked), driver.swarm.blocks._stalled) == (1, {})
