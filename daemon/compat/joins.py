@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -16,6 +16,7 @@ MAX_SETBACKS: Final = 3
 """This limit has no effect."""
 
 _WINDOW_BLOCKS: Final = 64
+_FETCHED_BLOCKS: Final = 16
 
 
 class PartialCopyMembers:
@@ -49,6 +50,24 @@ class BlockTransferMembers:
     ) -> None:
         """Send a requested block, or a reject if no slot holds it."""
         await self.uploader.send(peer, request, manifest, block, pin=pin, key=key)
+
+    async def download(
+        self: Any,
+        manifest: bytes,
+        numbers: Iterable[int],
+        digests: bytes,
+        consume: Callable[[int, bytes], Awaitable[None]],
+        *,
+        pin: bool,
+    ) -> int:
+        """Pass the verified blocks that peers supply to `consume(number, data)`, and return how many came."""
+        wanted, count = sorted(set(numbers)), 0
+        for at in range(0, len(wanted), _FETCHED_BLOCKS):
+            got = await self.fetch(manifest, wanted[at : at + _FETCHED_BLOCKS], digests, pin=pin)
+            count += len(got)
+            for number, data in got.items():
+                await consume(number, data)
+        return count
 
 
 class PlannerMembers:

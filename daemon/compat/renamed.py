@@ -392,7 +392,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.node.net.block_transfer": {
         "BlockTransferDriver": _Old(
             members="gone=peer_lost read=uploader.read count_sent=uploader.count_sent",
-            extras="daemon.compat.joins.BlockTransferMembers send",
+            extras="daemon.compat.joins.BlockTransferMembers send download",
             arguments="traffic=chunk_io precedence=priority carry_out=run_effects",
         ),
     },

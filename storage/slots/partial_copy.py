@@ -23,7 +23,7 @@ from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..block_table import block_table
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError
-from ..files import Files, make_folders, remove_file, remove_tree
+from ..files import Files, make_folders, read_at, remove_file, remove_tree
 from ..memory_map import prefault
 from ..parallel import for_each
 from ..verify import DIGEST_BYTES, hash_blocks
@@ -56,7 +56,7 @@ class PartialCopy:
         self._held = np.zeros(0, np.int64)  # each block's version
         self._hashes = np.zeros((0, DIGEST_BYTES), np.uint8)  # each block's digest, where it is known
         self._present = np.zeros(0, bool)  # whether a block matches the target, or can be patched to match it
-        self._aside: dict[int, bytes] = {}
+        self._aside: dict[int, bytes | memoryview] = {}
         self._matches: dict[bytes, NDArray[np.bool_]] = {}  # by version; an unchanged block matches several
 
     def __contains__(self, manifest: bytes) -> bool:
@@ -155,19 +155,27 @@ class PartialCopy:
         block = None if first is None else first + offset // BLOCK_BYTES
         return block if block is not None and self._matches[manifest][block] else None
 
-    def read(self, manifest: bytes, file: int, offset: int, size: int) -> bytes | None:
+    def read(self, manifest: bytes, file: int, offset: int, size: int) -> bytes | memoryview | None:
         """Return a range within one block of the version `manifest`, unverified, or None if it is not here."""
         if (block := self.locate(manifest, file, offset)) is None:
             return None
         return (self._aside.get(block) or self._pread(block))[offset % BLOCK_BYTES :][:size]
 
-    def block(self, manifest: bytes, number: int, digests: bytes) -> bytes | None:
-        """Return a block of the version with this digest table, verified, or None if it is not here."""
+    def block(
+        self, manifest: bytes, number: int, digests: bytes, buffer: memoryview | None = None
+    ) -> bytes | memoryview | None:
+        """Return a block of the version with this digest table, verified, or None if it is not here.
+
+        The result may lie at the start of `buffer`.
+        """
         try:
-            data = self.read(manifest, *block_table(self._versions[manifest][1])[number].tolist())
+            file, offset, _ = block_table(self._versions[manifest][1])[number].tolist()
+            if (block := self.locate(manifest, file, offset)) is None:
+                return None
+            data = self._aside.get(block) or self._pread(block, buffer)
         except (LookupError, OSError):  # the copy may be changing its files, or have ended
             return None
-        return data if data is not None and digests.startswith(digest(data), number * DIGEST_BYTES) else None
+        return data if digests.startswith(digest(data), number * DIGEST_BYTES) else None
 
     def set_aside(self, blocks: Iterable[int]) -> None:
         """Keep blocks that are about to be overwritten readable until `release`."""
@@ -242,10 +250,15 @@ class PartialCopy:
     def _hash(self, blocks: NDArray[np.int64]) -> None:
         self._hashes[blocks] = hash_blocks(self._mapped, blocks, self._threads)
 
-    def _pread(self, block: int) -> bytes:
+    def _pread(self, block: int, buffer: memoryview | None = None) -> bytes | memoryview:
         file, offset, size = self._blocks[block]
-        with (self.directory / self.layout.files[file].path).open("rb", buffering=0) as opened:
-            return os.pread(opened.fileno(), size, offset)
+        descriptor = os.open(f"{self.directory}/{self.layout.files[file].path}", os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            if buffer is None:
+                return os.pread(descriptor, size, offset)
+            return buffer[: read_at(self._files, descriptor, buffer[:size], offset)]
+        finally:
+            os.close(descriptor)
 
 
 def _table(digests: bytes) -> NDArray[np.uint8]:

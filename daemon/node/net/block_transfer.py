@@ -111,10 +111,10 @@ class BlockTransferDriver:
         def keep(block: int, data: Body) -> None:
             got[block] = bytes(data)
 
-        await self.download(manifest, numbers, digests, keep, pin=pin)
+        await self.fetch_into(manifest, numbers, digests, keep, pin=pin)
         return got
 
-    async def download(
+    async def fetch_into(
         self,
         manifest: bytes,
         numbers: Iterable[int],
@@ -148,7 +148,7 @@ class BlockTransferDriver:
         self._swarm.blocks.end_trade(stream, self._now())
         self._run_effects()
 
-    async def download_picked(self, trade: BlockTrade, digests: bytes, store: Store) -> None:
+    async def fetch_picked(self, trade: BlockTrade, digests: bytes, store: Store) -> None:
         """Pass the blocks that a trade picks to `store`, until cancelled. Raises what `store` raises."""
         async with self._running(trade, job := _Job(digests, store)):
             self._swarm.blocks.want(

@@ -229,7 +229,7 @@ class BlockCopier:
             changed.set()
 
         async with asyncio.TaskGroup() as tasks:
-            picking = tasks.create_task(self._blocks.download_picked(trade, reading.digests, copy.write))
+            picking = tasks.create_task(self._blocks.fetch_picked(trade, reading.digests, copy.write))
             surveyed_s, is_near, can_import, present = -math.inf, False, False, copy.present
             while not trade.is_done and not (self._next_target and all(run.source for run in fetching)):
                 if (now_s := time.monotonic()) > surveyed_s + _SURVEY_S or (self._has_stalled and is_near):

@@ -74,7 +74,7 @@ class BlockReader:
         reading.last_s = time.monotonic()
         if slot is None:
             copy, digests = reading.replica.reader.partial, reading.digests
-            return await run(lambda _: copy.block(manifest, block, digests))
+            return await run(partial(copy.block, manifest, block, digests))
         slots = reading.replica.slots
         pin &= not (slots.prefers_one and slots.keeps_one)  # the next publish would have to copy the model
         if pin and reading.pinned is None and slots.count > 1 and reading.last_s - reading.began_s < LONGEST_S:

@@ -173,10 +173,10 @@ class VersionReader:
         is_near, got = copy.distance is Distance.SITE, Made()
 
         def keep(number: int, data: Body) -> None:
-            got[number] = memoryview(data).toreadonly()  # `blocks.fetch` would copy it under the GIL
+            got[number] = memoryview(data)  # `blocks.fetch` would copy it under the GIL
 
         blocks = self._driver.peers.blocks
-        await blocks.download(copy.manifest, numbers, digests, keep, within_site=is_near, trade=copy.trade)
+        await blocks.fetch_into(copy.manifest, numbers, digests, keep, within_site=is_near, trade=copy.trade)
         return got
 
     async def download_parts(self, copy: Copy, extents: Sequence[Extent], layout: Layout) -> Read:
@@ -333,9 +333,8 @@ class Reading:
                 read = Copy.of_blocks(copy.manifest, blocks, replay.start).read
             else:
                 read = await reader.download_parts(copy, needed, replay.start)
-        results = await finish(
-            asyncio.to_thread(replay.make, extents, read, partial(_from_patches, history) if history else None)
-        )
+        otherwise = partial(_from_patches, history) if history else None
+        results = await finish(asyncio.to_thread(replay.make, extents, read, otherwise, consume=by_blocks))
         made = {number: data for number, data in zip(wanted, results, strict=True) if data is not None}
         if whole:
             await finish(asyncio.to_thread(for_each, partial(self._drop_if_wrong, made), list(made), reader.threads))

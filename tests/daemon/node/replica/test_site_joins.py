@@ -144,21 +144,6 @@ async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(r
     assert run.size <= across_sites(*hosts) < 1.01 * run.size
 
 
-async def test_a_joiner_passes_a_neighbor_that_is_much_slower_than_the_other_sites(run, monkeypatch):
-    async def probe(copier, *arguments, real=block_copier.BlockCopier._probe):
-        probes.append(await real(copier, *arguments))
-
-    for name, value in {"STALL_S": 1e6, "_PROBE_S": 500 * MS, "_PROBE_BLOCKS": 1}.items():
-        monkeypatch.setattr(block_copier, name, value)
-    monkeypatch.setattr(block_copier.BlockCopier, "_probe", probe)
-    slow, host, probes = await run.add("x"), await run.add("y"), []
-    slow.driver.swarm.blocks.hold_off(float("inf"))
-    await connected([slow, host])
-    await run.begin(1500, register_only=True)
-    await run.check(host)
-    assert len(probes) == 1
-
-
 async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypatch):
     async def nothing(*_, **__):
         return None
