@@ -23,7 +23,7 @@ from itertools import islice
 from typing import Final
 
 from bitarray import bitarray
-from bitarray.util import intervals
+from bitarray.util import count_n, intervals
 
 from ..rng import Rng
 from ..wire.manifest import TRADING_REVISION
@@ -113,7 +113,7 @@ class BlockTrade:
         self.stream = stream
         self.manifest = manifest
         self.window = window
-        self.site = ""
+        self.site, self.node = "", b""
         self.partners: dict[int, _Partner] = {}
         """By connection number."""
         self.hopeful: set[int] = set()
@@ -307,6 +307,7 @@ class BlockTrade:
             return None
         near, far = self._offers(is_near=True), self._offers(is_near=False)
         imports = sum(not run.source for run in self._runs)
+        most_imports = _LONE_IMPORTS if not self.partners else _IMPORTS if self._import_rate else 1
         run = None
         if len(self._runs) - imports < _CONVERSIONS:
             usable = self._free & ~self._only_whole
@@ -315,7 +316,7 @@ class BlockTrade:
             run = self._conversion(usable, near, now_s, is_near=True)
             if run is None and not is_near:
                 run = self._conversion(usable & ~near.promised, far, now_s, is_near=False)
-        if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
+        if run is None and can_import and imports < most_imports:
             promised = near.promised if is_near else near.promised | far.promised
             unowned = self._free & ~promised if is_near or not self._is_origin_busy() else self._none()
             run = self._import(unowned | self._free & self._only_whole, now_s, is_near=is_near)
@@ -334,7 +335,7 @@ class BlockTrade:
             self.release(left)
             if run.source:
                 self._only_whole[list(left)] = 1
-        elif not run.source:
+        elif not run.source and run.blocks[0] not in self._urgent:  # a small file says nothing about the rate
             self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
             self._import_rate = len(made) / self._import_s
         self._claims_changed |= run.is_claimed
@@ -380,15 +381,13 @@ class BlockTrade:
     def _import(self, unowned: bitarray, now_s: float, *, is_near: bool) -> Run | None:
         """Return a run of blocks that no partner will supply or, if partners are too slow, of any others."""
         count = max(self.window // 2, 1)
-        if self.partners:
-            count = min(count, self._share(), max(int(self._import_rate * _RUN_S), 1) if self._import_rate else 2)
         if urgent := [block for block in self._urgent if unowned[block]][:count]:
             return Run(urgent, b"", is_near, now_s)
+        if self.partners:
+            count = min(count, self._share(), max(int(self._import_rate * _RUN_S), 1))
         if unowned.any():
             self._traded, self._period_s = 0, now_s
-            follows = 0 <= self._cursor < len(unowned) and unowned[self._cursor]
-            first = self._cursor if follows else self._anywhere(unowned) if self.partners else unowned.find(1)
-            blocks = self._nearby(unowned, first, count)
+            blocks = self._nearby(unowned, self._start(unowned), count)
             self._cursor = blocks[-1] + 1
             return Run(blocks, b"", is_near, now_s)
         if not self._overtakes(now_s):
@@ -397,6 +396,17 @@ class BlockTrade:
         for run in self._runs if late is not self._free else ():
             late[run.blocks] &= bitarray([bool(run.source)] * len(run.blocks))
         return Run(self._nearby(late, self._anywhere(late), count), b"", is_near, now_s) if late.any() else None
+
+    def _start(self, unowned: bitarray) -> int:
+        """Return where to import next. Hosts that begin at the same moment go by their order, so as not to collide."""
+        if 0 <= self._cursor < len(unowned) and unowned[self._cursor]:
+            return self._cursor
+        if not self.partners:
+            return unowned.find(1)
+        if self._cursor >= 0:
+            return self._anywhere(unowned)
+        rank = sum(self._peers[number].node < self.node for number in self.partners)
+        return count_n(unowned, rank * unowned.count() // (len(self.partners) + 1) + 1) - 1
 
     def _overtakes(self, now_s: float) -> bool:
         """Whether to take from whole copies what partners should supply: to measure them, or as they are faster."""

@@ -16,6 +16,7 @@ from typing import Final
 from bitarray import bitarray
 
 from ..gossip.state import Gossip
+from ..ids import digest
 from ..rng import Rng
 from ..wire.manifest import TRADING_REVISION
 from ..wire.messages import BlockHave, BlockReject, BlockRequest, Message, Reason
@@ -134,7 +135,8 @@ class BlockTransfer:
         trade = self._trades[stream] = BlockTrade(
             stream, manifest, have, window, self._peers, self._emit, self._rng, now_s
         )
-        trade.site, trade.is_passed_over = self.site, lambda number: number in self._stalled
+        trade.site, trade.node = self.site, digest(self._gossip.own_key)
+        trade.is_passed_over = lambda number: number in self._stalled
         for peer in self._peers.values():
             trade.greet(peer)
         return trade

@@ -250,7 +250,7 @@ class Reading:
         return dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
 
     async def _hand_out(self, made: Made, sink: Sink) -> None:
-        await finish(asyncio.to_thread(for_each, lambda block: sink(*block), made.items(), self._reader.threads))
+        await finish(asyncio.to_thread(for_each, lambda n: sink(n, made[n].toreadonly()), made, self._reader.threads))
 
     def _recent_paths(self, *, anew: bool = False) -> PathsTo:
         if anew or time.monotonic() > self._planned_s + _PLAN_S:

@@ -43,7 +43,7 @@ async def test_every_block_arrives_by_the_way_that_suits(monkeypatch, case):
             await until(lambda: serving.data_connections() and asking.data_connections())
             async with asyncio.timeout(20_000 * MS):  # far less than a request's own timeout
                 assert await asking.blocks.fetch(bytes(32), range(len(BLOCKS)), DIGESTS) == dict(enumerate(BLOCKS))
-    assert bool(frames) is (case not in ("other site", "low limit"))
+    assert bool(frames) is (case != "low limit")
     assert not any(block[:64] in frame for frame in frames for block in BLOCKS if len(block) > 64)
     if case == "same site":
         assert sorted(map(len, frames)) == sorted(len(block) + 16 for block in BLOCKS)

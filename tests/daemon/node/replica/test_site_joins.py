@@ -1,5 +1,7 @@
 """What a join and an outage cost: bytes across sites, and bytes written."""
 
+import asyncio
+
 import pytest
 from daemon.nodes import free_port
 from msgspec.structs import replace
@@ -89,7 +91,7 @@ async def run(head, root, monkeypatch):
     for module, name in (late_imports, "CONNECT_GRACE_S"), (late_imports, "PATIENCE_S"), (block_copier, "STALL_S"):
         monkeypatch.setattr(module, name, PATIENCE_S / 3)
     patient_peers.apply(monkeypatch.setattr)
-    monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 2)
+    monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 4)  # runs of two blocks
     monkeypatch.setattr(PartialCopy, "write", counted)
     made = Run(head, root)
     sizes = made.written
@@ -116,9 +118,13 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
     await run.step(*neighbors)
     await run.drop_snapshots(*neighbors)
 
-    async def blocks(reading, *arguments, real=version_reader.Reading.blocks):
+    async def blocks(*arguments, turn=asyncio.Lock()):  # noqa: B008
+        async with turn:
+            return await blocks_and_a_step(*arguments)
+
+    async def blocks_and_a_step(reading, *arguments, real=version_reader.Reading.blocks):
         left = await real(reading, *arguments)
-        if not left and (bands != 4 or len(run.written) in (4, 6)):
+        if not left and (bands != 4 or len(run.written) in (3, 5)):
             await run.step(*neighbors)
             await run.check(neighbors[run.version % 2])
             # A joiner that is refused twice for lack of this news goes on with the new version, and writes again.
