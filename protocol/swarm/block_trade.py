@@ -23,7 +23,7 @@ from itertools import islice
 from typing import Final
 
 from bitarray import bitarray
-from bitarray.util import count_n, intervals
+from bitarray.util import intervals
 
 from ..rng import Rng
 from ..wire.manifest import TRADING_REVISION
@@ -44,6 +44,7 @@ REFUSING_S: Final = 6.0
 """A partner that has only rejected requests for this long is dropped. Its commit interrupts it more briefly."""
 
 _PAUSE_S: Final = 0.25
+_SETTLING_S: Final = 0.01
 _RATE_KNOWN_S: Final = 600.0
 _LEAST_PERIOD_S: Final = 1.0
 _RUN_S: Final = 2.0
@@ -68,6 +69,8 @@ class Run:
     source: bytes
     is_near: bool
     began_s: float
+    overtakes: bool = False
+    """Whether it takes blocks that partners have promised."""
 
     @property
     def is_claimed(self) -> bool:
@@ -299,7 +302,7 @@ class BlockTrade:
         return block
 
     def next_run(self, now_s: float, *, is_near: bool, can_import: bool = True) -> Run | None:
-        """Return a run to fetch now, if any. Call `finished` for it.
+        """Return a run to fetch, if any. Call `confirm` after `settling_s`, and `finished` at its end.
 
         With `is_near`, this site has a whole copy. Without `can_import`, none can be reached.
         """
@@ -307,7 +310,6 @@ class BlockTrade:
             return None
         near, far = self._offers(is_near=True), self._offers(is_near=False)
         imports = sum(not run.source for run in self._runs)
-        most_imports = _LONE_IMPORTS if not self.partners else _IMPORTS if self._import_rate else 1
         run = None
         if len(self._runs) - imports < _CONVERSIONS:
             usable = self._free & ~self._only_whole
@@ -316,7 +318,7 @@ class BlockTrade:
             run = self._conversion(usable, near, now_s, is_near=True)
             if run is None and not is_near:
                 run = self._conversion(usable & ~near.promised, far, now_s, is_near=False)
-        if run is None and can_import and imports < most_imports:
+        if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
             promised = near.promised if is_near else near.promised | far.promised
             unowned = self._free & ~promised if is_near or not self._is_origin_busy() else self._none()
             run = self._import(unowned | self._free & self._only_whole, now_s, is_near=is_near)
@@ -325,6 +327,24 @@ class BlockTrade:
             self._runs.append(run)
             self._claims_changed |= run.is_claimed
         return run
+
+    def settling_s(self, run: Run) -> float:
+        """Return how long to wait before `confirm`, so that the claims that neighbors made at the same time arrive."""
+        peers = (self._peers[number] for number in self.partners)
+        rtts_s = [peer.path.min_rtt_s or 0.0 for peer in peers if peer.site == self.site]
+        return 2 * max(rtts_s) + _SETTLING_S if rtts_s and run.is_claimed and not run.overtakes else 0.0
+
+    def confirm(self, run: Run) -> None:
+        """Take those blocks out of a run that a neighbor with a lower ID has claimed too. It may become empty."""
+        theirs = self._none()
+        for number, partner in self.partners.items():
+            if (peer := self._peers[number]).site == self.site and peer.node < self.node and self._counts(number):
+                for first, last in partner.claims:
+                    theirs[first : last + 1] = 1
+        if lost := [block for block in run.blocks if theirs[block] and not self._only_whole[block]]:
+            run.blocks[:] = sorted(set(run.blocks).difference(lost))
+            self.release(lost)
+            self._claims_changed = True
 
     def finished(self, run: Run, left: Sequence[int], now_s: float) -> None:
         """Record that a run has ended, and that all of its blocks except those `left` were written."""
@@ -335,7 +355,7 @@ class BlockTrade:
             self.release(left)
             if run.source:
                 self._only_whole[list(left)] = 1
-        elif not run.source and run.blocks[0] not in self._urgent:  # a small file says nothing about the rate
+        elif made and not run.source and made[0] not in self._urgent:  # a small file says nothing about the rate
             self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
             self._import_rate = len(made) / self._import_s
         self._claims_changed |= run.is_claimed
@@ -395,18 +415,15 @@ class BlockTrade:
         late = self._free if self._free.any() else self._wanted.copy()
         for run in self._runs if late is not self._free else ():
             late[run.blocks] &= bitarray([bool(run.source)] * len(run.blocks))
-        return Run(self._nearby(late, self._anywhere(late), count), b"", is_near, now_s) if late.any() else None
+        if not late.any():
+            return None
+        return Run(self._nearby(late, self._anywhere(late), count), b"", is_near, now_s, overtakes=True)
 
     def _start(self, unowned: bitarray) -> int:
-        """Return where to import next. Hosts that begin at the same moment go by their order, so as not to collide."""
+        """Return where to import next. Going on in order reuses the chunks of the steps that are applied."""
         if 0 <= self._cursor < len(unowned) and unowned[self._cursor]:
             return self._cursor
-        if not self.partners:
-            return unowned.find(1)
-        if self._cursor >= 0:
-            return self._anywhere(unowned)
-        rank = sum(self._peers[number].node < self.node for number in self.partners)
-        return count_n(unowned, rank * unowned.count() // (len(self.partners) + 1) + 1) - 1
+        return self._anywhere(unowned) if self.partners else unowned.find(1)
 
     def _overtakes(self, now_s: float) -> bool:
         """Whether to take from whole copies what partners should supply: to measure them, or as they are faster."""

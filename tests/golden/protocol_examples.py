@@ -48,6 +48,7 @@ from patchswarm.protocol.wire.manifest import (
     TransitionPart,
 )
 from patchswarm.protocol.wire.messages import (
+    BlockHave,
     BlockPiece,
     BlockReject,
     BlockRequest,
@@ -366,5 +367,8 @@ EXAMPLES: dict[str, Example] = {
     "message-block-reject": message(BlockReject(9, Reason.MISSING)),
     "message-range-request": message(RangeRequest(9, bytes(range(32)), 3, ((48, 4096), (8192, 4 << 20)))),
     "message-range-piece": message(RangePiece(9, 48, b"piece")),
+    "message-block-have": message(
+        BlockHave("policy", bytes(range(32)), 900, ((0, 3), (70, 70)), ((4, 9),), True, True)
+    ),
     "message-block-piece": message(BlockPiece(9, 48, 4096, b"piece")),
 }

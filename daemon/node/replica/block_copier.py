@@ -219,7 +219,12 @@ class BlockCopier:
         fetching: dict[Run, asyncio.Task[None]] = {}
 
         async def fetch(run: Run) -> None:
-            if run.source:
+            if wait_s := trade.settling_s(run):
+                await asyncio.sleep(wait_s)
+                trade.confirm(run)
+            if not run.blocks:
+                left = []
+            elif run.source:
                 partners = Copy(run.source, Distance.SITE if run.is_near else Distance.FAR, trade=trade)
                 left = await reading.blocks_from(partners, run.blocks, copy.write)
             else:

@@ -34,6 +34,7 @@ from .world import Options, World
 _LOOK_S: Final = 0.1
 """The interval at which the daemon's copier looks for a run."""
 
+_STEP_S: Final = 0.002
 _WINDOW_BLOCKS: Final = 128
 
 
@@ -83,10 +84,18 @@ class Joiner(Node):
                 trade.finished(run, sorted(left), now_s)
         is_near, can_import = self.site == world.head.site, bool(blocks.holders(world.source))
         while run := trade.next_run(now_s, is_near=is_near, can_import=can_import):
-            self._left[run] = set(run.blocks)
-            manifest, partners = (run.source, trade) if run.source else (world.source, None)
-            blocks.want(manifest, run.blocks, now_s, within_site=run.is_near, key=run, trade=partners)
+            self.clock.at(now_s + trade.settling_s(run), self._fetch, trade, run)
         blocks.request(now_s)
+        self.carry_out()
+
+    def _fetch(self, trade: BlockTrade, run: Run) -> None:
+        if not self.alive:
+            return
+        if trade.settling_s(run):
+            trade.confirm(run)
+        self._left[run] = set(run.blocks)
+        manifest, partners = (run.source, trade) if run.source else (self._world.source, None)
+        self.swarm.blocks.want(manifest, run.blocks, self.clock.now_s, within_site=run.is_near, key=run, trade=partners)
         self.carry_out()
 
     def _do(self, effect: Effect) -> None:
@@ -95,7 +104,8 @@ class Joiner(Node):
         elif (wire := self.wires.get(effect.link)) is not None and self.host.lie not in SILENT:
             if effect.manifest == self.manifest and self.have[effect.block]:
                 self.sent_blocks += 1
-                wire.serve(self, Parcel(effect.request, b"", BLOCK_BYTES, self.host.lie is not Lie.WRONG_BYTES, False))
+                intact = self.host.lie is not Lie.WRONG_BYTES
+                wire.serve(self, Parcel(effect.request, b"", BLOCK_BYTES, intact, secure=False, is_block=True))
             else:
                 self.swarm.blocks.served(effect.link)
                 wire.send(self, [BlockReject(effect.request, Reason.MISSING)])
@@ -136,7 +146,7 @@ class JoinWorld(World):
         self.blocks, self.versions, self.source = blocks, versions, digest(b"source")
         self.joiners: list[Joiner] = []
         self._spread_s = spread_s
-        super().__init__(map_, Patch(blocks * BLOCK_BYTES, blocks), Options(seed, give_up_s=3600.0))
+        super().__init__(map_, Patch(blocks * BLOCK_BYTES, blocks), Options(seed, give_up_s=3600.0, step_s=_STEP_S))
 
     def _add(self, place: int, host: Host) -> Node:
         node = Joiner(self, len(self.nodes), place, host)

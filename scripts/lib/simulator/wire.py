@@ -41,6 +41,8 @@ class Parcel(NamedTuple):
     secure: bool
     ends: bool = True
     """Whether the rest of it will ever come."""
+    is_block: bool = False
+    """A block is queued behind the one before it, so that the lane does not idle for a step of the network."""
 
 
 class Endpoint(Protocol):
@@ -195,7 +197,9 @@ class Wire:
 
     def _hand_over(self, end: End) -> None:
         """Give the kernel what it has room for."""
-        while self.open and end.lane is not None and end.waiting and has_room(end.lane, end.in_lane):
+        while self.open and end.lane is not None and end.waiting:
+            if not (end.waiting[0].is_block or has_room(end.lane, end.in_lane)):
+                return
             parcel = end.waiting.popleft()
             end.in_lane += parcel.size
             end.lane.send(parcel, parcel.size)

@@ -142,6 +142,7 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
     assert run.size <= sum(run.written) <= most_written * run.size
 
 
+@pytest.mark.virtual_clock
 async def test_hosts_that_join_an_empty_site_without_a_snapshot_fetch_one_copy(run):
     await connected(hosts := [await run.add(name) for name in "xyz"])
     await run.begin(1500, register_only=True)
