@@ -96,9 +96,7 @@ def mirror(title: str, swarm: Swarm) -> Iterator[Result]:
         swarm.wait_for(hosts)
     spent = {"CPU": cpu_s(server) - began_s, "sent": proc_bytes(server, "io", "wchar") - sent_bytes}
     span.nodes["mirror"] = dict.fromkeys(span.nodes[hosts[0].name], 0.0) | spent
-    result = of_join(title, swarm, span, hosts, UPLOAD)
-    result.figures["downloaded per joiner"] += result.figures["uploaded by the senders"] / len(hosts)
-    yield result
+    yield of_join(title, swarm, span, hosts, UPLOAD)
 
 
 def sharded(title: str, swarm: Swarm) -> Iterator[Result]:
