@@ -132,7 +132,7 @@ class BlockTrade:
         self._wanted = self._none()
         self._free = self._none()  # wanted, and not on their way
         self._urgent: Sequence[int] = ()
-        self._only_whole = self._none()  # partners have failed to supply these
+        self._only_whole = self._none()  # these could not be made from partners' blocks
         self._runs: list[Run] = []
         self._cursor = -1
         self._recent: list[bytes] = []  # the partners' versions that were used last, whose steps are prepared
@@ -308,7 +308,7 @@ class BlockTrade:
         """
         if self.is_done or (self._unanswered and now_s < self._began_s + ANSWER_S):
             return None
-        near, far = self._offers(is_near=True), self._offers(is_near=False)
+        near, far = self._offers(now_s, is_near=True), self._offers(now_s, is_near=False)
         imports = sum(not run.source for run in self._runs)
         run = None
         if len(self._runs) - imports < _CONVERSIONS:
@@ -353,18 +353,21 @@ class BlockTrade:
         self.gained(made, now_s, traded=bool(run.source))
         if left:
             self.release(left)
-            if run.source:
-                self._only_whole[list(left)] = 1
+            holders = [number for number, each in self.partners.items() if each.refusing_since_s == math.inf]
+            for block in left:  # if a willing partner had the block, it was the steps that failed
+                self._only_whole[block] |= any(self.offers(number, run.source, block) for number in holders)
         elif made and not run.source and made[0] not in self._urgent:  # a small file says nothing about the rate
             self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
             self._import_rate = len(made) / self._import_s
         self._claims_changed |= run.is_claimed
 
-    def _offers(self, *, is_near: bool) -> _Offers:
+    def _offers(self, now_s: float, *, is_near: bool) -> _Offers:
         offers = _Offers(promised=self._none())
         for number, partner in self.partners.items():
             if (self._peers[number].site == self.site) == is_near and self._counts(number):
-                if partner.manifest in offers.by_version:
+                if now_s < partner.paused_until_s and (partner.manifest != self.manifest or not is_near):
+                    offers.promised |= partner.have
+                elif partner.manifest in offers.by_version:
                     offers.by_version[partner.manifest] |= partner.have
                 else:
                     offers.by_version[partner.manifest] = partner.have.copy()

@@ -16,6 +16,7 @@ from patchswarm.protocol.chain.planner import ChainPlanner
 from patchswarm.protocol.chain.snapshot_policy import size_of
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.scheduler import late_imports
+from patchswarm.protocol.swarm import block_trade
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.protocol.wire.manifest import Manifest, Route, Transition
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -204,3 +205,41 @@ async def test_a_host_copies_from_its_site_although_records_arrive_late(run, mon
     monkeypatch.setattr(bootstrap.Bootstrap, "_is_stuck", is_stuck)
     await run.check(host := await run.add("new"))
     assert across_sites(host) < 0.01 * run.size
+
+
+@pytest.mark.virtual_clock
+@pytest.mark.parametrize("is_preempted", [False, True])
+async def test_hosts_that_aim_at_different_versions_trade_their_blocks(run, monkeypatch, is_preempted):
+    await run.begin(6000)
+    await run.check(neighbor := await run.add("x"))
+    await run.step(neighbor)
+    await run.drop_snapshots(neighbor)
+    uploader, served, turns, hosts = neighbor.driver.peers.blocks.uploader, [], asyncio.Semaphore(0), []
+
+    async def read(manifest, block, real=uploader.read, **options):
+        await turns.acquire()
+        served.append(block)
+        return await real(manifest, block, **options)
+
+    uploader.read = read
+    for limit in "PROBE_S", "_LEAST_PERIOD_S":  # the pauses of this test are no sign of slow partners
+        monkeypatch.setattr(block_trade, limit, PATIENCE_S)
+    for name in "yz":
+        hosts.append(host := await run.add(name))
+        await until(lambda host=host: host.driver.view.joins.get("s", (0,))[0] == run.version)
+        for _ in range(3):
+            turns.release()
+        await until(lambda: len(served) == 3 * len(hosts))
+        await run.step(neighbor)
+    hosts.append(await run.add("last"))
+    await until(lambda: hosts[-1].driver.view.joins.get("s", (0, 0))[1] > run.size // 3)
+    assert [host.driver.view.joins["s"][0] for host in hosts] == [2, 3, 4]
+    if is_preempted:
+        await hosts.pop(0).stop()
+    for _ in range(100):
+        turns.release()
+    for host in hosts:
+        await run.check(host)
+    assert set(served) == set(range(13))
+    assert len(served) <= (24 if is_preempted else 19), "without trading it would be 39"
+    assert across_sites(*hosts) < 0.02 * run.size
