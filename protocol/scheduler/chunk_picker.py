@@ -16,6 +16,7 @@ from ..swarm.peer import FORWARD_WAIT_S, PeerState, offered_by
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, Claim, Request
 from .endgame import WARM_UP_S, steal
+from .late_imports import LateImports
 from .plans import HORIZON, DownloadPlan, DownloadPlans
 from .prefetch import Prefetcher
 
@@ -61,8 +62,8 @@ class Requester:
         self._rng = rng
         self._inflight_limit = inflight_limit
         self._paused_until_s = 0.0
-        self.late_share: Callable[[PatchState, float], int] = lambda _patch, _now_s: EVERYTHING
-        """Returns the chunks that this node imports of a patch that is not assigned to its site."""
+        self.late: LateImports | None = None
+        """Decides for a patch that is not assigned to this site, and for a joiner's snapshot."""
 
     def hold_off(self, until_s: float) -> None:
         """Send no requests before `until_s`."""
@@ -168,8 +169,13 @@ class Requester:
             return
         plan, meta_plan = self._plans.update(patch, None, now_s)
         if peer.site != site and plan.active is None:
-            near, share = self.offers_by_distance(patch, plan)[0], self.late_share(patch, now_s) if data else EVERYTHING
+            near = self.offers_by_distance(patch, plan)[0]
+            share = self.late.share(patch, now_s) if data and self.late else EVERYTHING
             meta, bits = meta & share & ~near.meta, bits & share & ~near.data
+        is_join = is_traded = False
+        if bits and self.late and self.late.is_joining(patch.stream) and not _is_assigned(patch, plan):
+            bits &= self.late.from_peer(peer, patch, plan, now_s)
+            is_join, is_traded = plan.active is None, self.late.has_company(patch, now_s)
         if meta:
             self.send_requests(peer, patch, meta & meta_plan.requestable_from(peer, site), now_s, META_ORDINAL)
         if not bits:
@@ -185,7 +191,9 @@ class Requester:
                 bits &= ~urgent
             fresh = bits & plan.assigned_to(peer.node)  # still rare, so fetching these first spreads the upload load
             self.send_requests(peer, patch, fresh, now_s, shuffled=True)
-            self.send_requests(peer, patch, bits & ~fresh, now_s, shuffled=peer.node not in plan.origin.nodes)
+            self.send_requests(
+                peer, patch, bits & ~fresh, now_s, shuffled=is_traded or peer.node not in plan.origin.nodes
+            )
             return
         if _has_backlog(patch, plan, now_s):
             return  # more requests would only queue, and a neighbor could no longer take them over
@@ -197,11 +205,11 @@ class Requester:
         if bits:
             bits &= ~self._left_to_local_origins(peer, patch, plan, bits)
         here = bits & plan.requestable_from(peer, site)
-        if here and is_exit:
-            here &= ~self._passed_on(patch, plan)
-        elif here:
-            here &= ~self._sooner_elsewhere(peer, patch, plan, here, now_s)
-        self.send_requests(peer, patch, here, now_s)
+        if here and not is_join:  # a joiner has ranked its peers, and two rules could each point to the other's choice
+            here &= ~(
+                self._passed_on(patch, plan) if is_exit else self._sooner_elsewhere(peer, patch, plan, here, now_s)
+            )
+        self.send_requests(peer, patch, here, now_s, shuffled=is_traded)
         if not is_exit or patch.missing_data() & ~offered.data:
             return  # nothing is stolen while the exit is still receiving chunks, which their relays are about to get
         if bits and peer.has_room():
@@ -337,6 +345,11 @@ class Requester:
 def _size_of_one(patch: PatchState, bits: int) -> int:
     """Return the size of the first chunk in `bits`. The others are about as large."""
     return patch.entry((bits & -bits).bit_length() - 1)[1]
+
+
+def _is_assigned(patch: PatchState, plan: DownloadPlan) -> bool:
+    """Whether the chunk assignment alone decides for this node. A snapshot's may be far older than the node."""
+    return plan.active is not None and bool(patch.source or plan.active.is_relay)
 
 
 def _has_backlog(patch: PatchState, plan: DownloadPlan, now_s: float) -> bool:

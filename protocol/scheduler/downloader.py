@@ -100,8 +100,10 @@ class Downloader:
             rng,
             inflight_limit,
         )
-        self._late = LateImports(gossip, peers, node, self._local_site)
-        self._requester.late_share = self._late.share
+        self._late = self._requester.late = LateImports(
+            gossip, peers, node, self._local_site, self.planner.wanted, self.mirror_fallback.is_fetching
+        )
+        self.mirror_fallback.share = self._late.from_mirror
         self._rebalancer = RequestRebalancer(peers, self.plans, emit, self._local_site, self._requester.send_requests)
         self._failover = Failover(
             self.inventory, peers, self.plans, self.uploader, self._requester, self._rebalancer, emit, self._local_site

@@ -2,12 +2,17 @@
 
 The hosts of a site that still need the patch split its chunks by rendezvous hashing, and get the rest from each other.
 This takes no message. A neighbor that stalls or is far slower than this node loses its share.
+
+Hosts without a version, the *joiners*, go further if their download is large. They split what they take from any
+*supplier*, which is the mirror or a peer that is no joiner, also within a site. Their sites split it in the same way,
+and take the other sites' shares from those. A site that has fetched its share waits a little, and then takes random
+chunks that no joiner offers. A joiner prefers joiners to other peers, and all of those to the patch's origins.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
@@ -17,39 +22,69 @@ from ..gossip.presence import downloads
 from ..gossip.state import Gossip
 from ..ids import digest
 from ..swarm.patch_state import PatchState
-from ..swarm.peer import PeerState
+from ..swarm.peer import PeerState, offered_by
 from ..wire.manifest import NodeRecord
-from .plans import CONNECT_GRACE_S, OUTSIDER_RANK
+from .plan_parts import Origin
+from .plans import CONNECT_GRACE_S, OUTSIDER_RANK, DownloadPlan
 from .relay_assignment import MAX_RELAYS, relays_of
+from .timeouts import CRAWL_S
 
 PATIENCE_S: Final = 2.0
 """How long a node that has fetched its own share waits for a neighbor's next chunk."""
 
+LARGE_BYTES: Final = 32 << 20
+"""A joiner that lacks less takes it from any peer. Waiting for the others would cost more than the copy."""
+
 _SLOWER: Final = 3
-"""A node waits for the other shares at most this many times as long as its own took, plus twice PATIENCE_S."""
+"""A node waits for the other shares at most this many times as long as its own took, plus twice PATIENCE_S. A joiner
+also turns to a supplier that is this many times as fast as all the peers that it prefers, or more in company."""
+
+_PROBE_BYTES: Final = 8 << 20
+_PROBE_SHARE: Final = 64
+"""TCP starts slowly, so a peer's rate is unknown before it has sent that much, or this part of a smaller join."""
 
 _PASSED_OVER_S: Final = 30.0
 _FRESH_S: Final = 0.05
 _COLUMNS: Final = 64
+_SITE_COLUMNS: Final = 248
+"""Has few factors in common with _COLUMNS, so that a site's share is spread over its hosts."""
 
 
 @dataclass(slots=True)
 class _Download:
     began_s: float
-    busy_s: float  # when this node last had requests at other sites
+    busy_s: float  # when this node last had requests at other sites or, as a joiner, at suppliers
     share: int = 0
     decided_s: float = -math.inf
+    joiners: frozenset[bytes] = frozenset()  # the peers that probably download the patch too
+    site_share: int = EVERYTHING
+    supplied_s: float = 0.0  # when this node last had requests at suppliers
+    steals: bool = False  # it no longer keeps to its site's share
 
 
 class LateImports:
-    """Decides which chunks of such patches `node` takes from other sites. `site()` returns the local site."""
+    """Decides which chunks of such patches `node` imports. `site()` returns the local site.
 
-    def __init__(self, gossip: Gossip, peers: Mapping[int, PeerState], node: bytes, site: Callable[[], str]) -> None:
+    `wanted()` returns the patches that are being downloaded, and `is_at_mirror()` whether chunks come from a mirror.
+    """
+
+    def __init__(
+        self,
+        gossip: Gossip,
+        peers: Mapping[int, PeerState],
+        node: bytes,
+        site: Callable[[], str],
+        wanted: Callable[[], Sequence[PatchState]] = tuple,
+        is_at_mirror: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._gossip = gossip
         self._peers = peers
         self._node = node
         self._site = site
+        self._wanted = wanted
+        self._is_at_mirror = is_at_mirror
         self._downloads: dict[bytes, _Download] = {}  # by publish ID
+        self._join_bytes: dict[str, int] = {}  # by stream: what this node lacked when its join began
         self._heard_s: dict[bytes, float] = {}  # by neighbor: its last offer of a chunk that was missing here
         self._stalled_s: dict[bytes, float] = {}
 
@@ -62,15 +97,67 @@ class LateImports:
     def prune(self, wanted: set[bytes], now_s: float) -> None:
         """Forget all but the `wanted` publish IDs, and give stalled neighbors another chance after a while."""
         self._downloads = {attempt: each for attempt, each in self._downloads.items() if attempt in wanted}
+        self._join_bytes = {name: size for name, size in self._join_bytes.items() if size >= LARGE_BYTES and wanted}
         self._heard_s = {node: at_s for node, at_s in self._heard_s.items() if now_s - at_s < _PASSED_OVER_S}
         self._stalled_s = {node: at_s for node, at_s in self._stalled_s.items() if now_s - at_s < _PASSED_OVER_S}
 
     def share(self, patch: PatchState, now_s: float) -> int:
         """Return the bitmap of the chunks that this node imports now. It holds for data and metadata alike."""
+        return self._download(patch, now_s).share
+
+    def is_joining(self, stream: str) -> bool:
+        """Whether this node has no version of a stream, and a large download to make."""
+        if (own := self._gossip.nodes.get(self._node)) is None or _versions(own, stream) or stream in own.seeding:
+            return False
+        if stream not in self._join_bytes:
+            self._join_bytes[stream] = sum(each.missing_bytes() for each in self._wanted() if each.stream == stream)
+        return self._join_bytes[stream] >= LARGE_BYTES
+
+    def has_company(self, patch: PatchState, now_s: float) -> bool:
+        """Whether other joiners want a patch too. They can trade only if they fetch it in different orders."""
+        return bool(self._download(patch, now_s).joiners)
+
+    def from_mirror(self, patch: PatchState, now_s: float) -> int:
+        """Return the data chunks that this node may take from the mirror, if no peer offers them."""
+        if not self.is_joining(patch.stream):
+            return EVERYTHING
+        download = self._download(patch, now_s)
+        return download.share & download.site_share
+
+    def from_peer(self, peer: PeerState, patch: PatchState, plan: DownloadPlan, now_s: float) -> int:
+        """Return the data chunks that this node may take from a peer. Requires `is_joining`."""
+        download, site = self._download(patch, now_s), self._site()
+        if not (rank := _rank(peer, download, plan.origin)):
+            return EVERYTHING
+        is_near = peer.site == site
+        preferred = [
+            other
+            for other in self._peers.values()
+            if (other.site == site or not is_near) and _rank(other, download, plan.origin) < rank
+        ]
+        left = offered_by(preferred, patch.attempt).data
+        allowed = ~left if left and self._can_spare(peer, preferred, patch, len(download.joiners)) else EVERYTHING
+        if plan.active is not None:  # it has its own rules across sites, and a relay may have only just finished
+            return allowed if is_near else EVERYTHING
+        return allowed & download.share & (EVERYTHING if is_near else download.site_share)
+
+    def _can_spare(self, supplier: PeerState, preferred: list[PeerState], patch: PatchState, joiners: int) -> bool:
+        """Whether the preferred peers are fast enough. They may be sending as much to each of the other `joiners`."""
+        rate, unasked, join_bytes = 0.0, patch.unasked(), self._join_bytes[patch.stream]
+        for peer in preferred:
+            offered = peer.offers.of(patch.attempt)
+            if not peer.is_doubtful and (peer.requests or (offered is not None and unasked.meets(offered))):
+                rate += peer.path.goodput or math.inf
+        if join_bytes < CRAWL_S * rate:
+            return True
+        is_known = supplier.received_bytes + supplier.inflight_bytes >= min(_PROBE_BYTES, join_bytes // _PROBE_SHARE)
+        return is_known and (_SLOWER + min(joiners, MAX_RELAYS)) * rate >= supplier.path.goodput
+
+    def _download(self, patch: PatchState, now_s: float) -> _Download:
         download = self._downloads.setdefault(patch.attempt, _Download(now_s, now_s))
         if now_s - download.decided_s >= _FRESH_S:
             download.share, download.decided_s = self._decide(patch, download, now_s), now_s
-        return download.share
+        return download
 
     def _decide(self, patch: PatchState, download: _Download, now_s: float) -> int:
         site, own = self._site(), self._gossip.nodes.get(self._node)
@@ -79,15 +166,21 @@ class LateImports:
         if self._is_connecting(own, patch.stream, now_s):
             download.began_s = download.busy_s = now_s
             return 0
-        remote = (each for peer in self._peers.values() if peer.site != site for each in peer.requests.values())
-        if any(each.attempt in self._downloads for each in remote):
-            download.busy_s = now_s
-        needy = {
-            peer.node: peer.record
+        alike = [
+            (peer, peer.record)
             for peer in self._peers.values()
-            if peer.record and peer.site == site and not peer.score.is_penalized and peer.node not in self._stalled_s
-            if _needs(peer.record, own, patch)
-        }
+            if peer.record and not peer.score.is_penalized and _needs(peer.record, own, patch)
+        ]
+        if is_joining := self.is_joining(patch.stream):
+            self._split_among_sites(patch, download, [peer for peer, _ in alike], now_s)
+        sources = (
+            peer
+            for peer in self._peers.values()
+            if peer.site != site or (is_joining and peer.node not in download.joiners)
+        )
+        if self._is_at_mirror() or self._has_requests(sources):
+            download.busy_s = now_s
+        needy = {peer.node: record for peer, record in alike if peer.site == site and peer.node not in self._stalled_s}
         importers = relays_of(needy | {self._node: own}, site, MAX_RELAYS, at_origin=True)
         has_share, idle_s = self._node in importers, now_s - download.busy_s
         patience_s = PATIENCE_S if has_share else PATIENCE_S * (1 + OUTSIDER_RANK)
@@ -103,6 +196,26 @@ class LateImports:
                 self._heard_s = dict.fromkeys(needy, now_s)  # they need time for their parts of its share
         return _share_of(self._node, importers, patch)
 
+    def _has_requests(self, peers: Iterable[PeerState]) -> bool:
+        return any(each.attempt in self._downloads for peer in peers for each in peer.requests.values())
+
+    def _split_among_sites(
+        self, patch: PatchState, download: _Download, joiners: list[PeerState], now_s: float
+    ) -> None:
+        """Give this site its share of what suppliers send, and all of it once they have been idle for a while."""
+        of = patch.transition or patch.opening
+        origins = {part.node for part in of.parts} if of else set()
+        homes = self._gossip.sites_of(origins) - {self._site()}
+        download.joiners = frozenset(peer.node for peer in joiners) - origins
+        sites = {self._site(), *(peer.site for peer in joiners)} - homes
+        suppliers = (peer for peer in self._peers.values() if peer.node not in download.joiners or peer.site in homes)
+        if not patch.named or self._is_at_mirror() or self._has_requests(suppliers):
+            download.supplied_s = now_s
+        download.steals |= now_s - max(download.supplied_s, download.began_s) > PATIENCE_S
+        names = [site.encode() for site in sorted(sites)]
+        own = self._site().encode()
+        download.site_share = EVERYTHING if download.steals else _share_of(own, names, patch, _SITE_COLUMNS)
+
     def _is_connecting(self, own: NodeRecord, stream: str, now_s: float) -> bool:
         """Whether this node has just come online, and has yet to reach the neighbors that everybody connects to."""
         if any(now_s - peer.since_s >= CONNECT_GRACE_S for peer in self._peers.values()):
@@ -116,22 +229,33 @@ class LateImports:
         return not connected.issuperset(relays_of(reachable, own.site, MAX_RELAYS, at_origin=True))
 
 
+def _versions(record: NodeRecord, stream: str) -> list[tuple[int, int]]:
+    return [(head.epoch, head.version) for head in record.all_heads if head.stream == stream]
+
+
 def _needs(record: NodeRecord, own: NodeRecord, patch: PatchState) -> bool:
-    """Whether a neighbor probably downloads the patch too. New hosts and those with a version take other chains."""
-    theirs, ours = (
-        [(h.epoch, h.version) for h in each.all_heads if h.stream == patch.stream] for each in (record, own)
-    )
+    """Whether a peer probably downloads the patch too. New hosts and those with a version take other chains."""
+    theirs, ours = _versions(record, patch.stream), _versions(own, patch.stream)
+    if not (theirs or patch.source) and any(head.stream == patch.stream for head in record.slot_heads):
+        return False  # it copies blocks instead of the snapshot
     return downloads(record, patch.stream) and bool(theirs) == bool(ours) and theirs < [patch.version]
 
 
-def _share_of(node: bytes, importers: list[bytes], patch: PatchState) -> int:
+def _rank(peer: PeerState, download: _Download, origin: Origin) -> int:
+    """Return 0 for a joiner, 2 for an origin and 1 for other peers. A remote origin's neighbors count as others."""
+    if peer.node in origin.nodes:
+        return 2
+    return 0 if peer.node in download.joiners and peer.site not in origin.sites else 1
+
+
+def _share_of(member: bytes, members: list[bytes], patch: PatchState, columns: int = _COLUMNS) -> int:
     count = max((patch.expected() or patch.named).bit_length(), len(patch.meta))
-    columns = _columns(node, tuple(importers)) * (count // _COLUMNS + 2)
-    return int.from_bytes(columns, "little") >> patch.attempt[0] % _COLUMNS
+    own = _columns(member, tuple(members), columns) * (count // columns + 2)
+    return int.from_bytes(own, "little") >> patch.attempt[0] % columns
 
 
 @lru_cache(maxsize=64)
-def _columns(node: bytes, importers: tuple[bytes, ...]) -> bytes:
-    """Return the bitmap of a node's columns. An importer that comes or goes moves only its own."""
-    owners = (max((digest(each + bytes([column])), each) for each in importers)[1] for column in range(_COLUMNS))
-    return bits_of(column for column, owner in enumerate(owners) if owner == node).to_bytes(_COLUMNS // 8, "little")
+def _columns(member: bytes, members: tuple[bytes, ...], columns: int) -> bytes:
+    """Return the bitmap of a host's or a site's columns. A member that comes or goes moves only its own."""
+    owners = (max((digest(each + bytes([column])), each) for each in members)[1] for column in range(columns))
+    return bits_of(column for column, owner in enumerate(owners) if owner == member).to_bytes(columns // 8, "little")

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from ..bitmap import iterate
+from ..bitmap import EVERYTHING, iterate
 from ..chain.planner import ChainPlanner
 from ..rng import Rng
 from ..wire.messages import META_ORDINAL
@@ -55,6 +55,9 @@ class MirrorFallback:
         self._failures: Counter[bytes] = Counter()  # chunk name -> consecutive failed downloads
         self._lacking: dict[bytes, float] = {}  # publish ID -> end of its exclusion for a missing chunk
         self._silent: dict[bytes, float] = {}  # the same for a mirror that does not answer
+        self._open = 0  # orders that are not closed
+        self.share: Callable[[PatchState, float], int] = lambda _patch, _now_s: EVERYTHING
+        """Returns the data chunks that this node may order now. Other hosts order the rest, and pass it on."""
         self.unread: Callable[[], str] = lambda: ""
         """On a head, says why its mirror may hold versions that it does not know. Empty once it has read it."""
 
@@ -66,6 +69,10 @@ class MirrorFallback:
     def lacks(self, stream: str, now_s: float) -> bool:
         """Whether a stream needs chunks that no peer has offered for a while, which the mirror may have."""
         return any(patch.stream == stream for patch, _, _ in self._unoffered(now_s))
+
+    def is_fetching(self) -> bool:
+        """Whether any order is open."""
+        return self._open > 0
 
     def orders(self, limit_bytes: int, now_s: float, selects: Callable[[str], bool] = lambda _: True) -> list[Order]:
         """Return the chunks to download now: at most `limit_bytes`, unless a single chunk is larger.
@@ -81,7 +88,8 @@ class MirrorFallback:
         for patch, meta, data in self._unoffered(now_s):
             if patch.attempt not in self._held.get(patch.stream, ()) or not selects(patch.stream):
                 continue
-            for ordinal in itertools.chain((each + META_ORDINAL for each in iterate(meta)), self._shuffled(data)):
+            own = self._shuffled(data and data & self.share(patch, now_s))
+            for ordinal in itertools.chain((each + META_ORDINAL for each in iterate(meta)), own):
                 name, size = patch.entry(ordinal)
                 if name in self._failed_until_s or ordinal in patch.asked:
                     continue
@@ -89,6 +97,7 @@ class MirrorFallback:
                     return orders
                 room -= size
                 patch.asked.add(ordinal)
+                self._open += 1
                 orders.append(Order(patch.stream, patch.attempt, ordinal, name, size))
                 if room <= 0:
                     return orders
@@ -99,6 +108,7 @@ class MirrorFallback:
 
         A mirror that does not deliver what its index lists must not keep a node from using a costlier chain.
         """
+        self._open -= 1
         patch = self._patch.get(order.attempt)
         if patch is not None:
             patch.asked.remove(order.ordinal)
