@@ -18,8 +18,8 @@ import os
 import threading
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -134,13 +134,15 @@ class ChunkStore:
     def _keep(self, name: bytes, sealed: bytes | bytearray | memoryview, *, sync: bool) -> None:
         if len(sealed) > MAX_CHUNK_BYTES:
             raise ChunkCorruptError(f"chunk {short(name)} has {len(sealed)} bytes, over the limit of {MAX_CHUNK_BYTES}")
-        with self._changing(name):
+        self._begin_changing(name)
+        try:
             with self._lock:
-                present = self._is_trusted(name)
+                is_known = name in self._sizes
+                present = is_known and self._is_trusted(name)
                 serial = next(self._serial)
             if present and not sync and self._on_disk(name):
                 return
-            if sync or not self._holds(name, sealed):
+            if sync or not (is_known and self._holds(name, sealed)):
                 try:
                     self._write(name, sealed, serial, sync=sync)
                 except FileNotFoundError:
@@ -150,19 +152,20 @@ class ChunkStore:
                 self._remember(name, len(sealed))
                 self._hashed_s[name] = time.monotonic()
                 self._used(name, len(sealed))
-
-    @contextmanager
-    def _changing(self, name: bytes) -> Iterator[None]:
-        """Be the only thread that writes or removes this chunk. A slow disk could reorder two of them."""
-        with self._changed:
-            self._changed.wait_for(lambda: name not in self._being_changed)
-            self._being_changed.add(name)
-        try:
-            yield
         finally:
-            with self._changed:
-                self._being_changed.remove(name)
-                self._changed.notify_all()
+            self._end_changing(name)
+
+    def _begin_changing(self, name: bytes) -> None:
+        """Become the only thread that writes or removes this chunk. A slow disk could reorder two of them."""
+        with self._lock:
+            while name in self._being_changed:
+                self._changed.wait()
+            self._being_changed.add(name)
+
+    def _end_changing(self, name: bytes) -> None:
+        with self._lock:
+            self._being_changed.remove(name)
+            self._changed.notify_all()
 
     def _holds(self, name: bytes, sealed: bytes | bytearray | memoryview) -> bool:
         try:
@@ -181,19 +184,24 @@ class ChunkStore:
         path = self._path(name)
         with self._lock:  # before the read, since a good file may replace a torn one meanwhile
             trusted, hashed_s = self._is_trusted(name), self._hashed_s.get(name)
+        self._begin_reading(name)
         try:
-            with self._reading(name):
-                data = read_file(self._files, path, limit=MAX_CHUNK_BYTES)
+            data = read_file(self._files, path, limit=MAX_CHUNK_BYTES)
         except FileNotFoundError:
             raise self._vanished(name) from None
         except ValueError:
             data = b""
+        finally:
+            self._end_reading(name)
         with self._lock:
             trusted = trusted and self._sizes.get(name) == len(data)
         if not trusted and digest(data) != name:
-            with self._changing(name):
+            self._begin_changing(name)
+            try:
                 if self._hashed_s.get(name) in {None, hashed_s}:  # or it has been stored again
                     self._remove(name)
+            finally:
+                self._end_changing(name)
             with self._lock:
                 self._lost.add(name)
             raise ChunkCorruptError(f"chunk {short(name)} in {path} was torn or damaged; removed: fetch it again")
@@ -257,8 +265,11 @@ class ChunkStore:
 
     def remove(self, name: bytes) -> None:
         """Forget a chunk; no error when it is not here."""
-        with self._changing(name):
+        self._begin_changing(name)
+        try:
             self._remove(name)
+        finally:
+            self._end_changing(name)
 
     def _remove(self, name: bytes) -> None:
         path = self._path(name)
@@ -360,15 +371,6 @@ class ChunkStore:
 
     def _on_disk(self, name: bytes) -> bool:
         return exists(self._files, Path(self._path(name)))
-
-    @contextmanager
-    def _reading(self, name: bytes) -> Iterator[None]:
-        """Keep the file of a chunk from being written over. Raises ChunkMissingError."""
-        self._begin_reading(name)
-        try:
-            yield
-        finally:
-            self._end_reading(name)
 
     def _begin_reading(self, name: bytes) -> int:
         """Protect a chunk's file from reuse, and return its size. Raises ChunkMissingError."""
