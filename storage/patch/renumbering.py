@@ -7,6 +7,7 @@ changes those numbers and the regions' places, but not the tensors' bytes.
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from ...protocol.codec.decode.apply import Views
 from ...protocol.codec.decode.batches import Batch
 from ...protocol.dtypes import BITS
 from ...protocol.errors import CodecError
-from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
+from ...protocol.wire.layout import BLOCK_BYTES, KeyedRegion, Layout, Region, Role, match_regions
 from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
 from ..files import Files, named
 from ..memory_map import map_array
@@ -33,6 +34,7 @@ class Lineage:
 
     def __init__(self, start: Layout) -> None:
         self.layouts = [start]
+        self._is_distinct: bool | None = None  # whether the last layout's tensors have distinct names, if that is known
         self.kinds_and_sizes = start.derived(_kinds_and_sizes)
         """Each region's (kind, size), indexed by ID."""
         self.ids = [Consecutive(np.arange(len(self.kinds_and_sizes)))]
@@ -51,12 +53,15 @@ class Lineage:
         """
         ids, last = self.ids[-1], self.layouts[-1]
         if layout.root() != last.root():
-            partners = np.array(match_regions(layout, last) if backward else match_regions(last, layout), np.int64)
+            partners = self._match(layout, last) if backward else self._match(last, layout)
             olds, news = np.unique(partners, return_index=True)
-            olds, news, own = olds[olds >= 0], news[olds >= 0], _kinds_and_sizes(layout)
-            numbers = np.full(len(own), -1)
+            olds, news, firsts = olds[olds >= 0], news[olds >= 0], _first_regions(layout)
+            numbers = np.full(firsts[-1], -1)
             numbers[olds if backward else news] = ids[news if backward else olds]
-            rows = np.concatenate((self.kinds_and_sizes, own[numbers < 0]))
+            unmatched = np.flatnonzero(numbers < 0)
+            files = firsts.searchsorted(unmatched, "right") - 1
+            places = np.column_stack((files, unmatched - firsts[files])).tolist()
+            rows = np.concatenate((self.kinds_and_sizes, _rows_of(layout.files[f].regions[n] for f, n in places)))
             is_shared = len(olds) < np.count_nonzero(partners >= 0)
             if max_dropped_bytes is not None and (is_shared or rows[:, 1].sum() - layout.size > max_dropped_bytes):
                 return False
@@ -66,10 +71,51 @@ class Lineage:
         self.ids.append(ids)
         return True
 
+    def _match(self, old: Layout, new: Layout) -> Numbers:
+        """Return `match_regions`, one of whose layouts is the last. Only side files that differ cost Python work."""
+        kept = {id(file) for file in old.files} & {id(file) for file in new.files}  # decoded layouts share their files
+        others = [Layout(tuple(file for file in each.files if id(file) not in kept)) for each in (old, new)]
+        if not kept or any(_is_named(region) for each in others for file in each.files for region in file.regions):
+            self._is_distinct = None
+        elif self._is_distinct is None:
+            self._is_distinct = self.layouts[-1].derived(_has_distinct_names)
+        if not self._is_distinct:
+            return np.array(match_regions(old, new), np.int64)
+        was_kept, is_kept = (
+            np.repeat([id(file) in kept for file in each.files], np.diff(_first_regions(each))) for each in (old, new)
+        )
+        partners = np.empty(len(is_kept), np.int64)
+        partners[is_kept] = np.flatnonzero(was_kept)  # files are sorted by path
+        partners[~is_kept] = np.append(np.flatnonzero(~was_kept), -1)[match_regions(*others)]
+        return partners
+
+
+def _is_named(region: Region) -> bool:
+    """Whether a region can find its partner in another file."""
+    return region.role is Role.TENSOR or isinstance(region, KeyedRegion)
+
+
+def _has_distinct_names(layout: Layout) -> bool:
+    names = [
+        (region.name, region.key if isinstance(region, KeyedRegion) else "")
+        for file in layout.files
+        for region in file.regions
+        if _is_named(region)
+    ]
+    return len(set(names)) == len(names)
+
+
+def _first_regions(layout: Layout) -> Numbers:
+    """Return the number of each file's first region, and then the number of all."""
+    return np.cumsum([0, *(len(file.regions) for file in layout.files)], dtype=np.int64)
+
 
 def _kinds_and_sizes(layout: Layout) -> Numbers:
-    values = (value for file in layout.files for region in file.regions for value in (region.kind, region.size))
-    return np.fromiter(values, np.int64).reshape(-1, 2)
+    return _rows_of(region for file in layout.files for region in file.regions)
+
+
+def _rows_of(regions: Iterable[Region]) -> Numbers:
+    return np.fromiter((value for region in regions for value in (region.kind, region.size)), np.int64).reshape(-1, 2)
 
 
 class Dropped:
