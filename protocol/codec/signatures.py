@@ -68,6 +68,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (moving.move_sparse, (pairs, pairs, pairs, u8, rows, queued)),
         (moving.move_dense, (i64, _I64, _I64, pairs, queued)),
         (moving.empty_queues, (pairs, rows)),
+        (moving.read_elements, (_I64,) * 5),
         (steps.keep_steps, (pairs, pairs, pairs)),
         (steps.take_batch, (pairs, pairs, _I64, _I64, pairs, pairs)),
         (stepping.count_falls, (_I64, i64, i64, i64)),

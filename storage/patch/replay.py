@@ -77,7 +77,7 @@ _BATCH_BYTES: Final = 64 << 20
 _THREAD_BYTES: Final = 256 << 10
 """One more thread reads chunks for each so many bytes in one. Small chunks need the GIL most of the time."""
 
-_THREAD_READS: Final = 8
+_THREAD_READS: Final = 16
 
 # The columns of a row that tells where a chunk writes, after its start and end.
 _HOP, _CHUNK, _SIZE = range(2, 5)
@@ -103,7 +103,7 @@ class _Geometry:
     def __init__(self, layout: Layout) -> None:
         self.table = RegionTable(layout)
         sizes, file_sizes = self.table.size, np.array([file.size for file in layout.files], np.int64)
-        self.regions = spans_of(np.cumsum(sizes) - sizes, sizes)
+        self.regions = np.asfortranarray(spans_of(np.cumsum(sizes) - sizes, sizes))  # a search copies other columns
         self.files = spans_of(np.cumsum(file_sizes) - file_sizes, file_sizes)
 
 
@@ -236,6 +236,7 @@ class _Survey(NamedTuple):
 
     steps: Numbers
     others: Numbers
+    has_bands: bool
 
 
 class _Patch:
@@ -380,6 +381,31 @@ class Replay:
                 window.write(start, data)
         return [None if n in failed else data for n, data in enumerate(_gather(window, len(extents), owners, pieces))]
 
+    def has_bands(self) -> bool:
+        """Return whether any record has several bands, and so needs other bytes than those that are asked for."""
+        while True:
+            reach = self._reach
+            if any(patch.survey and patch.survey.has_bands for patch in self._patches):
+                return True
+            if not reach.first:
+                return False
+            self._survey_before(reach.first)
+
+    def element_starts(self, file: int, offsets: Numbers) -> Numbers:
+        """Round offsets in a file of the last version up to the borders of its elements."""
+        regions, places = self._geometry.regions, self._geometry.files[file, 0] + offsets
+        if not len(regions):
+            return offsets
+        numbers = regions[:, 0].searchsorted(places, "right") - 1
+        starts: Numbers = offsets + (regions[numbers, 0] - places) % _WIDTHS[self._rows[self._ids[numbers], 1]]
+        return starts
+
+    def segments(self, extent: Extent) -> Numbers:
+        """Return the (region, offset, size) rows of an extent of the last version."""
+        start = self._geometry.files[extent[0], 0] + extent[1]
+        _, regions, common = overlaps(np.array([(start, start + extent[2])]), self._geometry.regions)
+        return np.column_stack((regions, common[:, 0] - self._geometry.regions[regions, 0], np.diff(common)))
+
     def _locate(self, extents: Sequence[Extent]) -> tuple[Numbers, Numbers, Spans]:
         """Cut extents at the regions' borders.
 
@@ -439,19 +465,23 @@ class Replay:
 
     def _survey(self, patches: Sequence[_Patch]) -> None:
         found = {patch: (array("q"), array("q")) for patch in patches}
+        banded: set[_Patch] = set()
 
         def survey(what: tuple[_Patch, int]) -> int:
             chunk = self._chunk(*what, again=False)
             for rows, reach in zip(found[what[0]], (chunk.step_reach, chunk.other_reach), strict=True):
                 for start, end in reach.tolist():
                     rows.extend((start, end, 0, what[1], chunk.size_bytes))
+            if len(chunk.other_reach) and _Records(chunk.index, chunk.segments).banded.any():
+                banded.add(what[0])
             return chunk.size_bytes
 
         chunks = ((patch, number) for patch in patches for number in range(len(patch.hop.chunks)))
         size_bytes = max(map(survey, islice(chunks, 4)), default=0)
         for_each(survey, chunks, self._threads_for(size_bytes))
         for patch, both in found.items():
-            patch.survey = _Survey(*(np.array(rows, np.int64).reshape(-1, _SIZE + 1) for rows in both))
+            steps, others = (np.array(rows, np.int64).reshape(-1, _SIZE + 1) for rows in both)
+            patch.survey = _Survey(steps, others, patch in banded)
 
     def _threads_for(self, chunk_bytes: int) -> int:
         return min(chunk_bytes // _THREAD_BYTES + 1, self._threads)
@@ -476,8 +506,7 @@ class Replay:
         reads, given, got = self._reads(needed), dict[int, Bytes](), dict[int, Bytes | None]()
         ranges = np.array([(address, address + size) for address, (_, _, size) in reads], np.int64).reshape(-1, 2)
         if in_place:
-            regions = self.start.derived(_Geometry).regions
-            rows = self._rows[regions[:, 0].searchsorted(ranges, "right") - 1]
+            rows = self._rows[self.start.derived(_Geometry).regions[:, 0].searchsorted(ranges, "right") - 1]
             splits = ((ranges - rows[..., 0]) % _WIDTHS[rows[..., 1]]).sum(axis=1)
             for (address, extent), is_split in zip(reads, splits.tolist(), strict=True):
                 data = got[address] = _read(read, extent)
@@ -492,7 +521,7 @@ class Replay:
             is_known[number] = data is not None
 
         left = [number for number, (address, _) in enumerate(reads) if address not in given]
-        for_each(fill, left, min(len(left) // _THREAD_READS + 1, self._threads))
+        for_each(fill, left, max(min(len(left) // _THREAD_READS, self._threads), 1))
         return window, merged(ranges[is_known])
 
     def _apply(self, stage: _Stage, window: Window, known: Spans) -> Spans:

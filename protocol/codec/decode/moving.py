@@ -20,7 +20,7 @@ from ..format.huffman import CODE_BITS
 from ..format.record import MAX_BANDS, SPARSE, STEPS
 from ..format.ulp import order_of
 from ..kernels.bits import helper, leaf_kernel, lowest_bit, prefetch
-from ..kernels.memory import array_at, copy_bytes, element_at, frozen_at, start_of
+from ..kernels.memory import array_at, copy_bytes, element_at, frozen_at, start_of, store_element
 from .batches import first_at_least
 from .chunk_index import BAND, BANDS, COUNTS, ELEMENTS, END, EVENTS, FIRST, KIND, LENGTH, PAYLOAD, SPLIT, TYPE
 from .positions import AHEAD, moved
@@ -293,3 +293,11 @@ def move_dense(chunk: Any, number: Any, source: Any, parts: Any, scratch: Any) -
                 steps[j] = element_at(source + j * width, width) >> np.uint64(bits & 4)
             _move_segment(parts, (start, end, np.int64(0)), row[KIND], chunk[SIGN], events, scratch)
             source += events * width
+
+
+@leaf_kernel
+def read_elements(source: Any, width: Any, positions: Any, count: Any, out: Any) -> None:
+    """Copy the elements of `width` bytes at `count` uint32 `positions` of `source` to `out`. All three are pointers."""
+    places = frozen_at(positions, count, np.uint32)
+    for j in range(count):
+        store_element(out + j * width, width, element_at(source + np.int64(places[j]) * width, width))

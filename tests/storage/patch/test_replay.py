@@ -18,8 +18,8 @@ from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role, match_regions
 from patchswarm.storage.checkpoint.reader import scan
+from patchswarm.storage.patch import renumbering, spans
 from patchswarm.storage.patch import replay as replay_module
-from patchswarm.storage.patch import spans
 from patchswarm.storage.patch import window as window_module
 from patchswarm.storage.patch.renumbering import Lineage
 from patchswarm.storage.patch.replay import Hop, Replay
@@ -281,3 +281,32 @@ def test_a_malformed_chunk_raises_only_our_error_and_writes_only_the_window(vers
             refused += 1
         assert not any(each[:16].any() or each[-16:].any() for each in guarded)
     assert 0 < refused < 400
+
+
+@pytest.mark.parametrize("bands", [1, 4])
+def test_bands_are_found_in_any_hop(trained, bands):
+    hops = [hop(*trained[:2], bands), hop(*trained[1:])]
+    assert Replay(trained[0].layout, hops, 1).has_bands() == (bands > 1)
+
+
+@pytest.mark.parametrize("backward", [False, True])
+@pytest.mark.parametrize("names", ["ab", "aa"])
+def test_shared_files_are_followed_as_copies_of_them_are_but_are_not_matched_again(monkeypatch, names, backward):
+    def tensors(path, names):
+        return File(path, tuple(Region(Role.TENSOR, Kind.BF16, 2, name, "BF16", (1,)) for name in names))
+
+    def side(path, size):
+        return File(path, (Region(Role.BLOB, Kind.BYTES, size),))
+
+    def ids(layouts):
+        lineage = Lineage(layouts[0])
+        assert all(lineage.add(layout, backward=backward) for layout in layouts[1:])
+        return [each.whole().tolist() for each in lineage.ids], lineage.sizes.tolist()
+
+    b, d = tensors("b", names), tensors("d", "c")
+    files = [(b, side("c", 1), d), (side("a", 4), b, side("c", 1), d), (b, side("c", 2), d), (b, tensors("d", "ac"))]
+    files.append((*files[-1], side("e", 3)))
+    expected, sizes = ids([Layout(tuple(File(f.path, f.regions) for f in each)) for each in files]), []
+    monkeypatch.setattr(renumbering, "match_regions", lambda *two: sizes.append(two[1].size) or match_regions(*two))
+    assert ids([Layout(each) for each in files]) == expected
+    assert (max(sizes[:2]) <= 5) == (names == "ab")

@@ -4,6 +4,9 @@ A `Walk` over the blocks cuts the files into *windows* that fit the memory. A wi
 `WriteBuffer` if the files are on a disk. It is then written and hashed before the next one is touched.
 
 The files have the last patch's layout from the start, so no byte moves twice, however many layouts lie between.
+
+A walk costs Python work for each chunk. If nobody keeps the changes and the result is hashed, steps with one band
+therefore go through a `Replay` instead, which takes those of all patches at once.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -25,7 +29,8 @@ from .....storage.files import Files
 from .....storage.memory_map import prefault
 from .....storage.parallel import for_each
 from .....storage.patch.renumbering import Dropped, Lineage, Renumbered
-from .....storage.patch.replay import Walk
+from .....storage.patch.replay import Hop, Replay, Walk
+from .....storage.patch.rewrite import rewrite
 from .....storage.patch.spans import Numbers, Spans, members, spans_of
 from .....storage.slots.change_log import ChangeRecorder, budget_bytes
 from .....storage.slots.disk.relayout import matching_pieces
@@ -98,6 +103,7 @@ class SinglePass:
         self._patches, self._lineage = chain.patches, chain.lineage
         self._threads = threads
         self._origin = origin
+        self._buffer_bytes = buffer_bytes
         self._dropped = Dropped(chain.lineage, origin or writer, store.root.parent)
         writer.advance(chain.lineage.layouts[-1])
         if 0 < buffer_bytes < wanted_buffer_bytes(window_bytes, writer.layout):
@@ -115,6 +121,8 @@ class SinglePass:
 
         The writer's recorder gets a change log of each patch, unless it has given up.
         """
+        if hashing and not self._writer.recorder.is_recording and self._rewrite():
+            return
         kept, plans = self._writer.recorder, list[_Planned]()
         earlier = [log for log in kept.finish() if log.target]
         try:
@@ -136,6 +144,25 @@ class SinglePass:
         for log in earlier + logs:
             kept.begin_patch(log.layout)
             kept.adopt(log)
+
+    def _rewrite(self) -> bool:
+        """Apply the patches through a replay, or return False if they need a walk."""
+        if not self._buffer_bytes or not self._lineage.layouts[0].files:
+            return False
+        hops = [
+            Hop(*layouts, list(chunk_readers(self._store, patch)))
+            for patch, layouts in zip(self._patches, pairwise(self._lineage.layouts), strict=True)
+        ]
+        cache_bytes = self._buffer_bytes // 4
+        # The writer's files already have the last layout. Every region that lasts through the chain has kept its bytes.
+        replay = Replay((self._origin or self._writer).layout, hops, self._threads, cache_bytes)
+        if replay.has_bands():
+            return False
+        try:
+            rewrite(self._writer, replay, self._origin, self._buffer_bytes - cache_bytes, self._threads)
+        except BaseMismatchError as error:
+            raise WrongBytesError(str(error), self._patches[-1]) from None
+        return True
 
     def _finish_window(self, window: int, *, hashing: bool) -> None:
         if self._origin is not None:

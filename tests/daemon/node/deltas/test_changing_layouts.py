@@ -11,11 +11,14 @@ from support.timing import PATIENCE_S, until
 
 from patchswarm import check_sums
 from patchswarm.daemon.ipc.errors import LoadInFullError
+from patchswarm.daemon.node.replica.building import builder
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 from patchswarm.daemon.node.replica.building.single_pass import SinglePass
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.signatures import sign
+from patchswarm.storage.files import Files
+from patchswarm.storage.patch.replay import Walk
 from patchswarm.storage.slots.writer import SlotWriter
 
 NOTES = np.random.default_rng(0).bytes(6000)
@@ -71,6 +74,22 @@ async def test_such_steps_stay_pending_give_relative_deltas_and_are_applied_in_o
         moved_bytes = sum(piece[-1] for piece in copied) + sum(each.space_bytes() for each in relaid)
         assert moved_bytes / lease.info.size_bytes == pytest.approx(float(change != "side"), abs=0.01)
         check(fleet, await fleet.client.delta(STREAM, 3, 9), 3, 9)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("change", ["side", "header", "order", "split"])
+async def test_such_steps_are_taken_all_at_once_if_they_are_too_many_to_log(change, monkeypatch):
+    async with fleet_of() as fleet:
+        await step(fleet, change, fleet.versions[1] | {"large": weights((2500, 1024), fleet.random)})
+        for _ in range(6):
+            await step(fleet, change)
+        await fleet.head.settled(STREAM, 8)
+        for name in "MAX_STEPS", "_MAX_OPEN_LOGS":
+            monkeypatch.setattr(builder, name, 0)
+        monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+        monkeypatch.setattr(Walk, "add", None)
+        async with fleet.client.lease(STREAM) as lease:
+            assert files_of(lease.path) == files_of(fleet.root / "c8")
 
 
 @pytest.mark.extended

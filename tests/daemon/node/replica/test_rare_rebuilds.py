@@ -1,6 +1,7 @@
 """What a host writes while nobody reads its files, and when."""
 
 import bisect
+import mmap
 from types import SimpleNamespace
 
 import pytest
@@ -8,7 +9,8 @@ from daemon.single import STREAM
 from support.timing import until
 
 from patchswarm.daemon.node.replica import policy
-from patchswarm.daemon.node.replica.building import builder
+from patchswarm.daemon.node.replica.building import builder, single_pass
+from patchswarm.storage.files import Files
 from patchswarm.storage.slots.disk.undo import UndoLog
 
 pytestmark = pytest.mark.extended
@@ -44,3 +46,25 @@ async def test_a_long_chain_writes_no_undo_journal_if_a_second_copy_fits(pair, m
     await until(lambda: not pair.replica.pending.steps)
     assert pair.service.status(STREAM).files.rebuild_reason == "3 steps were pending"
     assert (await pair.read(), any(saved), len(pair.replica.slots.slots())) == (4, not has_room, 1)
+
+
+@pytest.mark.parametrize("journal_share", [0, 100])
+async def test_damage_under_a_long_chain_is_found_by_the_hash_and_repaired(pair, monkeypatch, journal_share):
+    for name, value in ("MAX_STEPS", 0), ("_MAX_OPEN_LOGS", 0), ("_JOURNAL_SHARE", journal_share):
+        monkeypatch.setattr(builder, name, value)
+    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    origins, rewrite = [], single_pass.rewrite
+
+    def damaging(writer, replay, origin, *rest):
+        if not origins:
+            path = next((origin or writer).directory.glob("*.safetensors"))
+            with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:  # the watch sees no write
+                mapped[5000:10000] = bytes(5000)
+        origins.append(origin)
+        rewrite(writer, replay, origin, *rest)
+
+    monkeypatch.setattr(single_pass, "rewrite", damaging)
+    await pair.step(4)
+    assert await pair.read() == 4
+    assert (origins[0] is None, len(origins)) == (journal_share > 0, 2)
+    assert pair.replica.slots.doubts.covering((1, 4))
