@@ -372,6 +372,7 @@ class Peers:
         self.stats.sent_bytes[self._scope(peer)] += size_bytes
 
     def _count_block(self, number: int, size_bytes: int) -> None:
+        self.stats.block_bytes += size_bytes
         if (peer := self.by_number.get(number)) is not None:
             self.stats.received_bytes[self._scope(peer)] += size_bytes
 

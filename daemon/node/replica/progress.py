@@ -73,9 +73,13 @@ class _Work(NamedTuple):
 
 
 class ReplicaProgress:
-    """One stream's progress. `Maintenance` reads it once a second, so that the first request already gets a rate."""
+    """One stream's progress. `Maintenance` reads it once a second, so that the first request already gets a rate.
 
-    def __init__(self, slots: StreamSlots, view: View, schedule: BuildSchedule) -> None:
+    `block_bytes()` returns the bytes of all blocks that the node has received.
+    """
+
+    def __init__(self, slots: StreamSlots, view: View, schedule: BuildSchedule, block_bytes: Callable[[], int]) -> None:
+        self._block_bytes = block_bytes
         self._slots = slots
         self._view = view
         self._schedule = schedule
@@ -91,22 +95,28 @@ class ReplicaProgress:
             self._meters = {}
             return None
         now_s, (stage, version, done_bytes, total_bytes) = time.monotonic(), work
-        is_chain = stage == "fetch" and self._slots.stream not in self._view.joins
-        kind, count = ("chain", self.received_bytes) if is_chain else (stage, done_bytes)
-        meter = self._meters.get(kind) or RateMeter(count, now_s)
-        self._meters = {kind: meter}
-        meter.note(count, now_s)
+        if stage != "fetch":
+            counts = {stage: done_bytes}
+        elif self._slots.stream in self._view.joins:  # blocks are written a window at a time, and not all are received
+            counts = {"written": done_bytes, "blocks": self._block_bytes() + self.received_bytes}
+        else:
+            counts = {"chunks": self.received_bytes}
+        self._meters = {name: self._meters.get(name) or RateMeter(count, now_s) for name, count in counts.items()}
+        for name, meter in self._meters.items():
+            meter.note(counts[name], now_s)
         # Nothing counts what follows the last byte, or a build's passes before the one that hashes.
         is_counted = done_bytes < total_bytes and (stage != "build" or done_bytes > 0)
-        rate = meter.bytes_per_s(now_s) if is_counted else None
+        meters = list(self._meters.values()) if is_counted else []
+        rate = max((each.bytes_per_s(now_s) or 0.0 for each in meters), default=0.0)
+        stalled_s = min((each.stalled_s(now_s) or 0.0 for each in meters), default=0.0)
         return Progress(
             version=version,
             stage=stage,
             done_bytes=done_bytes,
             total_bytes=total_bytes,
-            bytes_per_s=rate,
+            bytes_per_s=rate or None,
             left_s=(total_bytes - done_bytes) / rate if rate else None,
-            stalled_s=meter.stalled_s(now_s) if is_counted else None,
+            stalled_s=stalled_s or None,
         )
 
     def _work(self) -> _Work | None:

@@ -132,7 +132,7 @@ class Replica:
         self.rebuilds = rebuilds = Rebuilds(
             slots, store, driver, schedule, versions, failures, self.steps, pending_share
         )
-        self.progress = ReplicaProgress(slots, driver.view, schedule)
+        self.progress = ReplicaProgress(slots, driver.view, schedule, lambda: driver.peers.stats.block_bytes)
         self.monitor = SlotMonitor(slots, versions, schedule, failures)
         self.gate = ReadGate(
             slots,

@@ -44,6 +44,8 @@ class TransferStats:
     """Chunks whose hash did not match their name."""
     unstored_chunks: int = 0
     """Chunks for which the disk had no room."""
+    block_bytes: int = 0
+    """The part of `received_bytes` that came as blocks or ranges."""
 
     def count(self, kept: Kept, size_bytes: int, scope: Scope) -> None:
         """Count a received chunk and the result of storing it."""

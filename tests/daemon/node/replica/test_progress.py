@@ -20,7 +20,8 @@ class Host:
     def __init__(self):
         self.now_s, self.chain, self.joins = 0.0, None, {}
         self.stream, self.building, self.rebuilding = "s", None, None
-        self.progress = progress.ReplicaProgress(self, self, self)
+        self.block_bytes = 0
+        self.progress = progress.ReplicaProgress(self, self, self, lambda: self.block_bytes)
 
     def fetching(self, stream):
         return self.joins.get(stream, self.chain)
@@ -68,6 +69,14 @@ def test_a_stall_promises_nothing_and_is_no_part_of_the_next_rate(host):
     assert (host.progress.read().bytes_per_s, host.progress.read().left_s) == (None, None)
     assert host.copied(24, after_s=170) == "fetching version 7: 24 MiB of 900 MiB"
     assert host.copied(28) == "fetching version 7: 28 MiB of 900 MiB, 4 MiB/s, about 4 min left"
+
+
+def test_blocks_that_arrive_are_a_rate_before_their_window_is_written(host):
+    for _ in range(30):
+        host.block_bytes += 5 * MIB
+        said = host.copied(0)
+    assert said == "fetching version 7: 0 B of 900 MiB, 5 MiB/s, about 3 min left"
+    assert host.copied(0, after_s=10) == "fetching version 7: 0 B of 900 MiB, no progress for 10 s"
 
 
 def test_gains_that_have_always_been_rare_are_no_stall(host):
