@@ -28,6 +28,7 @@ class Workers:
     def __init__(self, count: int, name: str) -> None:
         self._closed = False
         self._orders: SimpleQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None] = SimpleQueue()
+        self._open: set[int] = set()  # the IDs of the jobs that are queued or running
         self._name = name
         self._threads: list[threading.Thread] = []
         for _ in range(count):
@@ -38,7 +39,10 @@ class Workers:
         """Have `work` done by the next free thread, unless the future is cancelled before. Raises RuntimeError."""
         if self._closed:
             raise RuntimeError("these threads are to end")
-        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        return self._order(work, asyncio.get_running_loop().create_future())
+
+    def _order(self, work: Callable[[], T], done: asyncio.Future[T]) -> asyncio.Future[T]:
+        self._open.add(id(done))
         self._orders.put((work, done))
         return done
 
@@ -69,14 +73,25 @@ class Workers:
         if order is None:
             return False
         work, done = order
-        if not done.cancelled():
-            try:
-                result = work()
-            except BaseException as error:
-                hand_over(done.get_loop(), partial(_fail, done), error)
-            else:
-                hand_over(done.get_loop(), partial(_succeed, done), result)
+        if done.cancelled():
+            self._open.discard(id(done))
+            return True
+        try:
+            result = work()
+        except BaseException as error:
+            self._open.discard(id(done))
+            hand_over(done.get_loop(), partial(_fail, done), error)
+        else:
+            self._open.discard(id(done))
+            hand_over(done.get_loop(), partial(_succeed, done), result)
         return True
+
+
+class _Uncancellable(asyncio.Future[T]):
+    """A task that awaits this gets its cancellation only once the result is there."""
+
+    def cancel(self, msg: object = None) -> bool:  # noqa: ARG002
+        return False
 
 
 class LazyWorkers(Workers):
@@ -85,26 +100,25 @@ class LazyWorkers(Workers):
     def __init__(self, count: int, name: str) -> None:
         super().__init__(0, name)
         self.count = count
-        self._jobs = 0
 
     def has_free(self) -> bool:
         """Return whether a job would begin at once. This starts a thread if that is needed and possible."""
-        if not self._closed and len(self._threads) <= self._jobs and len(self._threads) < self.count:
+        if self._closed:
+            return False
+        if len(self._open) >= len(self._threads) < self.count:
             with contextlib.suppress(RuntimeError):  # the process is at its limit
                 self._start()
-        return not self._closed and self._jobs < len(self._threads)
+        return len(self._open) < len(self._threads)
 
     def do(self, work: Callable[[], T]) -> asyncio.Future[T]:
         """The same as for `Workers`."""
         if not (self.has_free() or self._threads or self._closed):
             self._start()  # raises the reason
-        done = super().do(work)
-        self._jobs += 1
-        done.add_done_callback(self._count_done)
-        return done
+        return super().do(work)
 
-    def _count_done(self, _: object) -> None:
-        self._jobs -= 1
+    def begin(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Give `work` to the thread that `has_free` has found. It runs to its end, and so does a wait for it."""
+        return self._order(work, _Uncancellable())
 
 
 class Reserved:
@@ -239,8 +253,10 @@ async def entered(context: contextlib.AbstractContextManager[T]) -> AsyncIterato
 
 def hand_over(loop: asyncio.AbstractEventLoop, take: Callable[[T], None], value: T) -> None:
     """Call `take(value)` on the event loop, from a thread; dropped once the loop is closed."""
-    with contextlib.suppress(RuntimeError):
+    try:  # noqa: SIM105 -- `suppress` would be three more calls in every job
         loop.call_soon_threadsafe(take, value)
+    except RuntimeError:
+        pass
 
 
 class Pace:

@@ -7,14 +7,16 @@ buffer. Without a key or such a connection, a block goes over TLS in pieces.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+import structlog
 
 from ....protocol.swarm.core import Swarm
+from ....protocol.swarm.effects import ServeBlock
 from ....protocol.wire.encryption import TAG_BYTES, unfilled
 from ....protocol.wire.layout import BLOCK_BYTES
 from ....protocol.wire.messages import PIECE_BYTES, BlockPiece, BlockReject, Reason
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
     from .data.priority import TrafficPriority
     from .peer import Peer
 
+_log: Final = structlog.get_logger(__name__)
+
 SENT_AT_ONCE: Final = 8
 """The blocks that uploads may hold in memory even under the lowest memory limit."""
 
@@ -36,8 +40,7 @@ _WHOLE_BLOCK_RATE: Final = 16 << 20
 """Under a lower rate limit, in bytes per second, blocks go in pieces, because these can be paced."""
 
 
-@dataclass(frozen=True, slots=True)
-class Sealed:
+class Sealed(NamedTuple):
     """A verified block, encrypted with the key of its request."""
 
     body: memoryview
@@ -65,50 +68,12 @@ class ReadBlock(Protocol):
         """Return a verified block, or None if no slot holds it. One from a file is what `run` makes of it."""
 
 
-class _Shares:
-    """Divides `count` places for blocks among peers.
+@dataclass(slots=True)
+class _Requests:
+    """The unanswered requests of one peer. Each that is being answered holds a block in memory."""
 
-    A peer gets another only while it holds fewer than are free, so that a slow one always leaves some to the others.
-    """
-
-    def __init__(self, count: int) -> None:
-        self._free = count
-        self._held: Counter[int] = Counter()
-        self._waiting: dict[int, deque[tuple[int, asyncio.Future[None]]]] = {}
-
-    async def acquire(self, peer: int, most: int) -> None:
-        """Wait for a place, and until the peer holds fewer than `most`."""
-        turn = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(peer, deque()).append((most, turn))
-        self._grant()
-        try:
-            await turn
-        except asyncio.CancelledError:
-            if not turn.cancelled():
-                self.release(peer)
-            raise
-
-    def release(self, peer: int) -> None:
-        """Give back a place."""
-        self._free += 1
-        self._held[peer] -= 1
-        if not self._held[peer]:
-            del self._held[peer]
-        self._grant()
-
-    def _grant(self) -> None:
-        while True:
-            able = (peer for peer, turns in self._waiting.items() if self._held[peer] < min(self._free, turns[0][0]))
-            if (peer := min(able, key=self._held.__getitem__, default=None)) is None:
-                return
-            turns = self._waiting.pop(peer)
-            _, turn = turns.popleft()
-            if turns:
-                self._waiting[peer] = turns  # behind the others
-            if not turn.cancelled():
-                self._free -= 1
-                self._held[peer] += 1
-                turn.set_result(None)
+    waiting: deque[ServeBlock] = field(default_factory=deque)
+    answering: int = 0
 
 
 class BlockUploader:
@@ -120,48 +85,102 @@ class BlockUploader:
         self.count_sent: Callable[[Peer, int], None] = lambda _peer, _size_bytes: None
         self.sending: Callable[[], None] = lambda: None
         """Called before a block goes to a data connection."""
+        self.spawn: Callable[[Coroutine[object, object, None]], object] = asyncio.ensure_future
         self._swarm = swarm
         self._chunk_io = chunk_io
         self._priority = priority
-        self._shares = _Shares(max(SENT_AT_ONCE, chunk_io.upload_bytes // BLOCK_BYTES))
+        self._room = max(SENT_AT_ONCE, chunk_io.upload_bytes // BLOCK_BYTES)
+        self._requests: dict[Peer, _Requests] = {}
         self._throttled = asyncio.Lock()
-        self._requests = 0
 
     @property
     def is_busy(self) -> bool:
         """Whether any request is being answered."""
-        return self._requests > 0
+        return bool(self._requests)
+
+    def serve(self, peer: Peer, request: ServeBlock) -> None:
+        """Answer a request in the background, as soon as there is room for its block."""
+        requests = self._requests.get(peer) or self._requests.setdefault(peer, _Requests())
+        requests.waiting.append(request)
+        if self._has_room(peer, requests):
+            self.spawn(self._answer(self._begin(peer)))
+
+    def _has_room(self, peer: Peer, requests: _Requests) -> bool:
+        """Whether a peer gets another block. It must hold fewer than are free, so a slow one leaves some to others."""
+        if not requests.waiting or requests.answering >= self._room:
+            return False
+        if requests.answering < SENT_EACH:
+            return True
+        most = len(peer.lanes) + self._chunk_io.block_threads.count
+        return requests.answering < most and self._may_seal(peer, requests.waiting[0].key)
+
+    def _begin(self, peer: Peer) -> tuple[Peer, ServeBlock]:
+        requests = self._requests[peer] = self._requests.pop(peer)  # behind the others
+        requests.answering += 1
+        self._room -= 1
+        return peer, requests.waiting.popleft()
+
+    def _next(self) -> tuple[Peer, ServeBlock] | None:
+        """Begin a request of the peer that holds the fewest blocks, if there is room for any."""
+        chosen, fewest = None, self._room
+        for peer, requests in self._requests.items():
+            if requests.answering < fewest and self._has_room(peer, requests):
+                chosen, fewest = peer, requests.answering
+        return None if chosen is None else self._begin(chosen)
+
+    async def _answer(self, begun: tuple[Peer, ServeBlock] | None) -> None:
+        """Answer requests one after another while there are any, which costs less than a task for each."""
+        while begun is not None:
+            peer, asked = begun
+            try:
+                await self.send(peer, asked.request, asked.manifest, asked.block, pin=asked.pin, key=asked.key)
+            except Exception:
+                _log.exception("a block could not be sent")  # the requests behind it must not be left waiting
+            requests = self._requests[peer]
+            requests.answering -= 1
+            self._room += 1
+            if not requests.answering and not requests.waiting:
+                del self._requests[peer]
+            begun = self._next()
+            while begun is not None and (another := self._next()) is not None:
+                self.spawn(self._answer(another))
 
     async def send(
         self, peer: Peer, request: int, manifest: bytes, block: int, *, pin: bool = True, key: bytes = b""
     ) -> None:
-        """Send a requested block, or a reject if no slot holds it. `key` is that of the request."""
-        read = partial(self._read, peer, manifest, block, pin=pin)
-        counted = ExitStack()  # among the peer's open requests
-        counted.callback(self._swarm.blocks.served, peer.number)
-        self._requests += 1
+        """Send a requested block now, or a reject if no slot holds it. `key` is that of the request."""
+        is_served = False
+
+        async def turn() -> None:
+            nonlocal is_served
+            if self._priority.is_pausing:
+                await self._priority.let_steps_pass()
+            if self._chunk_io.limits.upload:
+                async with self._throttled:  # or a patch would wait for all the blocks that are booked
+                    await self._chunk_io.throttle_upload(size)
+            self.sending()
+            is_served = True  # now, because the peer's next request may arrive before the sending thread has returned
+            self._swarm.blocks.served(peer.number)
+
         try:
-            most = len(peer.lanes) + self._chunk_io.block_threads.count if self._may_seal(peer, key) else SENT_EACH
-            await self._shares.acquire(peer.number, most)
-            try:
-                data = await read(key if self._may_seal(peer, key) else b"")
-                if isinstance(data, Sealed):
-                    if await self._send_sealed(peer, key, data, counted.close):
-                        return
-                    data = await read(b"")
-                if isinstance(data, bytes):
-                    await self._send_pieces(peer, request, data)
-                else:
-                    peer.send(BlockReject(request, Reason.MISSING))
-            finally:
-                self._shares.release(peer.number)
+            data = await self._read(peer, manifest, block, key if self._may_seal(peer, key) else b"", pin=pin)
+            if isinstance(data, Sealed):
+                size = len(data.body) - TAG_BYTES
+                if await peer.uploader.send_block(frame_name(key), data.body, turn):
+                    self.count_sent(peer, size)
+                    return
+                data = await self._read(peer, manifest, block, b"", pin=pin)
+            if isinstance(data, bytes):
+                await self._send_pieces(peer, request, data)
+            else:
+                peer.send(BlockReject(request, Reason.MISSING))
         except TimeoutError:
             peer.close()  # it is not reading, and holds memory that others need
         except OSError:
             pass  # the connection is closed, and its requests with it
         finally:
-            self._requests -= 1
-            counted.close()
+            if not is_served:
+                self._swarm.blocks.served(peer.number)
 
     def _may_seal(self, peer: Peer, key: bytes) -> bool:
         return len(key) == KEY_BYTES and bool(peer.lanes) and not is_slow(self._chunk_io.limits.upload)
@@ -181,22 +200,6 @@ class BlockUploader:
             raise ConnectionResetError("the connection is gone")
         data = await self.read(manifest, block, pin=pin, run=run)
         return await run(lambda _: data) if key and isinstance(data, bytes) else data
-
-    async def _send_sealed(self, peer: Peer, key: bytes, block: Sealed, served: Callable[[], None]) -> bool:
-        """Send a block on a data connection. Returns False if there is none to use. Raises TimeoutError."""
-        size = len(block.body) - TAG_BYTES
-
-        async def turn() -> None:
-            await self._priority.let_steps_pass()
-            async with self._throttled:  # or a patch would wait for all the blocks that are booked
-                await self._chunk_io.throttle_upload(size)
-            served()  # now, because the peer's next request may arrive before the thread that sends has returned
-            self.sending()
-
-        is_sent = await peer.uploader.send_block(frame_name(key), block.body, turn)
-        if is_sent:
-            self.count_sent(peer, size)
-        return is_sent
 
     async def _send_pieces(self, peer: Peer, request: int, data: bytes) -> None:
         for offset in range(0, len(data), PIECE_BYTES):

@@ -13,6 +13,7 @@ from ....protocol.errors import ProtocolError
 from ....protocol.ids import digest, short
 from ....protocol.swarm.core import NO_HELLO, SILENT, Swarm
 from ....protocol.swarm.effects import Hangup, Send, Serve, ServeBlock, Withdraw
+from ....protocol.swarm.patch_state import PatchState
 from ....protocol.wire.data_frames import DataFrameCodec
 from ....protocol.wire.messages import (
     BlockPiece,
@@ -108,7 +109,7 @@ class Peers:
         self.ranges.count_received, self.ranges.count_sent = self._count_block, self.count_sent
         self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray, setting=config.limits.congestion)
         self.monitor = ConnectionMonitor(self.data_connections, priority)
-        self.blocks.uploader.sending = self.monitor.sent
+        self.blocks.uploader.sending, self.blocks.uploader.spawn = self.monitor.sent, spawn
         self.pool = ConnectionPool(
             config.limits.lanes, self._new_connection, lambda _: self.monitor.sent(), config.node.proxy_for
         )
@@ -190,8 +191,8 @@ class Peers:
                 peer.uploader.serve(request, name, secure=secure)
             case Withdraw(_, request):
                 peer.uploader.withdraw(request)
-            case ServeBlock(_, request, manifest, block, pin, key):
-                self._spawn(self.blocks.uploader.send(peer, request, manifest, block, pin=pin, key=key))
+            case ServeBlock():
+                self.blocks.uploader.serve(peer, effect)
             case Hangup(_, reason):
                 _log.debug("closing connection", peer=peer.number, reason=reason)
                 peer.has_stalled |= reason in (SILENT, NO_HELLO)
@@ -330,7 +331,7 @@ class Peers:
 
     def chunk_came(self, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview) -> None:
         """Handle a chunk's unverified bytes. `lane` is its data connection, or None for TLS."""
-        if self.blocks.uploader.is_busy:
+        if self._supplies_joiners:
             self._note_chunk(self._swarm.node, name)
         self.receiver.receive(peer.number, self._scope(peer), lane, name, body)
 
@@ -343,29 +344,34 @@ class Peers:
         return await self.chunk_io.load(name)
 
     def gives_way(self, peer: Recipient, name: bytes) -> bool:
-        """Whether a chunk has low priority: it is part of a snapshot, for a peer with no version of the stream."""
+        """Whether a chunk has low priority: its peer is joining, since it has no version of the stream."""
         state = self._swarm.peers.get(peer.number)
-        record = self._swarm.gossip.nodes.get(state.node) if state else None
-        held = {head.stream for head in record.all_heads} if record else set()
-        places = self._swarm.downloader.inventory.places(name)
-        return not any(patch.source or patch.stream in held for patch, _ in places)
+        return not (state and self._updates(state.node, name))
 
     def chunk_left(self, peer: Recipient, name: bytes) -> None:
         """Report that a chunk was handed to the network for a peer, or could not be."""
         self.monitor.sent()
-        if self.blocks.uploader.is_busy and (state := self._swarm.peers.get(peer.number)):
+        if self._supplies_joiners and (state := self._swarm.peers.get(peer.number)):
             self._note_chunk(state.node, name)
         self._swarm.chunk_served(peer.number, name, time.monotonic())
         asyncio.get_running_loop().call_soon(
             self._run_effects
         )  # deferred, since the caller may itself be running an effect
 
+    @property
+    def _supplies_joiners(self) -> bool:
+        return self.blocks.uploader.is_busy or self.priority.has_low_priority
+
     def _note_chunk(self, recipient: bytes, name: bytes) -> None:
-        """Have blocks pause if a chunk belongs to a step. The patches that a joining host catches up with do not."""
-        if record := self._swarm.gossip.nodes.get(recipient):
-            held = {head.stream for head in record.all_heads}
-            if any(patch.source and patch.stream in held for patch, _ in self._swarm.downloader.inventory.places(name)):
-                self.priority.note_step_chunk()
+        """Have the uploads to joining hosts give way if a chunk belongs to a step."""
+        if any(patch.source for patch in self._updates(recipient, name)):
+            self.priority.note_step_chunk(time.monotonic())
+
+    def _updates(self, recipient: bytes, name: bytes) -> list[PatchState]:
+        """Return the patches with this chunk, except those of the streams that its recipient has yet to join."""
+        record = self._swarm.gossip.nodes.get(recipient)
+        held = {*(head.stream for head in record.all_heads), *record.seeding} if record else set()
+        return [patch for patch, _ in self._swarm.downloader.inventory.places(name) if patch.stream in held]
 
     def count_sent(self, peer: Recipient, size_bytes: int) -> None:
         """Count the bytes of a chunk or a block sent to a peer."""

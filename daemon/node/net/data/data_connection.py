@@ -25,11 +25,12 @@ from typing import Final, TypeVar, cast
 import structlog
 
 from .....protocol.errors import FrameError
+from .....protocol.swarm.block_transfer import SILENCE_S
 from .....protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_PROBES, PADDING, DataFrameCodec
 from .....protocol.wire.encryption import unfilled
 from .....storage.chunk_store import ChunkFile
 from ....runtime.segments import SMALL_BYTES
-from ....runtime.threads import LazyWorkers, finish, within
+from ....runtime.threads import LazyWorkers, within
 from .congestion import UNLIMITED, Congestion, Reading, limit_rate, limit_unsent, read
 
 _log: Final = structlog.get_logger(__name__)
@@ -70,7 +71,7 @@ _THREAD_WAIT_MS: Final = 50
 """How long a thread waits for the peer. It notices a pause or a close only after that."""
 
 _TURN_S: Final = 1.0
-"""A slow write is reported as progress at least about this often."""
+"""A thread returns a slow write to the event loop after this long, so that a cancellation waits no longer."""
 
 LARGE_BYTES: Final = 9216
 """A frame of this size fills a packet of the largest MTU of Ethernet."""
@@ -258,7 +259,7 @@ class DataConnection(asyncio.BufferedProtocol):
             raise
 
     def _in_thread(self, size: int, work: Callable[[], T]) -> asyncio.Future[T] | None:
-        """Start moving `size` bytes in a thread, or return None if the event loop has to. Never cancel the future."""
+        """Start moving `size` bytes in a thread, or return None if the event loop has to."""
         if size < THREAD_BYTES or self._threads is None or not self._threads.has_free():
             return None
 
@@ -270,7 +271,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
         with self._users_lock:
             self._users += 1
-        return self._threads.do(run)
+        return self._threads.begin(run)
 
     def _release_socket(self) -> None:
         """Close the socket after its last user, since a thread would otherwise use a descriptor that is reused."""
@@ -376,97 +377,90 @@ class DataConnection(asyncio.BufferedProtocol):
     async def send(self, name: bytes, chunk: ChunkFile) -> bool:
         """Write a whole chunk to the kernel. Returns False if the connection has closed."""
 
-        def send_body(offset: int) -> int:
+        def move(header: bytes, offset: int) -> int:
+            if offset < HEADER_BYTES:
+                return self._out.send(header[offset:], socket.MSG_MORE)
+            offset -= HEADER_BYTES
             return os.sendfile(self._out.fileno(), chunk.descriptor, offset, chunk.size - offset)
 
-        return await self._send_frame(name, chunk.size, send_body, self.slow_rate)
+        return await self._send_frame(name, chunk.size, move, self.slow_rate, math.inf)
 
-    async def send_bytes(self, name: bytes, body: memoryview, slow_rate: int, progress: Callable[[], None]) -> bool:
-        """The same as `send`, for a body in memory. Calls `progress` whenever the kernel has taken some of it."""
-        return await self._send_frame(name, len(body), lambda at: self._out.send(body[at:]), slow_rate, progress)
+    async def send_bytes(self, name: bytes, body: memoryview, slow_rate: int, patience_s: float) -> bool:
+        """The same as `send`, for a body in memory. Raises TimeoutError if no byte of it leaves for `patience_s`."""
+
+        def move(header: bytes, offset: int) -> int:
+            return self._out.sendmsg((header[offset:], body[max(offset - HEADER_BYTES, 0) :]))
+
+        return await self._send_frame(name, len(body), move, slow_rate, patience_s)
 
     async def _send_frame(
-        self,
-        name: bytes,
-        size: int,
-        send_body: Callable[[int], int],
-        slow_rate: int,
-        progress: Callable[[], None] | None = None,
+        self, name: bytes, size: int, move: Callable[[bytes, int], int], slow_rate: int, patience_s: float
     ) -> bool:
         self.is_fresh = False
-        async with self._send_lock:
+        if self._send_lock.locked() and patience_s < math.inf:
+            async with asyncio.timeout(SILENCE_S):  # behind a chunk
+                await self._send_lock.acquire()
+        else:
+            await self._send_lock.acquire()
+        try:
             self.slow_rate = slow_rate
             self._probes_left = MAX_PROBES
             self.began_at_s = time.monotonic()
-            if self._uses_bbr and time.monotonic() - self._sent_at_s > PAUSE_S:
+            if self._uses_bbr and self.began_at_s - self._sent_at_s > PAUSE_S:
                 self._congestion.restart_bbr(self._out)
-            header = self._codec.header(name, size)
-
-            def send_header(offset: int) -> int:
-                return self._out.send(header[offset:], socket.MSG_MORE)
-
-            try:
-                is_begun = await self._write_all(HEADER_BYTES, send_header, progress)
-                return is_begun and await self._write_all(size, send_body, progress)
-            except asyncio.CancelledError:
-                self.close()  # no frame can follow part of one
-                raise
+            return await self._write_all(HEADER_BYTES + size, partial(move, self._codec.header(name, size)), patience_s)
+        except BaseException:
+            self.close()  # no frame can follow part of one
+            raise
+        finally:
+            self._send_lock.release()
 
     def read(self) -> Reading | None:
         """Return the connection's TCP statistics, or None if it has closed."""
         return read(self._out) if self._transport is not None else None
 
-    async def _write_all(
-        self, size: int, move: Callable[[int], int], progress: Callable[[], None] | None = None
-    ) -> bool:
+    async def _write_all(self, size: int, move: Callable[[int], int], patience_s: float = math.inf) -> bool:
         """Write `size` bytes. `move(offset)` writes some from that offset on, and returns how many."""
-        done = 0
+        done, moved_s = 0, time.monotonic()
         while done < size:
             if self._transport is None or self._transport.is_closing():
                 return False
-            self._sent_at_s = time.monotonic()
+            writing = self._in_thread(size - done, partial(self._write_some, done, size, move))
+            self._thread_writes = writing is not None
             try:
-                writing = self._in_thread(size - done, partial(self._write_some, done, size, move))
-                moved = move(done) if writing is None else await self._written(writing)
+                moved = move(done) if writing is None else await writing
             except BlockingIOError:
-                # The kernel reports room only when a third of the buffer is free, which takes long at a low rate.
-                await within(progress and _TURN_S, self._wait_for_room())
-                continue
+                moved = None
             except OSError as error:
                 _log.debug("data connection failed", reason=str(error))
                 moved = 0
-            if not moved:  # also if the file was truncated: the size in the header cannot be met
+            finally:
+                self._thread_writes, self._sent_at_s = False, time.monotonic()
+            if moved:
+                done, moved_s = done + moved, self._sent_at_s
+            elif moved == 0:  # also if the file was truncated: the size in the header cannot be met
                 self.close()
                 return False
-            done += moved
-            if progress is not None:
-                progress()
+            elif self._sent_at_s - moved_s >= patience_s:
+                raise TimeoutError
+            elif self._transport is not None:
+                # The kernel reports room only when a third of the buffer is free, which takes long at a low rate.
+                await within(patience_s / 2, self._wait_for_room())
         return True
-
-    async def _written(self, writing: asyncio.Future[int]) -> int:
-        """Wait for a thread's write, even if cancelled, because the caller then closes the file."""
-        self._thread_writes = True
-        try:
-            return await asyncio.shield(writing)
-        except asyncio.CancelledError:
-            self.close()
-            with contextlib.suppress(OSError):
-                await finish(writing)
-            raise
-        finally:
-            self._thread_writes, self._sent_at_s = False, time.monotonic()
 
     def _write_some(self, start: int, size: int, move: Callable[[int], int]) -> int:
         """Write for one turn, or until the peer stalls. Returns and raises as `move` does."""
-        poll = select.poll()
+        poll, done, until_s = select.poll(), start, time.monotonic() + _TURN_S
         poll.register(self._out, select.POLLOUT)
-        done, until_s = start + move(start), time.monotonic() + _TURN_S
-        with contextlib.suppress(BlockingIOError):
-            while start < done < size and time.monotonic() < until_s:
+        try:
+            while done == start or (done < size and time.monotonic() < until_s):
                 poll.poll(_THREAD_WAIT_MS)
                 if self._transport is None or not (moved := move(done)):
                     break
                 done += moved
+        except BlockingIOError:
+            if done == start:
+                raise
         return done - start
 
     def watch(self) -> bool:

@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from .data_connection import DataConnection
 
-CHUNK_S: Final = 1.0
-"""A throttled upload still sends a chunk in this time, so that its receiver does not time it out."""
+CHUNK_S: Final = 5.0
+"""A throttled upload still sends a chunk in this time. Its receiver waits for as long as bytes keep coming."""
 
 LEAST_RATE: Final = 100_000
 """The lowest throttled rate, in bytes per second."""
@@ -26,8 +27,11 @@ LEAST_RATE: Final = 100_000
 SLOW_S: Final = 2.0
 """A patch chunk that takes longer than this is limited by a slow peer, not by this host's link."""
 
-BLOCK_RATE: Final = 2_000_000
+BLOCK_RATE: Final = 1_000_000
 """The throttled rate of block uploads, in bytes per second and peer."""
+
+PRESUMED_S: Final = 1.0
+"""For this long, a patch is presumed to share the queue of a joining host. Its own connection shows that too late."""
 
 PAUSE_S: Final = 0.9
 """The longest pause of block uploads, far below the silence after which a joining host asks others."""
@@ -36,64 +40,100 @@ RUN_S: Final = 0.1
 """How long they then run, so that a long step loses a tenth of its time to them."""
 
 CREDIT_S: Final = 30.0
-"""Pauses may exceed the time without them by this much. After that, blocks get half of the time."""
+"""Joining hosts may be paused or throttled for this much longer than they are not. Then they get half of the time."""
+
+FREE_S: Final = 2.0
+"""They get that half in turns of this length."""
 
 CHUNK_HOLD_S: Final = 0.05
 """A step counts as in progress for this long after one of its chunks. One on a slow link leaves the CPU idle."""
 
+_ARRIVING_S: Final = 0.15
 _LOOK_S: Final = 0.01
 
 
 class TrafficPriority:
-    """Paces low-priority connections while a high-priority one is short of bandwidth."""
+    """Paces low-priority connections while a high-priority one is short of bandwidth, and pauses blocks for steps."""
 
     def __init__(self) -> None:
         self.is_stepping: Callable[[], bool] = lambda: False
         """Whether this host is publishing or applying a step. Set by the node."""
-        self._chunk_at_s = -math.inf
-        self._pausing = asyncio.Lock()
-        self._resumed_s = self._runs_until_s = -math.inf
-        self._credit_s = CREDIT_S
+        self.is_pausing = False
+        """Whether a block is waiting in `let_steps_pass`."""
         self._is_contended = False
+        self._yielding: list[DataConnection] = []
         self._slowed: set[DataConnection] = set()
+        self._patch_began_s = self._patch_seen_s = -math.inf
+        self._pausing = asyncio.Lock()
+        self._runs_until_s = self._free_until_s = self._counted_s = -math.inf
+        self._credit_s = CREDIT_S
+
+    # -- the link -------------------------------------------------------------------------------------------
 
     def update(self, connections: Iterable[DataConnection], now_s: float) -> None:
         """Throttle or release the low-priority connections. Call ten times a second while any is sending."""
         busy = [connection for connection in connections if connection.is_sending]
-        self._is_contended = any(
-            not connection.slow_rate and connection.is_contended and now_s - connection.began_at_s < SLOW_S
-            for connection in busy
-        )
-        slowed = {connection for connection in busy if connection.slow_rate} if self._is_contended else set()
+        patches = [each for each in busy if not each.slow_rate and now_s - each.began_at_s < SLOW_S]
+        self._yielding = [connection for connection in busy if connection.slow_rate]
+        has_patch = bool(patches) or now_s - self._patch_seen_s < _ARRIVING_S
+        is_presumed = has_patch and now_s - self._patch_began_s < PRESUMED_S
+        self._throttle(now_s, is_contended=is_presumed or any(each.is_contended for each in patches))
+
+    @property
+    def has_low_priority(self) -> bool:
+        """Whether a low-priority connection was sending at the last update."""
+        return bool(self._yielding)
+
+    def note_step_chunk(self, now_s: float) -> None:
+        """Note that a chunk of a step is about to be sent, because a small patch would be over before the next update.
+
+        One that arrives counts too, since the requests and acknowledgments for the next ones share the uplink.
+        """
+        is_first, self._patch_seen_s = now_s - self._patch_seen_s > PRESUMED_S, now_s
+        if is_first and any(each.is_contended for each in self._yielding):
+            self._patch_began_s = now_s
+            self._throttle(now_s, is_contended=True)
+
+    def _throttle(self, now_s: float, *, is_contended: bool) -> None:
+        self._is_contended = self._may_yield(now_s) and is_contended
+        slowed = {each for each in self._yielding if each.slow_rate} if self._is_contended else set()
         for connection in slowed:
             connection.pace(connection.slow_rate)
         for connection in self._slowed - slowed:
             connection.hurry()
         self._slowed = slowed
 
-    def note_step_chunk(self) -> None:
-        """Record that a chunk of a step is being sent, or has arrived."""
-        self._chunk_at_s = asyncio.get_running_loop().time()
-
-    async def let_steps_pass(self) -> None:
-        """Delay the next block while a step is in progress, for at most PAUSE_S."""
-        clock = asyncio.get_running_loop().time
-        if clock() < self._runs_until_s or not self._has_step(clock()):
-            return
-        async with self._pausing:  # one waiter looks for all
-            if (began_s := clock()) < self._runs_until_s:
-                return
-            while self._has_step(clock()) and clock() < began_s + PAUSE_S:  # noqa: ASYNC110 -- several states, no event
-                await asyncio.sleep(_LOOK_S)
-            paused_s = clock() - began_s
-            self._credit_s = min(self._credit_s + began_s - self._resumed_s, CREDIT_S) - paused_s
-            self._resumed_s = clock()
-            self._runs_until_s = self._resumed_s + max(paused_s * RUN_S / PAUSE_S, -self._credit_s)
-
-    def _has_step(self, now_s: float) -> bool:
-        return self._is_contended or now_s < self._chunk_at_s + CHUNK_HOLD_S or self.is_stepping()
-
     async def give_way(self, size: int) -> None:
         """Delay `size` bytes of a block if a high-priority upload is short of bandwidth."""
         if self._is_contended:
             await asyncio.sleep(size / BLOCK_RATE)
+
+    # -- the CPU and the disk -------------------------------------------------------------------------------
+
+    async def let_steps_pass(self) -> None:
+        """Delay the next block while a step is in progress, for at most PAUSE_S."""
+        if not self._must_pause(time.monotonic()):
+            return
+        async with self._pausing:  # one waiter looks for all
+            began_s = now_s = time.monotonic()
+            try:
+                while now_s < began_s + PAUSE_S and self._must_pause(now_s):
+                    self.is_pausing = True
+                    await asyncio.sleep(_LOOK_S)
+                    now_s = time.monotonic()
+            finally:
+                self.is_pausing = False
+            self._runs_until_s = max(self._runs_until_s, now_s + (now_s - began_s) * RUN_S / PAUSE_S)
+
+    def _must_pause(self, now_s: float) -> bool:
+        has_step = self._is_contended or now_s < self._patch_seen_s + CHUNK_HOLD_S or self.is_stepping()
+        return has_step and self._may_yield(now_s) and now_s >= self._runs_until_s
+
+    def _may_yield(self, now_s: float) -> bool:
+        """Count the time since the last call, and return whether joining hosts can spare more."""
+        passed_s, self._counted_s = now_s - self._counted_s, now_s
+        is_yielding = self.is_pausing or (self._is_contended and bool(self._yielding))
+        self._credit_s = min(self._credit_s + (-min(passed_s, PAUSE_S) if is_yielding else passed_s), CREDIT_S)
+        if self._credit_s < 0 and now_s >= self._free_until_s:
+            self._free_until_s = now_s + FREE_S
+        return now_s >= self._free_until_s

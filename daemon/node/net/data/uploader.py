@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, Protocol
 
-from .....protocol.swarm.block_transfer import SILENCE_S
 from .....protocol.wire.messages import PIECE_BYTES, Message, Piece, Reason, Reject
 from .....storage.chunk_store import ChunkFile
 from .data_connection import DataConnection
@@ -79,6 +78,10 @@ class _Unconfirmed:
         return (request for request, _ in self._sent)
 
 
+def _last_use(connection: DataConnection) -> tuple[bool, float]:
+    return connection.has_more, connection.began_at_s
+
+
 class PeerUploader:
     """One peer's upload queues. The three `run_*` methods drain them as tasks of that peer."""
 
@@ -95,9 +98,8 @@ class PeerUploader:
         self._sending_count = 0  # chunks being written to a socket
         self._idle = asyncio.Event()
         self._idle.set()
-        self._next_block = asyncio.Lock()  # held by the block that gets the next free connection
         self._with_block: set[DataConnection] = set()
-        self._block_sent = asyncio.Event()
+        self._blocks: deque[asyncio.Future[None]] = deque()  # those that wait for a connection
 
     def serve(self, request: int, name: bytes, *, secure: bool) -> None:
         """Queue a chunk for upload. Rejects the request if the queue is full or this node is stopping."""
@@ -141,34 +143,37 @@ class PeerUploader:
         is no connection or it has closed. Raises TimeoutError if the peer does not read.
         """
         self._busy.set()
-        async with self._next_block:
-            while self._peer.lanes and self._with_block.issuperset(self._peer.lanes):
-                self._block_sent.clear()
-                await self._block_sent.wait()
-            await turn()
-            free = (each for each in self._peer.lanes if each not in self._with_block)
-            connection = min(free, key=lambda each: (each.has_more, each.began_at_s), default=None)
+        lanes, enqueue = self._peer.lanes, self._blocks.append
+        while lanes and self._with_block.issuperset(lanes):
+            enqueue(woken := asyncio.get_running_loop().create_future())
+            await woken
+            enqueue = self._blocks.appendleft  # it keeps its place if another block was faster
+        connection = min((each for each in lanes if each not in self._with_block), key=_last_use, default=None)
         if connection is None:
+            self._wake_block()
             return False
         self._with_block.add(connection)
-        self._peer.upload.add(len(sealed), time.monotonic())
-        clock, slow_rate = asyncio.get_running_loop().time, max(BLOCK_RATE // len(self._peer.lanes), LEAST_RATE)
         try:
-            async with asyncio.timeout(SILENCE_S) as limit:  # it may have to wait for a chunk first
-
-                def progress() -> None:
-                    if not limit.expired():
-                        limit.reschedule(clock() + DRAIN_S)
-
-                return await connection.send_bytes(name, sealed, slow_rate, progress)
+            self._wake_block()  # the pool may have grown
+            await turn()
+            self._peer.upload.add(len(sealed), time.monotonic())
+            slow_rate = max(BLOCK_RATE // (len(lanes) or 1), LEAST_RATE)
+            return await connection.send_bytes(name, sealed, slow_rate, DRAIN_S)
         finally:
             self._with_block.remove(connection)
-            self._block_sent.set()
+            self._wake_block()
+
+    def _wake_block(self) -> None:
+        """Wake the first waiting block if a connection is free, or none is left."""
+        while self._blocks and not (self._peer.lanes and self._with_block.issuperset(self._peer.lanes)):
+            if not (woken := self._blocks.popleft()).cancelled():
+                woken.set_result(None)
+                return
 
     @property
     def has_backlog(self) -> bool:
         """Whether chunks or blocks are waiting for a data connection."""
-        return not self._plain.empty() or self._next_block.locked()
+        return not self._plain.empty() or bool(self._blocks)
 
     async def wait_for_work(self) -> None:
         """Wait until something awaits a data connection, or there is none. This spares idle peers periodic wakeups."""

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+import threading
 import time
 from contextlib import closing
 
@@ -15,6 +16,7 @@ from patchswarm.daemon.node.net.data import data_connection as module
 from patchswarm.daemon.node.net.data.chunk_io import ChunkIo
 from patchswarm.daemon.node.net.data.congestion import Reading, unshared
 from patchswarm.daemon.node.net.data.data_connection import MAX_GATHERED_BYTES, DataConnection
+from patchswarm.daemon.runtime.threads import LazyWorkers
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_PROBES, DataFrameCodec
 from patchswarm.storage.chunk_store import ChunkStore
@@ -29,8 +31,8 @@ def sealed(number):
 class Ends:
     """Both ends of a data connection in one process, and the chunks received at the far end."""
 
-    def __init__(self):
-        self.came = asyncio.Queue()
+    def __init__(self, threads=None):
+        self.came, self.threads = asyncio.Queue(), threads
 
     def connection(self, *, dialler):
         return DataConnection(
@@ -39,6 +41,7 @@ class Ends:
             expected=lambda _: SIZE,
             received=lambda _, name, body: self.came.put_nowait((name, bytes(body))),
             closed=lambda _: None,
+            threads=self.threads,
         )
 
     async def open(self, receive_bytes=None):
@@ -64,17 +67,24 @@ class Ends:
         await self.server.wait_closed()
 
 
+@pytest.fixture(params=[0, 4], ids=["loop", "threads"])
+def threads(request):
+    made = LazyWorkers(request.param, "sockets")
+    yield made
+    made.join()
+
+
 @pytest.fixture
-async def ends():
-    made = await Ends().open()
+async def ends(threads):
+    made = await Ends(threads).open()
     yield made
     await made.close()
 
 
 @pytest.fixture
-async def narrow():
+async def narrow(threads):
     """Ends whose buffers together do not hold a chunk."""
-    made = await Ends().open(SIZE // 16)
+    made = await Ends(threads).open(SIZE // 16)
     made.near._out.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SIZE // 16)
     yield made
     await made.close()
@@ -89,7 +99,7 @@ async def stalled(ends, name, chunk):
     """Send to a peer that does not read until the socket is full, and return the sending task."""
     ends.far.pause_reading()
     task = asyncio.create_task(ends.near.send(name, chunk))
-    await until(lambda: ends.near.is_full and time.monotonic() - ends.near._sent_at_s > 100 * MS)
+    await until(lambda: not ends.near._writable.is_set() and time.monotonic() - ends.near._sent_at_s > 100 * MS)
     return task
 
 
@@ -309,3 +319,56 @@ async def test_excessive_or_empty_padding_closes_the_connection(ends, size):
     async with asyncio.timeout(PATIENCE_S):
         await ends.far.gone.wait()
     assert ends.came.empty()
+
+
+async def test_the_event_loop_copies_no_byte_of_a_large_body(monkeypatch):
+    monkeypatch.setattr(module, "_THREAD_WAIT_MS", PATIENCE_S * 1000)
+    ends, data, on_loop, senders = await Ends(threads := LazyWorkers(2, "sockets")).open(), sealed(1), [], set()
+    updated, sendfile = DataConnection.buffer_updated, os.sendfile
+    monkeypatch.setattr(DataConnection, "buffer_updated", lambda *call: on_loop.append(call[1]) or updated(*call))
+    monkeypatch.setattr(os, "sendfile", lambda *call: senders.add(threading.current_thread()) or sendfile(*call))
+    assert await ends.near.send(digest(data), chunk_file(data))
+    assert await ends.next() == (digest(data), data)
+    assert await ends.near.send_bytes(digest(data), memoryview(data), 1, PATIENCE_S)
+    assert await ends.next() == (digest(data), data)
+    assert (on_loop, ends.far.received_bytes) == (2 * [HEADER_BYTES], 2 * (HEADER_BYTES + SIZE))
+    assert threading.current_thread() not in senders
+    await ends.close()
+    threads.join()
+
+
+async def test_large_frames_pass_while_every_thread_is_taken():
+    ends, data, ended = await Ends(threads := LazyWorkers(1, "sockets")).open(), sealed(1), threading.Event()
+    taken = threads.do(ended.wait)
+    assert await ends.near.send(digest(data), chunk_file(data))
+    assert await ends.next() == (digest(data), data)
+    ended.set()
+    await taken
+    await ends.close()
+    threads.join()
+
+
+async def test_a_body_that_stalls_gives_its_thread_back_and_shows_its_progress(ends):
+    data, loop = sealed(1), asyncio.get_running_loop()
+    await loop.sock_sendall(ends.near._out, ends.near._codec.header(digest(data), SIZE) + data[:5000])
+    await until(lambda: ends.far.incoming == (digest(data), 5000) and not ends.far._thread_reads)
+    await loop.sock_sendall(ends.near._out, data[5000:])
+    assert await ends.next() == (digest(data), data)
+
+
+async def test_a_block_that_the_peer_does_not_take_times_out_and_closes_the_connection(narrow):
+    narrow.far.pause_reading()
+    with pytest.raises(TimeoutError):
+        await narrow.near.send_bytes(bytes([1]) * 32, memoryview(sealed(1)), 1, 50 * MS)
+    await until(lambda: narrow.near._out.fileno() < 0)
+
+
+async def test_a_cancelled_send_closes_the_connection_and_leaves_no_thread_on_its_file(narrow):
+    data = sealed(1)
+    narrow.far.pause_reading()
+    task = asyncio.create_task(narrow.near.send(digest(data), chunk_file(data)))
+    await until(lambda: narrow.near.is_full)
+    task.cancel()
+    await asyncio.wait([task])
+    assert (task.cancelled(), narrow.near._users <= 1) == (True, True)
+    await until(narrow.near.gone.is_set)

@@ -31,15 +31,22 @@ async def test_a_waiting_peer_is_served_as_soon_as_another_copy_has_been_sent(co
 
 
 @pytest.mark.parametrize(
-    ("source", "held", "gives_way"),
-    [(b"", (), True), (b"", ("other",), True), (b"", ("qwen",), False), (b"parent", (), False)],
-    ids=["newcomer", "newcomer to this stream", "who has a version", "step"],
+    ("source", "held", "seeding", "gives_way"),
+    [
+        (b"", (), (), True),
+        (b"", ("other",), (), True),
+        (b"", ("qwen",), (), False),
+        (b"parent", (), (), True),
+        (b"parent", ("qwen",), (), False),
+        (b"parent", (), ("qwen",), False),
+    ],
+    ids=["newcomer", "newcomer to this stream", "who has a version", "catching up", "step", "head without a copy"],
 )
-def test_a_snapshot_for_a_newcomer_has_low_priority(connected, source, held, gives_way):
+def test_the_chunks_for_a_newcomer_have_low_priority(connected, source, held, seeding, gives_way):
     core, peer = connected._swarm, SimpleNamespace(number=3)
     core.peers = {3: SimpleNamespace(node=b"node")}
     core.gossip = SimpleNamespace(
-        nodes={b"node": SimpleNamespace(all_heads=[SimpleNamespace(stream=stream) for stream in held])}
+        nodes={b"node": SimpleNamespace(all_heads=[SimpleNamespace(stream=stream) for stream in held], seeding=seeding)}
     )
     patch = SimpleNamespace(source=source, stream="qwen")
     core.downloader = SimpleNamespace(inventory=SimpleNamespace(places=lambda _: [(patch, 0)]))
