@@ -12,8 +12,6 @@ from .window import PlacedChunk
 _RECENT_CALLS: Final = 16
 """A chunk gives way to another only when this many calls have ended without it. A few calls may run at once."""
 
-_LOCKS: Final = 64
-
 
 class ChunkCache:
     """Holds at most `limit_bytes` of chunks. Thread-safe.
@@ -27,7 +25,7 @@ class ChunkCache:
         self._chunks: OrderedDict[Hashable, tuple[PlacedChunk, int]] = OrderedDict()  # with the call it stays until
         self._calls = 0
         self._lock = threading.Lock()
-        self._loading = [threading.Lock() for _ in range(_LOCKS)]
+        self._loading = dict[Hashable, threading.Lock]()
 
     def end_call(self) -> None:
         """Count a call, which ages the chunks."""
@@ -44,17 +42,22 @@ class ChunkCache:
 
     def get(self, key: Hashable, load: Callable[[], PlacedChunk], *, again: bool) -> PlacedChunk:
         """Do what `find` does, but load a missing chunk. Calls for adjacent windows then wait for each other."""
-        with self._loading[hash(key) % _LOCKS]:
-            if (chunk := self.find(key, again=again)) is not None:
-                return chunk
-            chunk = load()
-            with self._lock:
-                self._note(key, chunk, again=again)
-                self._room_bytes -= chunk.size_bytes
-                while self._room_bytes < 0:
-                    oldest, (_, until) = next(iter(self._chunks.items()))
-                    self._room_bytes += self._chunks.pop(oldest if until <= self._calls else key)[0].size_bytes
-            return chunk
+        with self._lock:
+            loading = self._loading.setdefault(key, threading.Lock())
+        try:
+            with loading:
+                return self.find(key, again=again) or self._add(key, load(), again=again)
+        finally:
+            self._loading.pop(key, None)
+
+    def _add(self, key: Hashable, chunk: PlacedChunk, *, again: bool) -> PlacedChunk:
+        with self._lock:
+            self._room_bytes -= 0 if key in self._chunks else chunk.size_bytes
+            self._note(key, chunk, again=again)
+            while self._room_bytes < 0:
+                oldest, (_, until) = next(iter(self._chunks.items()))
+                self._room_bytes += self._chunks.pop(oldest if until <= self._calls else key)[0].size_bytes
+        return chunk
 
     def _note(self, key: Hashable, chunk: PlacedChunk, *, again: bool) -> None:
         self._chunks[key] = chunk, self._calls + _RECENT_CALLS if again else 0
