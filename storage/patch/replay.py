@@ -351,6 +351,7 @@ class Replay:
         otherwise: Callable[[Sequence[Extent]], Sequence[Bytes | None]] | None = None,
         *,
         consume: bool = False,
+        memory: Bytes | None = None,
     ) -> list[Bytes | None]:
         """Return extents of the last version, with None for each one that cannot be made.
 
@@ -359,11 +360,13 @@ class Replay:
 
         `consume` saves a copy: the caller gives up the writable buffers that `read` returns, even if this call fails.
         They may be changed and returned. `read` is then called in this thread, and should not have to wait.
+        `memory` saves an allocation if it is large enough. The results are then valid until it is used again.
         """
         owners, pieces, wanted = self._locate(extents)
         needed, stages = self._plan(wanted)
         is_in_place = consume and not any(stage.others for stage in stages)  # a record's bands need one array
-        window, known = self._fill(merged(needed, *(s.wanted for s in stages)), needed, read, in_place=is_in_place)
+        spans = merged(needed, *(stage.wanted for stage in stages))
+        window, known = self._fill(spans, needed, read, memory, in_place=is_in_place)
         for stage in stages:
             known = self._apply(stage, window, known)
         self._cache.end_call()
@@ -501,7 +504,9 @@ class Replay:
         firsts, seconds = zip(*in_threads(visit, stage.others, self._threads), strict=True)
         return merged(*firsts), merged(*seconds)
 
-    def _fill(self, spans: Spans, needed: Spans, read: Read, *, in_place: bool) -> tuple[Window, Spans]:
+    def _fill(
+        self, spans: Spans, needed: Spans, read: Read, memory: Bytes | None, *, in_place: bool
+    ) -> tuple[Window, Spans]:
         """Return a window with the `needed` bytes of the first version, and which of them could be read."""
         reads, given, got = self._reads(needed), dict[int, Bytes](), dict[int, Bytes | None]()
         ranges = np.array([(address, address + size) for address, (_, _, size) in reads], np.int64).reshape(-1, 2)
@@ -512,7 +517,7 @@ class Replay:
                 data = got[address] = _read(read, extent)
                 if data is not None and data.flags.writeable and not is_split:
                     given[address] = data
-        window, is_known = Window(spans, given), np.ones(len(reads), np.bool_)
+        window, is_known = Window(spans, given, memory), np.ones(len(reads), np.bool_)
 
         def fill(number: int) -> None:
             address, extent = reads[number]

@@ -7,9 +7,9 @@ it needs no old bytes but its own. No record's checksum is checked: the caller m
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import cache, partial
+from functools import cache
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -41,6 +41,15 @@ _BYTES_PER_RUN_BYTE: Final = 3
 """A thread also needs memory for the differences and for decoding."""
 
 
+class _Buffers(NamedTuple):
+    """One thread's memory. Mapping it anew for each run would cost page faults, and unmapping it holds the GIL."""
+
+    run: Bytes
+    positions: Bytes
+    old: Bytes
+    new: Bytes
+
+
 def rewrite(writer: SlotWriter, replay: Replay, origin: ByteSource | None, memory_bytes: int, threads: int) -> None:
     """Write and hash every block, in about `memory_bytes`. The replay must have no bands.
 
@@ -50,9 +59,16 @@ def rewrite(writer: SlotWriter, replay: Replay, origin: ByteSource | None, memor
     memory_blocks = max(memory_bytes // (_BYTES_PER_RUN_BYTE * BLOCK_BYTES), 1)
     threads = max(min(threads, memory_blocks // _PIECE_BLOCKS), 1)
     runs, done = list(_runs(writer, replay, min(memory_blocks // threads, _RUN_BLOCKS))), 0
+    most_bytes = max(sum(size for *_, size in pieces) for pieces, _ in runs)
+    spare = [_Buffers(*(np.empty(most_bytes, np.uint8) for _ in _Buffers._fields)) for _ in range(threads)]
+
+    def write(run: tuple[list[Extent], int]) -> None:
+        buffers = spare.pop()
+        _write_run(writer, replay, origin, run[0], buffers)
+        spare.append(buffers)
+
     for at in range(0, len(runs), _RUNS_PER_THREAD * threads):
-        some = runs[at : at + _RUNS_PER_THREAD * threads]
-        for_each(partial(_write_run, writer, replay, origin), [pieces for pieces, _ in some], threads)
+        for_each(write, some := runs[at : at + _RUNS_PER_THREAD * threads], threads)
         writer.hash_finished(np.arange(done, some[-1][1]))
         done = some[-1][1]
 
@@ -73,14 +89,16 @@ def _runs(writer: SlotWriter, replay: Replay, run_blocks: int) -> Iterator[tuple
     yield pieces, firsts[-1]
 
 
-def _write_run(writer: SlotWriter, replay: Replay, origin: ByteSource | None, pieces: Sequence[Extent]) -> None:
+def _write_run(
+    writer: SlotWriter, replay: Replay, origin: ByteSource | None, pieces: Sequence[Extent], buffers: _Buffers
+) -> None:
     source = origin or writer.mapped
     read = _sliced(source) if isinstance(source, MappedFiles) else source.read
-    for (file, offset, size), data in zip(pieces, replay.make(pieces, read), strict=True):
+    for (file, offset, size), data in zip(pieces, replay.make(pieces, read, memory=buffers.run), strict=True):
         if data is None:
             raise BaseMismatchError(f"the patches leave some bytes of {writer.layout.files[file].path} undefined")
         if origin is None:
-            _write_changes(writer, replay, (file, offset, size), data)
+            _write_changes(writer, replay, (file, offset, size), data, buffers)
         elif size:  # through the mapping, since the slot's watch would take a system call for another process's write
             target = writer.mapped.writable(file)[offset : offset + size]
             prefault(address_of(target), size)
@@ -93,17 +111,16 @@ def _sliced(files: MappedFiles) -> Read:
     return lambda file, offset, size: whole(file)[offset : offset + size]
 
 
-def _write_changes(writer: SlotWriter, replay: Replay, piece: Extent, new: Bytes) -> None:
+def _write_changes(writer: SlotWriter, replay: Replay, piece: Extent, new: Bytes, buffers: _Buffers) -> None:
     """Journal and write what differs in a piece. Pages without a change stay clean."""
     old, segments = writer.view(*piece), replay.segments(piece)
     kind, width = (Kind.BYTES, 1) if (segments[:, 2] % 2).any() else (Kind.U16, 2)
     row, room = np.zeros((1, COLUMNS), np.int64), new.size
     row[0, : INDEX_WIDTH + 1] = address_of(old), address_of(new), new.size, width, 0, 4
-    positions, values = np.empty(room, np.uint8), np.empty(room, np.uint8)
-    if list_differences(row, address_of(positions), address_of(values), room) > room:
+    if list_differences(row, address_of(buffers.positions), address_of(buffers.new), room) > room:
         writer.replay(Batch(Kind.BYTES, segments, None, None, new), logged=True)
     elif count := row.item(0, COUNT):
-        at, dtype = positions[: 4 * count].view(np.uint32), np.dtype(f"u{width}")
-        olds = np.empty(count, dtype)
-        read_elements(address_of(old), width, address_of(at), count, address_of(olds))
-        writer.replay(Batch(kind, segments, at, olds, values[: width * count].view(dtype)), logged=True)
+        positions = buffers.positions[: 4 * count].view(np.uint32)
+        olds, news = (each[: width * count].view(f"u{width}") for each in (buffers.old, buffers.new))
+        read_elements(address_of(old), width, address_of(positions), count, address_of(olds))
+        writer.replay(Batch(kind, segments, positions, olds, news), logged=True)

@@ -67,7 +67,7 @@ def overlaps(spans: Spans, others: Spans) -> tuple[Numbers, Numbers, Spans]:
 
 def without(spans: Spans, others: Spans) -> Spans:
     """Return the difference of two merged sets."""
-    return overlaps(spans, np.concatenate(([-1], others.ravel(), [np.iinfo(np.int64).max])).reshape(-1, 2))[2]
+    return overlaps(spans, np.concatenate(([-1], others.ravel(), [(1 << 63) - 1])).reshape(-1, 2))[2]
 
 
 class SpanIndex:

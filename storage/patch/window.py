@@ -70,13 +70,15 @@ class Window:
     """The bytes at the merged `spans`, which are undefined at first.
 
     The writable arrays in `given` become the window's memory at their addresses. They must not split an element.
+    The rest lies in `memory` if that is large enough.
     """
 
-    def __init__(self, spans: Spans, given: Mapping[int, Bytes] | None = None) -> None:
+    def __init__(self, spans: Spans, given: Mapping[int, Bytes] | None = None, memory: Bytes | None = None) -> None:
         parts = dict(given or {})
         if parts:
             spans = without(spans, merged(np.array([(start, start + part.size) for start, part in parts.items()])))
-        data, at = np.empty(size_of(spans), np.uint8), 0
+        size_bytes, at = size_of(spans), 0
+        data = np.empty(size_bytes, np.uint8) if memory is None or memory.size < size_bytes else memory
         for start, end in spans.tolist():
             parts[start], at = data[at : at + end - start], at + end - start
         self._starts = sorted(parts)
