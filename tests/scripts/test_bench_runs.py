@@ -252,6 +252,7 @@ JOIN_SOURCES = {
     "mirror": {"mirror": ["a snapshot"] * 2},
     "rebuilding": {"rebuilding": ["blocks"]},
     "sharded-rebuilding": {"sharded-rebuilding": ["blocks"]},
+    "banded-rebuilding": {"banded-rebuilding": ["blocks"]},
     "busy": {"busy, snapshot": ["a snapshot"], "busy, neighbor": ["blocks"], "busy, base": ["a base"]},
     "supplier": {"supplier": []},
     "first-publish": {"first-publish": []},

@@ -29,7 +29,7 @@ def cpu_per_copy_s(file: Path, disk: Path) -> float:
     """Return the median CPU seconds of both ends for one copy of `file` to a folder in `disk`."""
     with scratch(disk) as folder:
         identity = folder / "identity.pem"
-        key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", identity]
+        key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", str(identity)]
         names = ["-subj", "/CN=bench", "-addext", "subjectAltName=IP:127.0.0.1"]
         subprocess.run(["openssl", "req", "-x509", *key, *names, "-out", identity], check=True, capture_output=True)
         with (

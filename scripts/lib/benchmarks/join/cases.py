@@ -111,11 +111,14 @@ def sharded(title: str, swarm: Swarm) -> Iterator[Result]:
     yield _together(f"{title}, neighbor", swarm, swarm.hosts([SITE]))
 
 
-def rebuilding(title: str, swarm: Swarm, trainers: int) -> Iterator[Result]:
+def rebuilding(title: str, swarm: Swarm, trainers: int, bands: int | str = "auto") -> Iterator[Result]:
     """Measure a join whose neighbor takes a step and rebuilds its files after a third of it, and after two thirds."""
-    swarm.start_trainers(trainers)
+    swarm.start_trainers(trainers, {f"stream.{STREAM}": {"bands": bands}})
     swarm.publish()
-    neighbor = swarm.neighbor(STEPS)
+    neighbor = swarm.neighbor(0)
+    for _ in range(STEPS if bands == "auto" else 1):  # it rebuilds for each step that has several bands
+        swarm.step()
+    swarm.wait_for([neighbor])
     (host,) = swarm.hosts([SITE], _slowed(swarm))
     with swarm.measuring(2) as span, _syncing(host):
         follow(host)
@@ -286,6 +289,7 @@ CASES: dict[str, Callable[[str, Swarm], Iterator[Result]]] = {
     "mirror": mirror,
     "rebuilding": partial(rebuilding, trainers=1),
     "sharded-rebuilding": partial(rebuilding, trainers=2),
+    "banded-rebuilding": partial(rebuilding, trainers=2, bands=4),
     "busy": busy,
     "supplier": supplier,
     "first-publish": first_publish,

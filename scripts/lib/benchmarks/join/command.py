@@ -15,6 +15,7 @@ cases:
   mirror              four hosts join from a mirror while the head is down
   rebuilding          a host joins while its neighbor rebuilds its files twice
   sharded-rebuilding  the same for a sharded stream
+  banded-rebuilding   the same with `bands = 4`, so that the steps cannot be taken backwards
   busy                hosts join from a snapshot, a neighbor and a local base while steps arrive, and then take deltas
   supplier            a host's step time while it supplies a joiner, over that without one
   first-publish       the head publishes the first version
