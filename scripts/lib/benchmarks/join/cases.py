@@ -171,7 +171,7 @@ def supplier(title: str, swarm: Swarm) -> Iterator[Result]:
             follow(host)
             _await_download(swarm, host, 1 / 20)
             times_s = [_timed_step(swarm, neighbor)]
-            while not _has_downloaded(host, size_bytes):
+            while not _has_downloaded(host, size_bytes) and len(times_s) < STEPS:
                 times_s.append(_timed_step(swarm, neighbor))
             supplying_s += times_s[:-1] or times_s  # the download may have ended before the last step
             swarm.wait_for([host])

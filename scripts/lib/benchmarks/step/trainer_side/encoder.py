@@ -69,7 +69,7 @@ def _measure(disk: str, memory: str, size_bytes: int, share: float, spans: int, 
     grant = Grant(STREAM, 1, 1, state.attempt, state.attempt, b"", b"", layout.root, (bytes(32),), 1)
     sealer = sealer_of(grant, grant.attempt, b"", secrets.token_bytes(32))
 
-    def outlet(chunk: bytes) -> bool:
+    def outlet(chunk: bytes | memoryview) -> bool:
         return bool(store.add(sealer.seal(0, chunk)))
 
     for _ in range(1 + _STEPS):
