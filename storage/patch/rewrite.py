@@ -34,9 +34,6 @@ _PIECE_BLOCKS: Final = 8
 _RUN_BLOCKS: Final = 24
 """Both runs decode a record that lies across their border, and a record covers up to 4 blocks."""
 
-_RUNS_PER_THREAD: Final = 4
-"""The blocks are hashed after this many runs of each thread, while they are in the page cache."""
-
 _BYTES_PER_RUN_BYTE: Final = 3
 """A thread also needs memory for the differences and for decoding."""
 
@@ -50,15 +47,19 @@ class _Buffers(NamedTuple):
     new: Bytes
 
 
-def rewrite(writer: SlotWriter, replay: Replay, origin: ByteSource | None, memory_bytes: int, threads: int) -> None:
-    """Write and hash every block, in about `memory_bytes`. The replay must have no bands.
+def rewrite(
+    writer: SlotWriter, replay: Replay, origin: ByteSource | None, window_bytes: int, memory_bytes: int, threads: int
+) -> None:
+    """Write every block, in about `memory_bytes`, and hash each `window_bytes` while they are in the page cache.
 
-    It starts from `origin` if the writer's files are blank, and otherwise from those files. Raises BaseMismatchError if
-    the hops leave some bytes undefined, and what `Replay.make` and `SlotWriter.replay` raise.
+    The replay must have no bands. It starts from `origin` if the writer's files are blank, and otherwise from those.
+    Raises BaseMismatchError if the hops leave some bytes undefined, and what `Replay.make` and `SlotWriter.replay` do.
     """
-    memory_blocks = max(memory_bytes // (_BYTES_PER_RUN_BYTE * BLOCK_BYTES), 1)
-    threads = max(min(threads, memory_blocks // _PIECE_BLOCKS), 1)
-    runs, done = list(_runs(writer, replay, min(memory_blocks // threads, _RUN_BLOCKS))), 0
+    blocks = max(min(memory_bytes // _BYTES_PER_RUN_BYTE, window_bytes) // BLOCK_BYTES, 1)
+    threads = max(min(threads, blocks // _PIECE_BLOCKS), 1)
+    run_blocks = min(blocks // threads, _RUN_BLOCKS)
+    runs, done = list(_runs(writer, replay, run_blocks)), 0
+    count = max(window_bytes // (threads * run_blocks * BLOCK_BYTES), 1) * threads
     most_bytes = max(sum(size for *_, size in pieces) for pieces, _ in runs)
     spare = [_Buffers(*(np.empty(most_bytes, np.uint8) for _ in _Buffers._fields)) for _ in range(threads)]
 
@@ -67,8 +68,8 @@ def rewrite(writer: SlotWriter, replay: Replay, origin: ByteSource | None, memor
         _write_run(writer, replay, origin, run[0], buffers)
         spare.append(buffers)
 
-    for at in range(0, len(runs), _RUNS_PER_THREAD * threads):
-        for_each(write, some := runs[at : at + _RUNS_PER_THREAD * threads], threads)
+    for at in range(0, len(runs), count):
+        for_each(write, some := runs[at : at + count], threads)
         writer.hash_finished(np.arange(done, some[-1][1]))
         done = some[-1][1]
 

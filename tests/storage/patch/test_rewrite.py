@@ -51,7 +51,7 @@ def test_files_are_patched_in_place_with_each_element_journaled_once(tmp_path, h
     layout = layout_of(head_bytes)
     versions, hops = chain(layout, share)
     writer = SlotWriter(None, files_with(tmp_path / "a", layout, versions[0]), Files(), 2, keep_old=True)
-    rewrite(writer, Replay(layout, hops, 2), None, 0, 2)
+    rewrite(writer, Replay(layout, hops, 2), None, 0, 0, 2)
     assert (tmp_path / "a/w").read_bytes() == versions[-1]
     assert writer.unhashed_bytes() == 0
     assert writer.digests() == b"".join(block_digest(versions[-1][at:][:size]) for _, at, size in layout.blocks())
@@ -66,7 +66,7 @@ def test_blank_files_are_filled_from_another_copy(tmp_path, memory_bytes):
     layout = layout_of(2)
     versions, hops = chain(layout, 0.001)
     writer = SlotWriter(None, files_with(tmp_path / "a", layout, bytes(layout.size)), Files(), 2, keep_old=False)
-    rewrite(writer, Replay(layout, hops, 2), files_with(tmp_path / "b", layout, versions[0]), memory_bytes, 2)
+    rewrite(writer, Replay(layout, hops, 2), files_with(tmp_path / "b", layout, versions[0]), 1 << 30, memory_bytes, 2)
     assert [(tmp_path / name / "w").read_bytes() for name in "ab"] == [versions[-1], versions[0]]
     assert writer.unhashed_bytes() == 0
     writer.journal.close()
@@ -77,5 +77,5 @@ def test_a_new_region_that_no_patch_writes_is_an_error(tmp_path):
     writer = SlotWriter(None, files_with(tmp_path / "a", after, bytes(after.size)), Files(), 1, keep_old=False)
     origin = files_with(tmp_path / "b", before, bytes(before.size))
     with pytest.raises(BaseMismatchError, match="bytes of w undefined"):
-        rewrite(writer, Replay(before, [Hop(before, after, [])], 1), origin, 0, 1)
+        rewrite(writer, Replay(before, [Hop(before, after, [])], 1), origin, 0, 0, 1)
     writer.journal.close()

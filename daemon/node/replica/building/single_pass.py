@@ -103,7 +103,7 @@ class SinglePass:
         self._patches, self._lineage = chain.patches, chain.lineage
         self._threads = threads
         self._origin = origin
-        self._buffer_bytes = buffer_bytes
+        self._window_bytes, self._buffer_bytes = window_bytes, buffer_bytes
         self._dropped = Dropped(chain.lineage, origin or writer, store.root.parent)
         writer.advance(chain.lineage.layouts[-1])
         if 0 < buffer_bytes < wanted_buffer_bytes(window_bytes, writer.layout):
@@ -158,8 +158,9 @@ class SinglePass:
         replay = Replay((self._origin or self._writer).layout, hops, self._threads, cache_bytes)
         if replay.has_bands():
             return False
+        memory_bytes = self._buffer_bytes - cache_bytes
         try:
-            rewrite(self._writer, replay, self._origin, self._buffer_bytes - cache_bytes, self._threads)
+            rewrite(self._writer, replay, self._origin, self._window_bytes, memory_bytes, self._threads)
         except BaseMismatchError as error:
             raise WrongBytesError(str(error), self._patches[-1]) from None
         return True
