@@ -54,7 +54,7 @@ async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, roo
     await cluster.publish(model(1, 3))
     assert await rolled_back(cluster, 3) == model(1, 2)
     with monkeypatch.context() as patch:  # as with several bands, which so small a step never has
-        patch.setattr(Replay, "make", lambda _, extents, *__: [None] * len(extents))
+        patch.setattr(Replay, "make", lambda _, extents, *__, **___: [None] * len(extents))
         with pytest.raises(UnknownVersionError):
             await rolled_back(cluster, 2)
     assert await rolled_back(cluster, 2) == model(1, 1), "a step with one band applies backwards"
