@@ -43,7 +43,7 @@ REFUSED_S: Final = 0.1
 _LOOK_S: Final = 0.1
 """Interval at which partners' news is checked for a run to fetch."""
 
-_SURVEY_S: Final = 1.0
+_SURVEY_S: Final = 2.0
 """Interval at which the whole copies are listed again."""
 
 _GUESSES: Final = 3
@@ -170,7 +170,7 @@ class BlockCopier:
         async with self._replica.exclusive():
             await finish(asyncio.to_thread(copy.open, name, layout, digests))
         head = Head(self._stream, manifest.epoch, manifest.version, name)
-        self._driver.set_joining(self._stream, head, needs_one_band=bool(copy.versions() - {name}))
+        self._driver.set_joining(self._stream, head)
         self.show_progress()
 
     def show_progress(self) -> None:

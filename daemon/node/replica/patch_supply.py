@@ -26,6 +26,9 @@ STALL_S: Final = 30.0
 _UNOFFERED_S: Final = 5.0
 """The same if this node has no request open, because nobody offers what it lacks."""
 
+_AHEAD: Final = 8
+"""This many patches are downloaded at a time, because each chunk costs work for all of them."""
+
 _POLL_S: Final = 0.05
 
 
@@ -59,7 +62,8 @@ class PatchSupply:
             lacking = {state.attempt for state in states if not state.complete()}
             if plan is None or len(states) < len(patches):
                 raise NotRetainedError(f"a patch of {self._stream} is no longer announced")
-            if unwanted := lacking - plan.restore:  # another user of the set may have ended its own request
+            ahead = [state.attempt for state in states if state.attempt in lacking][:_AHEAD]
+            if unwanted := set(ahead) - plan.restore:  # another user of the set may have ended its own request
                 added.update(unwanted)
                 self._driver.want_patches(self._stream, unwanted, ())
             return len(lacking) + sum(state.missing_bytes() for state in states if state.attempt in lacking)

@@ -65,8 +65,11 @@ _TRIES: Final = 6
 _RETRY_S: Final = 120.0
 """A copy whose steps could not be fetched is passed over for this long."""
 
-_PLAN_S: Final = 1.0
+_PLAN_S: Final = 5.0
 """How long a plan of paths is reused. Making one visits every record of the stream."""
+
+_REPLAN_S: Final = 0.5
+"""The same while a partner's version has no path."""
 
 _DETOUR_SHARE: Final = 4
 
@@ -224,7 +227,8 @@ class Reading:
 
     def can_use(self, source: bytes) -> bool:
         """Whether the steps from another version are on offer, and cost much less than this version's bytes."""
-        cost = self._recent_paths().costs.get(source)
+        is_stale = source not in self._paths.costs and time.monotonic() > self._planned_s + _REPLAN_S
+        cost = self._recent_paths(anew=is_stale).costs.get(source)
         is_given_up = self._unreachable.get(source, 0) > time.monotonic()
         return cost is not None and cost <= self.layout.size // _DETOUR_SHARE and not is_given_up
 
