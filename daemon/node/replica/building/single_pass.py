@@ -5,8 +5,8 @@ A `Walk` over the blocks cuts the files into *windows* that fit the memory. A wi
 
 The files have the last patch's layout from the start, so no byte moves twice, however many layouts lie between.
 
-A walk costs Python work for each chunk. If nobody keeps the changes and the result is hashed, steps with one band
-therefore go through a `Replay` instead, which takes those of all patches at once.
+A walk costs Python work for each chunk. If nobody keeps the changes and the result is hashed, many steps with one
+band therefore go through a `Replay` instead, which takes those of all patches at once.
 """
 
 from __future__ import annotations
@@ -45,6 +45,9 @@ from .patch_reader import chunk_readers
 _THREAD_BYTES: Final = 256 << 20
 _MEMORY_SHARE: Final = 8
 _MIN_BUFFER_BYTES: Final = 128 << 20
+
+_LONG_CHAIN: Final = 9
+"""Fewer patches are walked, which costs little more and checks each record."""
 
 _Copy = tuple[int, int, int, int, int]
 
@@ -147,7 +150,7 @@ class SinglePass:
 
     def _rewrite(self) -> bool:
         """Apply the patches through a replay, or return False if they need a walk."""
-        if not self._buffer_bytes or not self._lineage.layouts[0].files:
+        if len(self._patches) < _LONG_CHAIN or not self._buffer_bytes or not self._lineage.layouts[0].files:
             return False
         hops = [
             Hop(*layouts, list(chunk_readers(self._store, patch)))

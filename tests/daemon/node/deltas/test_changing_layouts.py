@@ -11,7 +11,7 @@ from support.timing import PATIENCE_S, until
 
 from patchswarm import check_sums
 from patchswarm.daemon.ipc.errors import LoadInFullError
-from patchswarm.daemon.node.replica.building import builder
+from patchswarm.daemon.node.replica.building import builder, single_pass
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 from patchswarm.daemon.node.replica.building.single_pass import SinglePass
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
@@ -87,6 +87,7 @@ async def test_such_steps_are_taken_all_at_once_if_they_are_too_many_to_log(chan
         for name in "MAX_STEPS", "_MAX_OPEN_LOGS":
             monkeypatch.setattr(builder, name, 0)
         monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+        monkeypatch.setattr(single_pass, "_LONG_CHAIN", 6)
         monkeypatch.setattr(Walk, "add", None)
         async with fleet.client.lease(STREAM) as lease:
             assert files_of(lease.path) == files_of(fleet.root / "c8")

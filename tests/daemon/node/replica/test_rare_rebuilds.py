@@ -53,6 +53,7 @@ async def test_damage_under_a_long_chain_is_found_by_the_hash_and_repaired(pair,
     for name, value in ("MAX_STEPS", 0), ("_MAX_OPEN_LOGS", 0), ("_JOURNAL_SHARE", journal_share):
         monkeypatch.setattr(builder, name, value)
     monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    monkeypatch.setattr(single_pass, "_LONG_CHAIN", 3)
     origins, rewrite = [], single_pass.rewrite
 
     def damaging(writer, replay, origin, *rest):
