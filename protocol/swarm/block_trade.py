@@ -23,7 +23,7 @@ from itertools import islice
 from typing import Final
 
 from bitarray import bitarray
-from bitarray.util import intervals
+from bitarray.util import count_n, intervals
 
 from ..rng import Rng
 from ..wire.manifest import TRADING_REVISION
@@ -54,6 +54,8 @@ _RUNS_EACH: Final = 16
 _LONE_IMPORTS: Final = 3
 _IMPORTS: Final = 2
 _CONVERSIONS: Final = 4
+_DRAWS: Final = 4
+"""A host requests the rarest of this many random blocks. Hosts that all took the same would have nothing to trade."""
 _NEWS_BLOCKS: Final = 8
 _NEWS_S: Final = 0.25
 """New blocks are announced once there are _NEWS_BLOCKS of them, or after this long."""
@@ -82,7 +84,6 @@ class Run:
 class _Partner:
     manifest: bytes
     have: bitarray
-    cursor: int
     claims: Sequence[tuple[int, int]] = ()
     refusing_since_s: float = math.inf
     paused_until_s: float = 0.0
@@ -203,7 +204,7 @@ class BlockTrade:
             self.forget(number)
             return
         if message.is_first:
-            self.partners[number] = _Partner(message.manifest, self._none(), self._rng.randrange(count))
+            self.partners[number] = _Partner(message.manifest, self._none())
         if (partner := self.partners.get(number)) is not None and partner.manifest == message.manifest:
             for first, last in message.ranges:
                 partner.have[first : last + 1] = 1
@@ -292,13 +293,13 @@ class BlockTrade:
         partner = self.partners[number]
         if now_s < partner.paused_until_s:
             return None
-        block = -1
-        if partner.manifest == self.manifest and self._peers[number].site == self.site:
-            block = _next(partner.have & self._free, partner.cursor)
-        if block < 0:
+        useful = partner.have & self._free
+        if partner.manifest != self.manifest or self._peers[number].site != self.site or not (count := useful.count()):
             self.hopeful.discard(number)
             return None
-        self._free[block], partner.cursor = 0, block + 1
+        drawn = {count_n(useful, self._rng.randrange(count) + 1) - 1 for _ in range(_DRAWS)}
+        block = min(drawn, key=lambda block: sum([each.have[block] for each in self.partners.values()]))
+        self._free[block] = 0
         return block
 
     def next_run(self, now_s: float, *, is_near: bool, can_import: bool = True) -> Run | None:
@@ -443,18 +444,13 @@ class BlockTrade:
         return max(len(self._have) // (_RUNS_EACH * (len(self.partners) + 1)), 1)
 
     def _anywhere(self, blocks: bitarray) -> int:
-        """Return the first block of a random stretch of `blocks`, or a random one of a long stretch."""
-        block = _next(blocks, self._rng.randrange(len(blocks)))
+        """Return a random one of `blocks`, or the first of its stretch if that is near, which leaves no fragment."""
+        block = count_n(blocks, self._rng.randrange(blocks.count()) + 1) - 1
         start = blocks.find(0, 0, block, right=True) + 1
-        return start if block - start < self.window else block
+        return start if block - start < min(self._share(), self.window) else block
 
     def _nearby(self, blocks: bitarray, first: int, count: int) -> list[int]:
         return list(islice(blocks.search(1, first, first + max(self.window // 2, count)), count))
-
-
-def _next(blocks: bitarray, start: int) -> int:
-    """Return the first of `blocks` from `start` on, going round, or -1."""
-    return block if (block := blocks.find(1, start)) >= 0 else blocks.find(1, 0, start)
 
 
 def _ranges(blocks: Iterable[int]) -> list[tuple[int, int]]:
