@@ -178,9 +178,9 @@ class BlockTransfer:
         wanted.unasked |= new
         self.request(now_s)
 
-    def unwant(self, key: Hashable) -> None:
-        """End a download and forget who refused it. Blocks in flight are dropped on arrival."""
-        if (wanted := self._wanted.pop(key, None)) is not None:
+    def unwant(self, manifest: Hashable) -> None:
+        """End the download with this key, and forget who refused it. Blocks in flight are dropped on arrival."""
+        if (wanted := self._wanted.pop(manifest, None)) is not None:
             for each in [each for each, pending in self._requests.items() if pending.wanted is wanted]:
                 self._close(each)
 
@@ -190,9 +190,9 @@ class BlockTransfer:
         advertised = [peer for peer in peers if self._advertises(peer, manifest)]
         return sorted(advertised, key=lambda peer: (peer.site != self.site, peer.path.min_rtt_s or 1.0, peer.number))
 
-    def unobtainable(self, key: Hashable) -> set[int]:
-        """Return the unrequested blocks of a download that no connected peer is left to ask for."""
-        wanted = self._wanted.get(key)
+    def unobtainable(self, manifest: Hashable) -> set[int]:
+        """Return the unrequested blocks of the download with this key that no peer is left to ask for."""
+        wanted = self._wanted.get(manifest)
         if wanted is None:
             return set()
         if wanted.trade is not None:

@@ -57,7 +57,8 @@ Made = dict[int, memoryview]
 
 _THREAD_BLOCKS: Final = 16
 _MOST_BLOCKS: Final = 128
-"""The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory."""
+"""The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory,
+and one more for the chunks of its steps. A join needs about twice as much."""
 
 _TRIES: Final = 6
 """A window is asked of at most this many copies at each distance, besides those that the site had at first."""
@@ -161,7 +162,7 @@ class VersionReader:
             for start, move in zip(versions, path, strict=False):
                 before, chunks = move.end if move.backward else start, list(chunk_readers(self._store, move.patch))
                 hops.append(Hop(layouts[before], layouts[move.patch.target], chunks, move.backward, move.patch.attempt))
-            return Replay(layouts[source], hops, self.threads)
+            return Replay(layouts[source], hops, self.threads, self.window_blocks * BLOCK_BYTES)
 
         return await asyncio.to_thread(prepare)
 
@@ -254,7 +255,7 @@ class Reading:
         return dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
 
     async def _hand_out(self, made: Made, sink: Sink) -> None:
-        await finish(asyncio.to_thread(for_each, lambda n: sink(n, made[n].toreadonly()), made, self._reader.threads))
+        await finish(asyncio.to_thread(for_each, lambda n: sink(n, made[n]), made, self._reader.threads))
 
     def _recent_paths(self, *, anew: bool = False) -> PathsTo:
         if anew or time.monotonic() > self._planned_s + _PLAN_S:
@@ -325,7 +326,8 @@ class Reading:
         reader, read, extents = self._reader, copy.read, list(wanted.values())
         by_blocks = whole and copy.distance in (Distance.SITE, Distance.FAR)
         if by_blocks and not path:
-            return await reader.download(copy, [*wanted], self.digests)
+            got = await reader.download(copy, [*wanted], self.digests)
+            return {number: memoryview(data).toreadonly() for number, data in got.items()}
         async with self._preparing.setdefault(copy.manifest, asyncio.Lock()):
             replay, digests = await self._replay_from(copy, path)
         history = await self._stored_history() if any(move.backward for move in path) else None

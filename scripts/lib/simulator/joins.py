@@ -146,7 +146,8 @@ class JoinWorld(World):
         self.blocks, self.versions, self.source = blocks, versions, digest(b"source")
         self.joiners: list[Joiner] = []
         self._spread_s = spread_s
-        super().__init__(map_, Patch(blocks * BLOCK_BYTES, blocks), Options(seed, give_up_s=3600.0, step_s=_STEP_S))
+        step_s = _STEP_S if len(map_.hosts) > 2 else _STEP_S / 10  # with coarse steps, a lone flow would seem slow
+        super().__init__(map_, Patch(blocks * BLOCK_BYTES, blocks), Options(seed, give_up_s=3600.0, step_s=step_s))
 
     def _add(self, place: int, host: Host) -> Node:
         node = Joiner(self, len(self.nodes), place, host)
