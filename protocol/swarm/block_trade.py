@@ -48,7 +48,8 @@ _SETTLING_S: Final = 0.01
 _RATE_KNOWN_S: Final = 600.0
 _LEAST_PERIOD_S: Final = 1.0
 _RUN_S: Final = 2.0
-"""Partners get a run's blocks only when it is complete, so it should take no longer than this."""
+"""A run is written, and offered to partners, only when it is complete. So it should take no longer than this."""
+_LEAST_LONE: Final = 4
 _RUNS_EACH: Final = 16
 """A model has at least this many runs for each joiner, so that little of it is claimed at a time."""
 _LONE_IMPORTS: Final = 3
@@ -407,8 +408,8 @@ class BlockTrade:
         count = max(self.window // 2, 1)
         if urgent := [block for block in self._urgent if unowned[block]][:count]:
             return Run(urgent, b"", is_near, now_s)
-        if self.partners:
-            count = min(count, self._share(), max(int(self._import_rate * _RUN_S), 1))
+        timely = int(self._import_rate * _RUN_S)
+        count = min(count, self._share(), max(timely, 1)) if self.partners else min(count, max(timely, _LEAST_LONE))
         if unowned.any():
             self._traded, self._period_s = 0, now_s
             blocks = self._nearby(unowned, self._start(unowned), count)

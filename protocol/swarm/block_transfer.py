@@ -147,11 +147,11 @@ class BlockTransfer:
             self.unwant(trade)
             trade.end(now_s)
 
-    def peer_connected(self, peer: PeerState) -> None:
-        """Offer this node's partial copies to a new peer."""
+    def greet(self, number: int) -> None:
+        """Offer this node's partial copies to the peer on a new connection."""
         self._reconsider()
         for trade in self._trades.values():
-            trade.greet(peer)
+            trade.greet(self._peers[number])
 
     # -- requests -------------------------------------------------------------------------------------------
 

@@ -332,7 +332,7 @@ class Swarm:
         self._anti_entropy.peer_connected(peer, now_s)
         self.reports.peer_connected(peer)
         self.downloader.inventory.advertise_to(peer)
-        self.blocks.peer_connected(peer)
+        self.blocks.greet(peer.number)
         self.downloader.request(now_s)
 
     def _refuse_outdated(self, peer: PeerState) -> None:

@@ -100,6 +100,18 @@ def test_a_new_host_joins_by_blocks_from_a_release_at_its_site(fleet, tmp_path, 
     assert [each.get("how") for each in wait_until(lambda: said(fleet.nodes["host"], "committed"))] == ["blocks"]
 
 
+@pytest.mark.slow
+def test_hosts_of_both_releases_join_together_from_a_new_one(fleet, tmp_path):
+    base = next(checkpoints(tmp_path))
+    for name, program in {"head": CURRENT, "old": released_command(RELEASES[-1]), "x": CURRENT, "y": CURRENT}.items():
+        add(fleet, name, program, node={"site": "region/one"}).start()
+    fleet.publish(base, "qwen", "--base")
+    for host in (fleet.nodes[name] for name in ("old", "x", "y")):
+        fleet.check(host, "qwen", 1, files_of(base))
+        assert wait_until(lambda host=host: said(host, "committed"))[0].get("how") == "blocks"
+        assert not said(host, "peer violated the protocol")
+
+
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(fleet, tmp_path, release):
     released, steps = released_command(release), checkpoints(tmp_path)

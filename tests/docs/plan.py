@@ -158,7 +158,6 @@ SHELL = {
         "export PATCHSWARM_JOIN_TOKEN": Read("needs the engine and two hosts", ("tests/engines/test_nodes.py",)),
     },
     "docs/internals/simulator.md": {
-        "scripts/simulate/join": Read("minutes", ("tests/simulation",)),
         "scripts/simulate/swarm": Read("minutes", ("tests/simulation",)),
         "scripts/bench wan": Read("needs root", ("tests/scripts/test_wan_lab.py",)),
     },

@@ -83,8 +83,8 @@ class Joiner(Node):
                 blocks.unwant(run)
                 trade.finished(run, sorted(left), now_s)
         is_near, can_import = self.site == world.head.site, bool(blocks.holders(world.source))
-        while run := trade.next_run(now_s, is_near=is_near, can_import=can_import):
-            self.clock.at(now_s + trade.settling_s(run), self._fetch, trade, run)
+        while new := trade.next_run(now_s, is_near=is_near, can_import=can_import):
+            self.clock.at(now_s + trade.settling_s(new), self._fetch, trade, new)
         blocks.request(now_s)
         self.carry_out()
 

@@ -47,7 +47,13 @@ def joiner():
 def test_a_lone_host_imports_in_order_and_small_files_first(joiner):
     joiner.trade.want(~bitarray(COUNT), 0.0, urgent=[1023])
     runs = [joiner.run() for _ in range(4)]
-    assert [run and run.blocks for run in runs] == [[1023], [*range(8)], [*range(8, 16)], None]
+    assert [run and run.blocks for run in runs] == [[1023], [*range(4)], [*range(4, 8)], None]
+
+
+@pytest.mark.parametrize(("took_s", "blocks"), [(0.1, 8), (10.0, 4)])
+def test_runs_grow_only_on_a_link_that_completes_them_soon(joiner, took_s, blocks):
+    joiner.run(took_s=took_s)
+    assert len(joiner.run(took_s).blocks) == blocks
 
 
 def test_nothing_is_imported_until_the_peers_without_a_copy_have_answered(joiner):
