@@ -90,6 +90,11 @@ class WriteBuffer(MappedFiles):
                 # With larger pages, a huge page has 32 MiB or more.
                 self._memory.madvise(mmap.MADV_HUGEPAGE if mmap.PAGESIZE == 4096 else mmap.MADV_NOHUGEPAGE)
 
+    @property
+    def memory(self) -> MappedFiles:
+        """What takes the writes until the next `hold`: the files, or this buffer, whose addresses never change."""
+        return self._target if self._is_bypassed else self
+
     def writable(self, file: int) -> Bytes:
         """Return a whole file for writing. The result is valid until the next `hold`."""
         if self._is_bypassed:

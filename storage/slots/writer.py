@@ -101,7 +101,7 @@ class SlotWriter:
         self._hash_block: BlockHash = block_digest
         self._hashing = False  # writes are counted only once there are hashes that they could invalidate
         self._journaled: set[tuple[int, int]] = set()
-        self._bases = np.zeros(len(self._settled.blocks), np.int64)  # as `direct.write_chunk` takes them
+        self._bases: dict[MappedFiles, NDArray[np.int64]] = {}  # as `direct.write_chunk` takes them
         self._mappings: list[Bytes] = []  # keeps those addresses valid
         self._decoders: list[direct.Decoder] = []
         self._applying = 0
@@ -165,6 +165,14 @@ class SlotWriter:
             log = None if logged else self.recorder.append
             self._write(buffer or mapped, Batch.of(record), hashing=False, log=log)
 
+    def replay_snapshot(self, contents: bytes | memoryview, regions: NDArray[np.int64], memory: MappedFiles) -> bool:
+        """Write a snapshot's chunk to the files or a `WriteBuffer`, or return False if it must be decoded and replayed.
+
+        `regions` has the file, offset and size of each of the snapshot's regions here, or a size of 0 if there is none.
+        """
+        with self._working():
+            return self._write_directly(memory, contents, regions, hashing=False) is not None
+
     def fill(self, region: int, offset: int, data: Bytes) -> None:
         """Overwrite a range of a region with `data`."""
         self.recorder.discard()
@@ -199,7 +207,7 @@ class SlotWriter:
                 self._settled.finished(number, digest.tobytes())
 
     def _apply(self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
-        if self.writes_directly and (written := self._write_directly(mapped, contents, hashing=hashing)):
+        if written := self._write_directly(mapped, contents, None, hashing=hashing):
             return written
         done = AppliedChunk()
         for batch in decode_chunk(contents, mapped):
@@ -208,11 +216,15 @@ class SlotWriter:
         return done
 
     def _write_directly(
-        self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool
+        self, mapped: MappedFiles, contents: bytes | memoryview, regions: NDArray[np.int64] | None, *, hashing: bool
     ) -> AppliedChunk | None:
         """Write a snapshot's chunk. Return None for any other, and for a malformed one, whose error `_apply` finds."""
-        if contents[: len(_NO_TABLES)] != _NO_TABLES:
+        if contents[: len(_NO_TABLES)] != _NO_TABLES or not self.writes_directly:
             return None
+        if regions is None:
+            regions = mapped.layout.derived(direct.region_rows)
+        if (bases := self._bases.get(mapped)) is None:
+            bases = self._bases.setdefault(mapped, np.zeros(len(self._settled.blocks), np.int64))
         if hashing:
             self._hashing = True
         mode = MODES[self._hash_block] if hashing else NO_HASH if self._hashing else direct.UNCOUNTED
@@ -223,8 +235,8 @@ class SlotWriter:
             decoder = direct.Decoder.allocate()
         while True:
             result, elements, size, records = direct.write_chunk(
-                data, mapped.layout.derived(direct.region_rows), self._bases, settled.firsts, settled.blocks,
-                settled.states, mode, decoder.scratch, decoder.expander.address,
+                data, regions, bases, settled.firsts, settled.blocks, settled.states, mode,
+                decoder.scratch, decoder.expander.address,
             )  # fmt: skip
             if result < 0:
                 break
@@ -240,7 +252,7 @@ class SlotWriter:
         self._journal_extents(self._settled.blocks[block : block + 1])
         self._mappings.append(data := mapped.writable(file))
         first, left = block - offset % EXTENT_BYTES // BLOCK_BYTES, data.size - offset + offset % EXTENT_BYTES
-        self._bases[first : first - (-min(left, EXTENT_BYTES) // BLOCK_BYTES)] = address_of(data)
+        self._bases[mapped][first : first - (-min(left, EXTENT_BYTES) // BLOCK_BYTES)] = address_of(data)
 
     def _write(self, mapped: MappedFiles, batch: Batch, *, hashing: bool, log: Log | None) -> None:
         """Journal, write and log a batch, and hash the blocks that it completes."""
@@ -297,7 +309,7 @@ class SlotWriter:
                 self._relayout(plan(self.layout, layout, same_bytes=True))
                 self._journaled.clear()
             self._settled, self._hashing = SettledBlocks(layout), False
-            self._bases, self._mappings = np.zeros(len(self._settled.blocks), np.int64), []
+            self._bases, self._mappings = {}, []
             self.recorder.begin_patch(layout)
             self.watch.start(SlotTree(self._files, self.directory, layout).folders())
 
@@ -413,7 +425,7 @@ class SlotWriter:
 
     def _end(self) -> None:
         self._ended = True
-        self._mappings, self._decoders = [], []
+        self._bases, self._mappings, self._decoders = {}, [], []
         self.journal.close()
         self.recorder.finish()
         with suppress(OSError):  # the next overflow replaces the file

@@ -162,7 +162,7 @@ def test_a_damaged_snapshot_chunk_has_the_outcome_that_the_general_decoder_gives
             general = apply_chunk(damaged, building.mapped.resolve)
         except CodecError:
             general, refused = None, refused + 1
-        assert building._write_directly(building.mapped, bytes(damaged), hashing=False) == general
+        assert building._write_directly(building.mapped, bytes(damaged), None, hashing=False) == general
     assert refused > 80
     with pytest.raises(CodecError, match="ends"):
         building.apply(good[:-1])

@@ -33,6 +33,7 @@ from .....storage.patch.replay import Hop, Replay, Walk
 from .....storage.patch.rewrite import rewrite
 from .....storage.patch.spans import Numbers, Spans, members, spans_of
 from .....storage.slots.change_log import ChangeRecorder, budget_bytes
+from .....storage.slots.direct import region_rows
 from .....storage.slots.disk.relayout import matching_pieces
 from .....storage.slots.doubts import IN_WEIGHTS
 from .....storage.slots.partial_copy import first_blocks
@@ -69,6 +70,8 @@ class _Planned:
     patch: Transition
     memory: Renumbered
     recorder: ChangeRecorder
+    regions: Numbers | None
+    """For a snapshot, where its regions lie in the files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +135,8 @@ class SinglePass:
             for patch, layout, ids in zip(self._patches, self._lineage.layouts[1:], self._lineage.ids[1:], strict=True):
                 memory = Renumbered(self._buffer, ids, self._dropped)
                 recorder = ChangeRecorder(self._store.root.parent if kept.is_recording else None)
-                plans.append(_Planned(patch, memory, recorder))
+                regions = None if patch.source else self._rows_of(ids.whole())
+                plans.append(_Planned(patch, memory, recorder, regions))
                 chunks = chunk_readers(self._store, patch)
                 self._walk.add(chunks, partial(self._blocks_of, memory), partial(self._apply, plans[-1]))
                 recorder.begin_patch(layout)
@@ -188,6 +192,8 @@ class SinglePass:
             target[at : at + BLOCK_BYTES] = origin.read(old_file, old_offset + at, min(BLOCK_BYTES, size - at))
 
     def _apply(self, plan: _Planned, records: memoryview) -> None:
+        if plan.regions is not None and self._writer.replay_snapshot(records, plan.regions, self._buffer.memory):
+            return
         try:
             for batch in decode_chunk(records, plan.memory):
                 self._writer.replay(plan.memory.divide(batch), logged=True, buffer=self._buffer)
@@ -195,6 +201,12 @@ class SinglePass:
         except BaseMismatchError as error:
             self._writer.note_mismatch(IN_WEIGHTS)
             raise WrongBytesError(str(error), plan.patch) from None
+
+    def _rows_of(self, ids: Numbers) -> Numbers:
+        """Return the (file, offset, size) of some regions, which is all 0 for a dropped one."""
+        numbers, rows = self._dropped.places[ids], np.zeros((len(ids), 3), np.int64)
+        rows[numbers >= 0] = self._writer.layout.derived(region_rows)[numbers[numbers >= 0]]
+        return rows
 
     def _log(self, recorder: ChangeRecorder, batch: Batch) -> None:
         # Threads may lose an update of this count, but `ChangeHistory` checks the exact sizes.

@@ -69,6 +69,22 @@ async def test_a_snapshot_and_its_steps_are_written_once(pair, monkeypatch):
         assert written.size_bytes == slot.layout.size
 
 
+@pytest.mark.parametrize("blocks", [0, 32])
+async def test_the_snapshot_of_a_chain_needs_no_batches(pair, monkeypatch, blocks):
+    monkeypatch.setattr(builder, "wanted_buffer_bytes", lambda *_: blocks * BLOCK_BYTES)
+    dense, replay_batch = [], SlotWriter.replay
+
+    def counting(writer, batch, **options):
+        dense.append(batch.size_bytes if batch.positions is None else 0)
+        replay_batch(writer, batch, **options)
+
+    monkeypatch.setattr(SlotWriter, "replay", counting)
+    async with member_of(pair.head, pair.root) as host:
+        assert files_of((await host.committed(STREAM, LATEST)).path) == pair.truth[LATEST]
+    assert dense
+    assert sum(dense) < BLOCK_BYTES
+
+
 @pytest.mark.parametrize("count", [1, 3])
 async def test_a_base_is_patched_while_it_is_copied(pair, monkeypatch, count):
     async with member_of(pair.head, pair.root) as host:
