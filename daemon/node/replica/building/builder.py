@@ -194,6 +194,7 @@ class VersionBuilder:
         self._hashed_s = time.monotonic()
         self._hashes_owed = 0
         self._step_hash: BlockHash = block_checksum
+        self._suspect = b""  # the last patch that gave wrong bytes. Only a walk finds the guilty one in its chain.
         self.applying: Transition | None = None
         """The patch that was decoded last, or that raised BaseMismatchError. Kept for programs of earlier releases."""
 
@@ -219,12 +220,15 @@ class VersionBuilder:
         logs: Sequence[ChangeLog] = ()
         if staged and not applied and (staged.source.manifest, staged.target) == (route[0].source, route[0].target):
             logs = staged.logs
-        writer = self._build(route[len(logs) :], source, logs, applied, hashing=hashing)
-        with writer.abort_on_error():
-            rebuilt()
-            if proven := hashing or writer.scanned:
-                self._verify(writer, route[-1])
-            slot = writer.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=proven)
+        try:
+            with self._build(route[len(logs) :], source, logs, applied, hashing=hashing).abort_on_error() as writer:
+                rebuilt()
+                if proven := hashing or writer.scanned:
+                    self._verify(writer, route[-1])
+                slot = writer.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=proven)
+        except WrongBytesError as error:
+            self._suspect = error.patch.attempt
+            raise
         self._hashes_owed = max(self._hashes_owed - proven, 0)
         return slot
 
@@ -341,7 +345,7 @@ class VersionBuilder:
             with self.buffers.borrow(0 if Files().is_in_memory(writer.directory) else wanted_bytes) as buffer_bytes:
                 single = SinglePass(writer, self._store, chain, self.window_bytes, self._threads, origin, buffer_bytes)
                 try:
-                    single.run(hashing=hashing)
+                    single.run(hashing=hashing, must_walk=any(each.attempt == self._suspect for each in chain.patches))
                 except WrongBytesError as error:
                     self.applying = error.patch
                     raise

@@ -122,12 +122,13 @@ class SinglePass:
         self._copies = self._plan_copies(window_blocks)
         self._log_bytes_left = budget_bytes(writer.layout)
 
-    def run(self, *, hashing: bool) -> None:
+    def run(self, *, hashing: bool, must_walk: bool = False) -> None:
         """Apply the patches. Raises WrongBytesError, and what `SlotWriter.apply` raises.
 
-        The writer's recorder gets a change log of each patch, unless it has given up.
+        The writer's recorder gets a change log of each patch, unless it has given up. With `must_walk`, each record is
+        checked even in a long chain, so that an error names the first patch that does not fit.
         """
-        if hashing and not self._writer.recorder.is_recording and self._rewrite():
+        if hashing and not (must_walk or self._writer.recorder.is_recording) and self._rewrite():
             return
         kept, plans = self._writer.recorder, list[_Planned]()
         earlier = [log for log in kept.finish() if log.target]

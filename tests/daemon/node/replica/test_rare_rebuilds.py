@@ -10,6 +10,7 @@ from support.timing import until
 
 from patchswarm.daemon.node.replica import policy
 from patchswarm.daemon.node.replica.building import builder, single_pass
+from patchswarm.daemon.node.replica.building.fault_check import WrongBytesError
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots.disk.undo import UndoLog
 
@@ -67,5 +68,22 @@ async def test_damage_under_a_long_chain_is_found_by_the_hash_and_repaired(pair,
     monkeypatch.setattr(single_pass, "rewrite", damaging)
     await pair.step(4)
     assert await pair.read() == 4
-    assert (origins[0] is None, len(origins)) == (journal_share > 0, 2)
+    assert [origin is None for origin in origins] == [journal_share > 0]
     assert pair.replica.slots.doubts.covering((1, 4))
+
+
+async def test_the_second_attempt_at_a_long_chain_names_the_patch_that_does_not_fit(pair, monkeypatch):
+    for name in "MAX_STEPS", "_MAX_OPEN_LOGS":
+        monkeypatch.setattr(builder, name, 0)
+    monkeypatch.setattr(Files, "is_in_memory", lambda *_: False)
+    monkeypatch.setattr(single_pass, "_LONG_CHAIN", 3)
+    await pair.step(4)
+    replica, read, blamed = pair.replica, single_pass.chunk_readers, []
+    first, middle, _ = route = replica.pending.steps
+    monkeypatch.setattr(single_pass, "chunk_readers", lambda store, of: read(store, first if of == middle else of))
+    async with replica.building_lock:
+        for _ in range(3):
+            with pytest.raises(WrongBytesError) as caught:
+                replica.builder.rebuild(route, replica._driver.view.manifest(route[-1].target), None)
+            blamed.append(caught.value.patch.version)
+    assert blamed == [4, 3, 3]
