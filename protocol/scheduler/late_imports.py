@@ -87,17 +87,22 @@ class LateImports:
         self._join_bytes: dict[str, int] = {}  # by stream: what this node lacked when its join began
         self._heard_s: dict[bytes, float] = {}  # by neighbor: its last offer of a chunk that was missing here
         self._stalled_s: dict[bytes, float] = {}
+        self._traded_s = -math.inf  # when a joiner last offered a missing chunk, or there was none to wait for
+        self._unshared: set[str] = set()  # the streams whose joins no longer keep to a share
 
     def note_offer(self, peer: PeerState, patch: PatchState, now_s: float) -> None:
         """Note that a peer has newly offered a chunk that this node lacks."""
         if patch.attempt in self._downloads:
             self._heard_s[peer.node] = now_s
             self._stalled_s.pop(peer.node, None)
+            if peer.node in self._downloads[patch.attempt].joiners:
+                self._traded_s = now_s
 
     def prune(self, wanted: set[bytes], now_s: float) -> None:
         """Forget all but the `wanted` publish IDs, and give stalled neighbors another chance after a while."""
         self._downloads = {attempt: each for attempt, each in self._downloads.items() if attempt in wanted}
         self._join_bytes = {name: size for name, size in self._join_bytes.items() if size >= LARGE_BYTES and wanted}
+        self._unshared &= self._join_bytes.keys()
         self._heard_s = {node: at_s for node, at_s in self._heard_s.items() if now_s - at_s < _PASSED_OVER_S}
         self._stalled_s = {node: at_s for node, at_s in self._stalled_s.items() if now_s - at_s < _PASSED_OVER_S}
 
@@ -119,7 +124,7 @@ class LateImports:
 
     def from_mirror(self, patch: PatchState, now_s: float) -> int:
         """Return the data chunks that this node may take from the mirror, if no peer offers them."""
-        if not self.is_joining(patch.stream):
+        if not self.is_joining(patch.stream) or self._is_before_copy(patch):
             return EVERYTHING
         download = self._download(patch, now_s)
         return download.share & download.site_share
@@ -139,7 +144,13 @@ class LateImports:
         allowed = ~left if left and self._can_spare(peer, preferred, patch, len(download.joiners)) else EVERYTHING
         if plan.active is not None:  # it has its own rules across sites, and a relay may have only just finished
             return allowed if is_near else EVERYTHING
+        if is_near and self._is_before_copy(patch):
+            return allowed
         return allowed & download.share & (EVERYTHING if is_near else download.site_share)
+
+    def _is_before_copy(self, patch: PatchState) -> bool:
+        """Whether a step leads up to this node's partial copy. Others need it only if their blocks are as old."""
+        return _copied(self._gossip.nodes[self._node], patch.stream) >= [patch.version]
 
     def _can_spare(self, supplier: PeerState, preferred: list[PeerState], patch: PatchState, joiners: int) -> bool:
         """Whether the preferred peers are fast enough. They may be sending as much to each of the other `joiners`."""
@@ -186,6 +197,12 @@ class LateImports:
         patience_s = PATIENCE_S if has_share else PATIENCE_S * (1 + OUTSIDER_RANK)
         if self._stalled_s:  # a neighbor takes its part of a lost share only once its own patience has ended
             patience_s += PATIENCE_S
+        if not needy:
+            self._traded_s = now_s
+        elif is_joining and now_s - max(self._traded_s, download.began_s) > _PASSED_OVER_S:
+            self._unshared.add(patch.stream)  # passing over one neighbor at a time never ends if many are stuck
+        if patch.stream in self._unshared:
+            return EVERYTHING
         if not needy or (has_share and idle_s > 2 * patience_s + _SLOWER * (download.busy_s - download.began_s)):
             return EVERYTHING
         unasked = patch.unasked()
@@ -233,11 +250,17 @@ def _versions(record: NodeRecord, stream: str) -> list[tuple[int, int]]:
     return [(head.epoch, head.version) for head in record.all_heads if head.stream == stream]
 
 
+def _copied(record: NodeRecord, stream: str) -> list[tuple[int, int]]:
+    """Return the version of the partial copy of a node that has no version, if it joins by blocks."""
+    return [(head.epoch, head.version) for head in record.slot_heads if head.stream == stream]
+
+
 def _needs(record: NodeRecord, own: NodeRecord, patch: PatchState) -> bool:
     """Whether a peer probably downloads the patch too. New hosts and those with a version take other chains."""
     theirs, ours = _versions(record, patch.stream), _versions(own, patch.stream)
-    if not (theirs or patch.source) and any(head.stream == patch.stream for head in record.slot_heads):
-        return False  # it copies blocks instead of the snapshot
+    copied = [] if theirs else _copied(record, patch.stream)
+    if copied and not (patch.source and (copied < [patch.version] or copied == _copied(own, patch.stream))):
+        return False  # it copies blocks instead of the snapshot and of the steps up to its version
     return downloads(record, patch.stream) and bool(theirs) == bool(ours) and theirs < [patch.version]
 
 

@@ -3,6 +3,7 @@
 import pytest
 from support.protocol.swarm_world import Liar, World
 
+from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler import late_imports
 from patchswarm.protocol.wire.manifest import Head
 
@@ -176,4 +177,46 @@ def test_a_neighbor_that_copies_blocks_gets_no_share_of_the_snapshot():
     copier._announce()
     copier.swarm.downloader.hold_off(join.world.now_s + 1000)
     took_s = join.world.until(lambda: join.snapshot.chunks.keys() <= host.store.keys())
+    assert took_s < COPY_S + late_imports.PATIENCE_S
+
+
+def stuck(join, hosts, copies=None):
+    """Keep hosts from downloading. `copies` is the version whose blocks they say they copy."""
+    for host in hosts:
+        host.swarm.downloader.hold_off(join.world.now_s + 1000)
+        if copies:
+            copy_blocks(host, *copies)
+
+
+def copy_blocks(host, number, version):
+    host.record_fields = {"slot_heads": (Head("qwen", 1, number, version.digest),)}
+    host._announce()
+
+
+def last_importer(hosts):
+    """Return the host that is the last to get a share, and the others."""
+    *others, last = sorted(hosts, key=lambda host: digest(b"border" + host.node))
+    return last, others
+
+
+@pytest.mark.extended
+def test_a_joiner_does_not_wait_for_ever_for_many_that_are_stuck():
+    join = Join()
+    host, others = last_importer(join.add("a" * 14))
+    stuck(join, others)
+    assert join.finish([host]) < 3, "30 s of waiting and one copy"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("copies_too", [False, True])
+def test_neighbors_that_copy_blocks_get_no_share_of_the_steps_before_their_version(copies_too):
+    join = Join(chunks=1)
+    join.last = join.world.publish(join.head, chunks=CHUNKS, size=CHUNK_BYTES)
+    latest = join.world.publish(join.head, chunks=1, size=100)
+    join.world.run(1)
+    host, others = last_importer(join.add("aaaa"))
+    stuck(join, others, (4, latest))
+    if copies_too:
+        copy_blocks(host, 4, latest)
+    took_s = join.world.until(lambda: join.last.chunks.keys() <= host.store.keys(), 20 * COPY_S)
     assert took_s < COPY_S + late_imports.PATIENCE_S
