@@ -204,6 +204,10 @@ class PatchState:
         """Whether a node gets this patch through its site's relays, without being one itself."""
         return site in self._relays and node not in self._relays[site]
 
+    def is_relay(self, node: bytes) -> bool:
+        """Whether the announcement makes a node one of this patch's relays."""
+        return any(node in relays for relays in self._relays.values())
+
     def take_newly_named(self) -> list[int]:
         """Return the ordinals named since the last call, numbered as in HAVE messages."""
         meta = ((1 << len(self.meta)) - 1) & ~self._indexed.meta

@@ -368,10 +368,14 @@ class Peers:
             self.priority.note_step_chunk(time.monotonic())
 
     def _updates(self, recipient: bytes, name: bytes) -> list[PatchState]:
-        """Return the patches with this chunk, except those of the streams that its recipient has yet to join."""
+        """Return the patches with this chunk, except those of the streams that its recipient has yet to join.
+
+        A joining host is a relay if most hosts are joining. The others then wait for what it gets of a step.
+        """
         record = self._swarm.gossip.nodes.get(recipient)
         held = {*(head.stream for head in record.all_heads), *record.seeding} if record else set()
-        return [patch for patch, _ in self._swarm.downloader.inventory.places(name) if patch.stream in held]
+        patches = (patch for patch, _ in self._swarm.downloader.inventory.places(name))
+        return [patch for patch in patches if patch.stream in held or (patch.source and patch.is_relay(recipient))]
 
     def count_sent(self, peer: Recipient, size_bytes: int) -> None:
         """Count the bytes of a chunk or a block sent to a peer."""

@@ -48,6 +48,8 @@ def test_the_chunks_for_a_newcomer_have_low_priority(connected, source, held, se
     core.gossip = SimpleNamespace(
         nodes={b"node": SimpleNamespace(all_heads=[SimpleNamespace(stream=stream) for stream in held], seeding=seeding)}
     )
-    patch = SimpleNamespace(source=source, stream="qwen")
+    patch = SimpleNamespace(source=source, stream="qwen", is_relay=lambda _: False)
     core.downloader = SimpleNamespace(inventory=SimpleNamespace(places=lambda _: [(patch, 0)]))
     assert connected.gives_way(peer, b"chunk") == gives_way
+    patch.is_relay = lambda node: node == b"node"
+    assert connected.gives_way(peer, b"chunk") == (gives_way and not source), "hosts wait for the relay of a step"
