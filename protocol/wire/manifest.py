@@ -249,6 +249,11 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
         return bool(self.routing) or not self.follow
 
     @property
+    def syncs_commits(self) -> bool:
+        """Whether the node surely rebuilds on demand. One with a partial copy sets `on_demand` in any case."""
+        return self.on_demand and {head.stream for head in self.slot_heads} <= {head.stream for head in self.all_heads}
+
+    @property
     def block_heads(self) -> tuple[Head, ...]:
         """The newest version of each stream whose blocks the node can serve."""
         behind = {head.stream: head for head in self.slot_heads}

@@ -108,7 +108,7 @@ class View:
 
     def synced_elsewhere(self, stream: str) -> Order | None:
         """Return the newest version that the mirror and the hosts that sync their commits give without this node."""
-        hosts = (node for node, record in self.records.nodes.items() if record.on_demand and node != self.node)
+        hosts = (node for node, record in self.records.nodes.items() if record.syncs_commits and node != self.node)
         return self.holdings(stream).only(MIRROR, *hosts).newest_order()
 
     def hosted_versions(self, stream: str) -> frozenset[bytes]:
