@@ -39,7 +39,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     i64 = scratch(_I64)
     rows = scratch(types.uint32, 2)
     pairs = scratch(_I64, 2)
-    queued = types.Tuple((u32, u64, pairs, rows))
+    queued = _numba.types.Tuple((u32, u64, pairs, rows))
     chunk, events = _numba.typeof(OpenChunk.allocate(1, 1)), _numba.typeof(Events.allocate(1, 1))
     out: list[tuple[Any, tuple[Any, ...]]] = [
         (hash_each, (i64, i64, _I64, _I64)),
