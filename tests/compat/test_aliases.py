@@ -39,12 +39,11 @@ def test_an_alias_gives_the_very_objects_of_its_targets(path):
     assert not hasattr(alias, "no_such_name")
 
 
-def test_every_module_of_the_daemon_that_has_moved_since_0_5_0_gives_the_very_objects_of_its_successor():
+def test_every_module_of_the_daemon_that_has_moved_since_0_5_0_gives_the_very_objects_of_its_successors():
     moved = [name for name in modules_of(SIXTH) if not importlib.util.find_spec(name).origin]
     assert len(moved) > 200
-    for name in moved:
-        alias, (path,) = importlib.import_module(name), alias_of(name).modules
-        successor = importlib.import_module(f"patchswarm.{path}")
+    for name, path in [(old, new) for old in moved for new in alias_of(old).modules]:
+        alias, successor = importlib.import_module(name), importlib.import_module(f"patchswarm.{path}")
         assert successor.__file__
         ours = (successor.__name__, "patchswarm") if path.startswith("daemon.ipc.") else (successor.__name__,)
         defined = {key: each for key, each in vars(successor).items() if getattr(each, "__module__", "") in ours}
