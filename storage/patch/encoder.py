@@ -244,6 +244,7 @@ class PatchEncoder:
                     clock.lap("encode")
                     self._keep_one(contents, elements, clock)
                     patch_bytes += len(contents)
+                    del contents  # frees its memory for the next
                     self._check_stop()
         except NotReproducedError:
             raise self._does_not_decode(blocks.start) from None

@@ -6,7 +6,8 @@ A chunk is decoded into a slot or into scratch memory, and is handed out only if
 # mypy: allow-untyped-decorators
 from __future__ import annotations
 
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -65,20 +66,22 @@ class SnapshotChunks:
         self._scratch = np.empty(scratch_bytes(MOST_BYTES), np.uint8)
         self._decoded = np.empty(MOST_BYTES, np.uint8)  # it takes no memory if there is a slot
         self._out = np.empty(chunk_room(MOST_BYTES, most_ranges + 1), np.uint8)
-        self._view = self._out.data
+        self._lent: Callable[[], object] = lambda: None  # a weak reference to the last chunk
         self._compressor, self._expander = Callback(partial(compress_into, codec)), Callback(expand_into)
 
     def encode(self, count: int, size: int, target: int = 0) -> Iterator[tuple[memoryview, int]]:
         """Yield the chunks of the first `count` ranges, which have `size` bytes, each with its number of elements.
 
-        A chunk is valid until the next one is asked for. If `target` is given, it must point to `size` writable bytes,
-        which receive the ranges one after the other. Raises NotReproducedError.
+        The next chunk reuses the memory of the last if nobody holds that. If `target` is given, it must point to `size`
+        writable bytes, which receive the ranges one after the other. Raises NotReproducedError.
         """
         if count > len(self.ranges) or size > MOST_BYTES:
             raise ValueError(f"{count} ranges of {size} bytes do not fit the buffers")
         parts = 1 if size <= self._max_size + STRADDLE else -(-size // self._piece_bytes)
         start, stops = 0, [size * part // parts for part in range(parts, 0, -1)]
         while stops:
+            if self._lent() is not None:
+                self._out = np.empty_like(self._out)
             length, elements = encode_part(
                 self.ranges, count, start, stops[-1], target, self._decoded, self._scratch, self._out, self._max_size,
                 self._compressor.address, self._expander.address,
@@ -92,7 +95,12 @@ class SnapshotChunks:
                 continue
             start = stops.pop()
             if elements:
-                yield self._view[:length], elements
+                yield self._lend(length), elements
+
+    def _lend(self, length: int) -> memoryview:
+        chunk = self._out[:length]
+        self._lent = weakref.ref(chunk)
+        return chunk.data
 
 
 @kernel

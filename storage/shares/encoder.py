@@ -39,7 +39,7 @@ _MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024
 _MAX_COVERED_BYTES: Final = 256 * 1024 * 1024
 
 Outlet = Callable[[bytes | memoryview], bool]
-"""Takes a verified chunk and returns True, or declines it. Called from several threads. A view must not be kept."""
+"""Takes a verified chunk and returns True, or declines it. Called from several threads."""
 
 
 def chunk_bytes_for(covered_bytes: int) -> int:
@@ -136,6 +136,7 @@ class PatchSpool:
         try:
             for contents, elements in maker.encode(end - first, size):
                 self._keep(contents, elements)
+                del contents  # frees its memory for the next
         except NotReproducedError:
             raise StorageError(NOT_REPRODUCED) from None
         self._makers.append(maker)

@@ -95,6 +95,22 @@ def test_a_chunk_that_decodes_to_other_bytes_is_not_handed_out(monkeypatch):
         made_of([Span(0, Kind.U8, 0, None, np.zeros(100, np.uint8))])
 
 
+def test_a_chunk_that_is_kept_stays_as_it_is():
+    data, maker = weights(4 * CHUNK_BYTES), SnapshotChunks(CodecOptions(), CHUNK_BYTES // 2, CHUNK_BYTES, 1)
+    maker.ranges[0], decoded = (0, Kind.BF16, 0, data.size, address_of(data)), ~data
+    for contents, _ in list(maker.encode(1, data.size)):
+        apply_chunk(contents, lambda _region, offset, size: decoded[offset : offset + size])
+    assert np.array_equal(decoded, data)
+
+
+def test_a_first_publish_encodes_every_chunk_into_the_same_memory(head, monkeypatch):
+    outs, encode_part = [], snapshot.encode_part
+    monkeypatch.setattr(snapshot, "encode_part", lambda *given: outs.append(given[7]) or encode_part(*given))
+    head.diff(None, None, chunk_bytes=1 << 20, threads=1).run()
+    assert len(outs) > 8
+    assert all(out is outs[0] for out in outs)
+
+
 @pytest.fixture
 def head(tmp_path):
     """Its version 2 has three blocks, and elements that straddle them."""

@@ -147,7 +147,7 @@ class Rows:
         return encoder
 
     def take(self, chunk):
-        self.left.append(bytes(chunk))
+        self.left.append(chunk)
         return True
 
     def patched(self):
