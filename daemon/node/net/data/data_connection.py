@@ -421,7 +421,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     async def _write_all(self, size: int, move: Callable[[int], int], patience_s: float = math.inf) -> bool:
         """Write `size` bytes. `move(offset)` writes some from that offset on, and returns how many."""
-        done, moved_s = 0, time.monotonic()
+        done, acked, moved_s = 0, 0, time.monotonic()
         while done < size:
             if self._transport is None or self._transport.is_closing():
                 return False
@@ -438,12 +438,16 @@ class DataConnection(asyncio.BufferedProtocol):
                 self._thread_writes, self._sent_at_s = False, time.monotonic()
             if moved:
                 done, moved_s = done + moved, self._sent_at_s
-            elif moved == 0:  # also if the file was truncated: the size in the header cannot be met
+                continue
+            if moved == 0:  # also if the file was truncated: the size in the header cannot be met
                 self.close()
                 return False
-            elif self._sent_at_s - moved_s >= patience_s:
+            if patience_s < math.inf and (reading := self.read()) and reading.acked_bytes > acked:
+                # Once a connection is paced, what the kernel took at full speed can fill it for longer than that.
+                acked, moved_s = reading.acked_bytes, self._sent_at_s
+            if self._sent_at_s - moved_s >= patience_s:
                 raise TimeoutError
-            elif self._transport is not None:
+            if self._transport is not None:
                 # The kernel reports room only when a third of the buffer is free, which takes long at a low rate.
                 await within(patience_s / 2, self._wait_for_room())
         return True

@@ -372,3 +372,12 @@ async def test_a_cancelled_send_closes_the_connection_and_leaves_no_thread_on_it
     await asyncio.wait([task])
     assert (task.cancelled(), narrow.near._users <= 1) == (True, True)
     await until(narrow.near.gone.is_set)
+
+
+async def test_a_block_waits_for_as_long_as_the_peer_acknowledges_what_the_kernel_holds(narrow, monkeypatch):
+    acked = list(range(6, 0, -1))
+    monkeypatch.setattr(narrow.near, "read", lambda: Reading(0.15, 0.15, 0, acked.pop() if acked else 6))
+    narrow.far.pause_reading()
+    with pytest.raises(TimeoutError):
+        await narrow.near.send_bytes(bytes([1]) * 32, memoryview(sealed(1)), 1, 20 * MS)
+    assert acked == []
