@@ -45,6 +45,11 @@ REFUSING_S: Final = 6.0
 
 _PAUSE_S: Final = 0.25
 _SETTLING_S: Final = 0.01
+_LONGEST_SETTLING_S: Final = 0.05
+_MOST_YIELDED: Final = 3
+"""After giving way in this many runs, a host imports the next one regardless, or echoing claims would stop it."""
+_STARVED_S: Final = 15.0
+"""A host that reaches no whole copy ignores its neighbors' promises once they have supplied nothing for this long."""
 _RATE_KNOWN_S: Final = 600.0
 _LEAST_PERIOD_S: Final = 1.0
 _RUN_S: Final = 2.0
@@ -64,7 +69,7 @@ _NEWS_RATE: Final = 250.0
 """The most announcements of new blocks per second, to all partners together."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class Run:
     """Rising block numbers, to be made from partners' blocks of the version `source`, or from whole copies if b""."""
 
@@ -125,8 +130,8 @@ class BlockTrade:
         """The connections of the partners that may have a block for `pick`."""
         self.is_passed_over: Callable[[int], bool] = lambda _: False
         """Whether a connection has stalled."""
-        self.can_use: Callable[[bytes], bool] = lambda _: True
-        """Whether this version can be made from another."""
+        self.can_use: Callable[[bytes, int], bool] = lambda _version, _count: True
+        """Whether the steps from another version are worth having for so many blocks."""
         self._peers = peers
         self._emit = emit
         self._rng = rng
@@ -145,7 +150,11 @@ class BlockTrade:
         self._news_s, self._told_s = math.inf, -math.inf
         self._claims_changed = False
         self._import_rate, self._import_s, self._imported_s = 0.0, 0.0, -math.inf  # of the last run from whole copies
+        self._is_measured = False  # a longer run would show no higher rate
         self._trade_rate, self._traded, self._period_s = math.inf, 0, now_s
+        self._waiting_s = now_s  # since when nothing was left to import
+        self._supplied_s = now_s  # when a neighbor last sent a block
+        self._yielded = 0
 
     def _none(self) -> bitarray:
         return bitarray(len(self._have))
@@ -158,6 +167,7 @@ class BlockTrade:
         self._runs.clear()
         self._claims_changed = True
         self._trade_rate, self._traded, self._period_s = math.inf, 0, now_s
+        self._waiting_s = self._supplied_s = now_s
         self.hopeful.update(self.partners)
 
     @property
@@ -231,10 +241,12 @@ class BlockTrade:
             if now_s - partner.refusing_since_s >= REFUSING_S:
                 self.forget(number)
 
-    def delivered(self, number: int) -> None:
+    def delivered(self, number: int, now_s: float) -> None:
         """Record that a partner has sent a good block."""
         if partner := self.partners.get(number):
             partner.refusing_since_s = math.inf
+            if self._peers[number].site == self.site:
+                self._supplied_s = now_s
 
     def offers(self, number: int, manifest: bytes, block: int) -> bool:
         """Whether a partner has announced a block of a version."""
@@ -319,7 +331,8 @@ class BlockTrade:
                 usable &= ~same
             run = self._conversion(usable, near, now_s, is_near=True)
             if run is None and not is_near:
-                run = self._conversion(usable & ~near.promised, far, now_s, is_near=False)
+                is_starved = not can_import and now_s - self._supplied_s >= _STARVED_S
+                run = self._conversion(self._free if is_starved else usable & ~near.promised, far, now_s, is_near=False)
         if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
             promised = near.promised if is_near else near.promised | far.promised
             unowned = self._free & ~promised if is_near or not self._is_origin_busy() else self._none()
@@ -334,11 +347,13 @@ class BlockTrade:
         """Return how long to wait before `confirm`, so that the claims that neighbors made at the same time arrive."""
         peers = (self._peers[number] for number in self.partners)
         rtts_s = [peer.path.min_rtt_s or 0.0 for peer in peers if peer.site == self.site]
-        return 2 * max(rtts_s) + _SETTLING_S if rtts_s and run.is_claimed and not run.overtakes else 0.0
+        if not rtts_s or not run.is_claimed or run.overtakes or self._yielded >= _MOST_YIELDED:
+            return 0.0
+        return min(2 * max(rtts_s) + _SETTLING_S, _LONGEST_SETTLING_S)
 
-    def confirm(self, run: Run) -> None:
+    def confirm(self, run: Run, now_s: float) -> None:
         """Take those blocks out of a run that a neighbor with a lower ID has claimed too. It may become empty."""
-        theirs = self._none()
+        theirs, run.began_s = self._none(), now_s
         for number, partner in self.partners.items():
             if (peer := self._peers[number]).site == self.site and peer.node < self.node and self._counts(number):
                 for first, last in partner.claims:
@@ -346,6 +361,7 @@ class BlockTrade:
         if lost := [block for block in run.blocks if theirs[block] and not self._only_whole[block]]:
             run.blocks[:] = sorted(set(run.blocks).difference(lost))
             self.release(lost)
+            self._yielded += 1
             self._claims_changed = True
 
     def finished(self, run: Run, left: Sequence[int], now_s: float) -> None:
@@ -353,14 +369,19 @@ class BlockTrade:
         self._runs.remove(run)
         made = sorted(set(run.blocks).difference(left))
         self.gained(made, now_s, traded=bool(run.source))
+        if made and run.is_claimed and self._yielded >= _MOST_YIELDED:
+            self._yielded = 0
         if left:
+            self._waiting_s = now_s
             self.release(left)
             holders = [number for number, each in self.partners.items() if each.refusing_since_s == math.inf]
             for block in left:  # if a willing partner had the block, it was the steps that failed
                 self._only_whole[block] |= any(self.offers(number, run.source, block) for number in holders)
         elif made and not run.source and made[0] not in self._urgent:  # a small file says nothing about the rate
+            is_warm = now_s - self._imported_s < _RATE_KNOWN_S
             self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
             self._import_rate = len(made) / self._import_s
+            self._is_measured = is_warm and self._run_blocks() < 1.5 * len(made)
         self._claims_changed |= run.is_claimed
 
     def _offers(self, now_s: float, *, is_near: bool) -> _Offers:
@@ -380,8 +401,10 @@ class BlockTrade:
         return offers
 
     def _counts(self, number: int) -> bool:
-        manifest = self.partners[number].manifest
-        return not self.is_passed_over(number) and (manifest == self.manifest or self.can_use(manifest))
+        partner = self.partners[number]
+        if self.is_passed_over(number):
+            return False
+        return partner.manifest == self.manifest or self.can_use(partner.manifest, partner.have.count() + self.window)
 
     def _is_origin_busy(self) -> bool:
         """Whether the whole copies have joiners at their own sites, which import everything and pass it on."""
@@ -405,13 +428,11 @@ class BlockTrade:
 
     def _import(self, unowned: bitarray, now_s: float, *, is_near: bool) -> Run | None:
         """Return a run of blocks that no partner will supply or, if partners are too slow, of any others."""
-        count = max(self.window // 2, 1)
-        if urgent := [block for block in self._urgent if unowned[block]][:count]:
+        if urgent := [block for block in self._urgent if unowned[block]][: max(self.window // 2, 1)]:
             return Run(urgent, b"", is_near, now_s)
-        timely = int(self._import_rate * _RUN_S)
-        count = min(count, self._share(), max(timely, 1)) if self.partners else min(count, max(timely, _LEAST_LONE))
+        count = self._run_blocks()
         if unowned.any():
-            self._traded, self._period_s = 0, now_s
+            self._traded, self._period_s, self._waiting_s = 0, now_s, now_s
             blocks = self._nearby(unowned, self._start(unowned), count)
             self._cursor = blocks[-1] + 1
             return Run(blocks, b"", is_near, now_s)
@@ -423,6 +444,10 @@ class BlockTrade:
         if not late.any():
             return None
         return Run(self._nearby(late, self._anywhere(late), count), b"", is_near, now_s, overtakes=True)
+
+    def _run_blocks(self) -> int:
+        most, timely = max(self.window // 2, 1), int(self._import_rate * _RUN_S)
+        return min(most, self._share(), max(timely, 1)) if self.partners else min(most, max(timely, _LEAST_LONE))
 
     def _start(self, unowned: bitarray) -> int:
         """Return where to import next. Going on in order reuses the chunks of the steps that are applied."""
@@ -437,9 +462,10 @@ class BlockTrade:
         if now_s - self._period_s >= period_s:
             self._trade_rate = self._traded / (now_s - self._period_s)
             self._traded, self._period_s = 0, now_s
-            if not is_known:
-                return all(run.source for run in self._runs)
-        return is_known and OVERTAKING_GAIN * self._trade_rate < self._import_rate
+        if is_known and OVERTAKING_GAIN * self._trade_rate < self._import_rate:
+            return True
+        is_due = not (is_known and self._is_measured) and now_s - self._waiting_s >= PROBE_S
+        return is_due and all(run.source for run in self._runs)
 
     def _share(self) -> int:
         return max(len(self._have) // (_RUNS_EACH * (len(self.partners) + 1)), 1)

@@ -124,6 +124,8 @@ class BlockTransfer:
         self._slow: dict[bytes, float] = {}  # node -> until when other holders are preferred
         self._stalled: dict[int, float] = {}  # connection -> until when it is passed over
         self._patient: set[int] = set()  # the connections that have turned out to be slow, and not stalled
+        self._busy: set[int] = set()  # the connections that get no request before the next tick
+        self._busy_since_s: dict[int, float] = {}  # connection -> its first BUSY since its last block
         self._next = 0
         self._idle_until_s = 0.0
 
@@ -196,8 +198,9 @@ class BlockTransfer:
         if wanted is None:
             return set()
         if wanted.trade is not None:
-            return {block for block in wanted.unasked if not self._sources_of(wanted, block)}
-        return set() if self._sources_of(wanted, 0) else set(wanted.unasked)
+            wanted.sources = None
+        sources = self._sources_of(wanted)
+        return {block for block in wanted.unasked if not any(_offers(peer, wanted, block) for peer in sources)}
 
     def request(self, now_s: float) -> None:
         """Request wanted blocks from the peers that have room, and announce those that have come."""
@@ -205,12 +208,15 @@ class BlockTransfer:
             if wanted.trade is not None and wanted.key is wanted.trade:
                 self._request_picked(wanted, wanted.trade, now_s)
                 continue
-            for block in sorted(wanted.unasked):
-                ready = [peer for peer in self._sources_of(wanted, block) if self._has_room(peer, BLOCKS_PER_PEER)]
-                if ready:
-                    self._send_request(min(ready, key=self._rank), block, wanted, now_s)
-                elif wanted.trade is None:
-                    break
+            sources = self._sources_of(wanted) if wanted.unasked else ()
+            ready = [peer for peer in sources if self._has_room(peer, BLOCKS_PER_PEER)]
+            for block in sorted(wanted.unasked) if ready else ():
+                if peer := min((each for each in ready if _offers(each, wanted, block)), key=self._rank, default=None):
+                    self._send_request(peer, block, wanted, now_s)
+                    if not self._has_room(peer, BLOCKS_PER_PEER):
+                        ready = [each for each in ready if each is not peer]
+                        if not ready:
+                            break
         for trade in self._trades.values():
             trade.announce(now_s)
 
@@ -241,6 +247,8 @@ class BlockTransfer:
     def _has_room(self, peer: PeerState, least: int) -> bool:
         """Whether a peer may be asked for another block. It still counts a request for a moment after answering."""
         load = self._load[peer.number]
+        if peer.number in self._busy:
+            return False
         if load < least:
             return True
         pace = self._paces.get(peer.number)
@@ -273,12 +281,16 @@ class BlockTransfer:
         for wanted in self._wanted.values():
             wanted.sources = None
 
-    def _sources_of(self, wanted: _Wanted, block: int) -> list[PeerState]:
-        if (trade := wanted.trade) is not None:
-            numbers = (each for each in trade.partners if trade.offers(each, wanted.manifest, block))
+    def _sources_of(self, wanted: _Wanted) -> list[PeerState]:
+        if wanted.sources is None and wanted.trade is not None:
+            numbers = (number for number, each in wanted.trade.partners.items() if each.manifest == wanted.manifest)
             peers = (self._peers[number] for number in numbers if number not in self._stalled)
-            return [p for p in peers if p.node not in wanted.refused and (p.site == self.site) == wanted.within_site]
-        if wanted.sources is None:
+            wanted.sources = [
+                peer
+                for peer in peers
+                if peer.node not in wanted.refused and (peer.site == self.site) == wanted.within_site
+            ]
+        elif wanted.sources is None:
             wanted.sources = self._sources(wanted.manifest, wanted)
         return wanted.sources
 
@@ -326,9 +338,14 @@ class BlockTransfer:
                     return
                 self._serving[peer.number] = self._serving.get(peer.number, 0) + 1
                 self._emit(ServeBlock(peer.number, number, manifest, block, pin, key))
-            case BlockReject(number, _):
+            case BlockReject(number, reason):
                 self._stalled.pop(peer.number, None)
-                self._refused(peer, number, now_s)
+                if reason is Reason.BUSY and now_s - self._busy_since_s.setdefault(peer.number, now_s) < STALL_S:
+                    self._busy.add(peer.number)  # it may still count requests that were lost with a data connection
+                    self._paces.pop(peer.number, None)
+                    self.request_again(peer.number, number, now_s)
+                else:
+                    self._refused(peer, number, now_s)
             case BlockHave() if message.stream in self._trades:
                 self._trades[message.stream].handle(peer, message)
                 self.request(now_s)
@@ -386,9 +403,10 @@ class BlockTransfer:
             wanted = pending.wanted
             wanted.blocks.discard(pending.block)
             wanted.unasked.discard(pending.block)
+            self._busy_since_s.pop(number, None)
             self._paces.setdefault(number, _Pace()).add(now_s - pending.asked_s, now_s)
             if wanted.trade is not None:
-                wanted.trade.delivered(number)
+                wanted.trade.delivered(number, now_s)
                 if wanted.key is wanted.trade:
                     wanted.trade.gained([pending.block], now_s, traded=True)
                     self._trade_pace.add(0.0, now_s)
@@ -408,7 +426,7 @@ class BlockTransfer:
         for trade in self._trades.values():
             trade.forget(peer.number)
         self._ask_others(peer.number)
-        for by_connection in self._serving, self._stalled, self._load, self._paces, self._heard_s:
+        for by_connection in self._serving, self._stalled, self._load, self._paces, self._heard_s, self._busy_since_s:
             by_connection.pop(peer.number, None)
         self._patient.discard(peer.number)
         self.request(now_s)
@@ -422,6 +440,7 @@ class BlockTransfer:
         """Treat requests past their deadline as refused, and double the slow ones. Call once a second."""
         self._slow = {node: until_s for node, until_s in self._slow.items() if until_s > now_s}
         self._stalled = {number: until_s for number, until_s in self._stalled.items() if until_s > now_s}
+        self._busy.clear()
         self._reconsider()
         for trade in self._trades.values():
             trade.site = self.site
@@ -443,7 +462,8 @@ class BlockTransfer:
 
     def _double(self, pending: _PendingBlock, now_s: float) -> None:
         wanted = pending.wanted
-        idle = (peer for peer in self._sources_of(wanted, pending.block) if not self._load[peer.number])
+        sources = (peer for peer in self._sources_of(wanted) if _offers(peer, wanted, pending.block))
+        idle = (peer for peer in sources if not self._load[peer.number])
         holder = next((peer for peer in idle if wanted.trade or self._advertises(peer, wanted.manifest)), None)
         if holder is not None and pending.block in wanted.blocks:
             self._send_request(holder, pending.block, wanted, now_s)
@@ -464,6 +484,10 @@ class BlockTransfer:
             if wanted.key is not wanted.trade:
                 wanted.refused.add(peer.node)
         self.request(now_s)
+
+
+def _offers(peer: PeerState, wanted: _Wanted, block: int) -> bool:
+    return wanted.trade is None or wanted.trade.offers(peer.number, wanted.manifest, block)
 
 
 def _most_served(peer: PeerState) -> int:

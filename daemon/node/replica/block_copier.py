@@ -184,7 +184,7 @@ class BlockCopier:
 
     async def complete(self) -> None:
         """Return once every block is of one version, and verified. The blocks stay on offer until `close`."""
-        self._progress_s, runs, copy = time.monotonic(), _Runs(), self._copy
+        runs, copy = _Runs(), self._copy
         while True:
             for source in copy.versions() - runs.keys() - {copy.manifest}:
                 runs[source] = await self._plan_runs(source)
@@ -216,12 +216,13 @@ class BlockCopier:
         wanted[copy.missing(len(wanted))] = 1
         wanted[[block for own in runs.values() for run in own for block in run.needs]] = 0
         trade.want(wanted, time.monotonic(), copy.missing_files())
+        self._progress_s = time.monotonic()
         fetching: dict[Run, asyncio.Task[None]] = {}
 
         async def fetch(run: Run) -> None:
             if wait_s := trade.settling_s(run):
                 await asyncio.sleep(wait_s)
-                trade.confirm(run)
+                trade.confirm(run, time.monotonic())
             if not run.blocks:
                 left = []
             elif run.source:

@@ -226,12 +226,13 @@ class Reading:
         self._preparing: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._paths, self._planned_s = reader.paths_to(manifest), time.monotonic()
 
-    def can_use(self, source: bytes) -> bool:
-        """Whether the steps from another version are on offer, and cost much less than this version's bytes."""
+    def can_use(self, source: bytes, blocks: int) -> bool:
+        """Whether the steps from another version are on offer, and cost less than so many blocks, or a part of all."""
         is_stale = source not in self._paths.costs and time.monotonic() > self._planned_s + _REPLAN_S
         cost = self._recent_paths(anew=is_stale).costs.get(source)
         is_given_up = self._unreachable.get(source, 0) > time.monotonic()
-        return cost is not None and cost <= self.layout.size // _DETOUR_SHARE and not is_given_up
+        most = min(blocks * BLOCK_BYTES, self.layout.size // _DETOUR_SHARE)
+        return cost is not None and cost <= most and not is_given_up
 
     async def blocks(
         self, numbers: Iterable[int], sink: Sink, copies: Sequence[Copy] = (), reach: Distance = Distance.FAR
@@ -245,8 +246,10 @@ class Reading:
 
     async def blocks_from(self, copy: Copy, numbers: Iterable[int], sink: Sink) -> list[int]:
         """Do what `blocks` does for at most one window, and ask only `copy`."""
-        wanted = self._extents(numbers)
-        made = await self._try(copy, self._recent_paths().path(copy.manifest), wanted, whole=True) or {}
+        wanted, paths = self._extents(numbers), self._recent_paths()
+        if copy.manifest not in paths.costs:
+            return [*wanted]
+        made = await self._try(copy, paths.path(copy.manifest), wanted, whole=True) or {}
         await self._hand_out(made, sink)
         return [number for number in wanted if number not in made]
 

@@ -92,7 +92,7 @@ class Joiner(Node):
         if not self.alive:
             return
         if trade.settling_s(run):
-            trade.confirm(run)
+            trade.confirm(run, self.clock.now_s)
         self._left[run] = set(run.blocks)
         manifest, partners = (run.source, trade) if run.source else (self._world.source, None)
         self.swarm.blocks.want(manifest, run.blocks, self.clock.now_s, within_site=run.is_near, key=run, trade=partners)

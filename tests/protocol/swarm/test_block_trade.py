@@ -84,7 +84,7 @@ def test_a_site_with_a_whole_copy_takes_nothing_from_another(joiner):
 def test_a_neighbor_with_another_version_counts_only_if_steps_lead_from_it(joiner):
     joiner.hears(NEAR, ranges=ALL, manifest=OTHER)
     assert joiner.run().source == OTHER
-    joiner.trade.can_use = lambda _: False
+    joiner.trade.can_use = lambda *_: False
     assert joiner.run().source == b""
 
 
@@ -125,13 +125,36 @@ def test_the_promises_of_a_lost_partner_end_at_once(joiner, how):
     assert joiner.run().source == b""
 
 
-@pytest.mark.parametrize(("traded", "overtakes"), [(5, True), (100, False)])
+@pytest.mark.parametrize(("traded", "overtakes"), [(50, True), (300, False)])
 def test_a_partner_is_passed_only_while_a_whole_copy_is_much_faster(joiner, traded, overtakes):
     joiner.hears(NEAR, ranges=ALL)
     joiner.trade.gained(range(traded), 1.0, traded=True)
     assert joiner.run(PROBE_S - 0.1) is None
-    assert len(joiner.run(PROBE_S, took_s=0.1).blocks) == 1
-    assert bool(joiner.run(PROBE_S + 0.1)) is overtakes
+    probes = [len(joiner.run(PROBE_S + at, took_s=0.2).blocks) for at in (0.0, 0.2)]
+    assert probes == [1, 8], "one block measures only the round trip"
+    assert bool(joiner.run(PROBE_S + 0.4)) is overtakes
+
+
+def test_a_neighbor_that_echoes_every_claim_and_answers_slowly_does_not_stop_the_imports(joiner):
+    joiner.hears(NEAR)
+    joiner.peers[NEAR].path.measured_rtt(5.0)
+    imported = 0
+    for _ in range(8):
+        run = joiner.run()
+        joiner.hears(NEAR, claims=((run.blocks[0], run.blocks[-1]),))
+        if wait_s := joiner.trade.settling_s(run):
+            assert wait_s <= 0.05
+            joiner.trade.confirm(run, 0.0)
+        joiner.trade.finished(run, [], 0.1)
+        imported += bool(run.blocks)
+    assert imported == 2
+
+
+def test_a_host_without_a_whole_copy_turns_to_other_sites_when_a_claim_is_not_fulfilled(joiner):
+    joiner.hears(NEAR, claims=ALL)
+    joiner.hears(FAR, ranges=ALL)
+    assert joiner.trade.next_run(14.0, is_near=False, can_import=False) is None
+    assert joiner.trade.next_run(15.0, is_near=False, can_import=False).source == OWN
 
 
 @pytest.mark.parametrize(("node", "keeps"), [(b"", True), (b"\x09", False)])
@@ -143,7 +166,7 @@ def test_of_two_neighbors_that_claim_a_block_at_once_the_lower_id_imports_it(joi
     assert joiner.sent[-1].message.claims == ((block, block),)
     assert joiner.trade.settling_s(run) > 0
     joiner.hears(NEAR, claims=((block, block),))
-    joiner.trade.confirm(run)
+    joiner.trade.confirm(run, 0.0)
     assert run.blocks == [block] * keeps
 
 

@@ -95,6 +95,16 @@ def test_a_block_that_every_peer_refused_is_unobtainable(world):
     assert len(world.requests()) == 1, "a later try asks them all again"
 
 
+def test_a_busy_holder_is_asked_again_until_that_has_lasted_as_long_as_a_stall(world):
+    world.blocks.want(MANIFEST, [7], 0.0)
+    for at_s in range(int(STALL_S) + 1):
+        world.blocks.tick(at_s)
+        [(peer, request, _)] = world.requests()
+        assert peer == HOLDS_TOO
+        world.blocks.handle_message(world.peers[peer], BlockReject(request, Reason.BUSY), at_s)
+    assert [peer for peer, _, _ in world.requests()] == [HOLDS]
+
+
 def test_a_reject_of_an_unknown_request_is_ignored(world):
     world.blocks.want(MANIFEST, [7], 0.0)
     world.requests()
