@@ -193,6 +193,11 @@ class StreamState(StrEnum):
     """A trainer node of a sharded stream: it seeds its own part and holds no whole version."""
 
 
+def _by_field_names(value: msgspec.Struct) -> tuple[object, ...]:
+    """Pickle a result that has gained fields, so that a process of an earlier release skips those it does not know."""
+    return msgspec.convert, (msgspec.structs.asdict(value), type(value))
+
+
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """How far a version has come that is being fetched, built, or verified because somebody waits for it."""
 
@@ -207,6 +212,8 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """The time that the rest of this stage takes at that rate."""
     stalled_s: float | None = None
     """For how long nothing has been gained, if that is longer than usual."""
+
+    __reduce__ = _by_field_names
 
 
 def position(progress: Progress | None) -> tuple[int, str, int, int] | None:
@@ -252,11 +259,6 @@ class StreamFiles(msgspec.Struct, frozen=True, kw_only=True):
     """Why the files were last rebuilt, or are being rebuilt."""
     max_delta_bytes: int = 0
     """The configured limit on a delta's size, or 0."""
-
-
-def _by_field_names(value: msgspec.Struct) -> tuple[object, ...]:
-    """Pickle a result that has gained fields, so that a process of an earlier release skips those it does not know."""
-    return msgspec.convert, (msgspec.structs.asdict(value), type(value))
 
 
 class Durability(msgspec.Struct, frozen=True, kw_only=True):

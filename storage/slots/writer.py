@@ -439,6 +439,8 @@ class SlotWriter:
             mapped = self.mapped
         try:
             yield mapped
+        except GeneratorExit:  # its consumer has failed, and other threads must not report that in other words
+            raise
         except BaseException as error:
             self._broken = f"a chunk failed: {error}"
             if isinstance(error, NoSpaceError):

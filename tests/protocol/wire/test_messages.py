@@ -7,6 +7,7 @@ import msgpack
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from support.protocol.structs import instances
 
 from patchswarm.protocol.errors import MessageError, ProtocolError
@@ -14,7 +15,9 @@ from patchswarm.protocol.ids import MAX_CHUNK_BYTES
 from patchswarm.protocol.wire.framing import MAX_FRAME_BYTES
 from patchswarm.protocol.wire.manifest import Header, Subject
 from patchswarm.protocol.wire.messages import (
+    MAX_CLAIMS,
     PIECE_BYTES,
+    BlockHave,
     Claim,
     Have,
     Headers,
@@ -43,6 +46,8 @@ ATTEMPT = bytes(16)
 def test_every_message_survives_its_frame(kind):
     @given(instances(kind))
     def survives(message):
+        if kind is BlockHave:  # two random lists of ranges would rarely both rise
+            message = replace(message, claims=message.ranges[:MAX_CLAIMS])
         try:
             check_message(message)
         except MessageError:
