@@ -209,7 +209,7 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     controllers: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
     """The nodes to which this one grants the right to control generation. It counts only in an issuer's record."""
     on_demand: bool = False
-    """The node needs patches with one band: it rebuilds files on demand, or is joining by blocks."""
+    """The node needs patches with one band: it rebuilds files on demand, or steps have overtaken its join."""
     slot_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=64)] = ()
     """The versions in the node's slots, for the streams whose head is pending. Without a head: a partial copy's."""
     engines: Annotated[tuple[EngineState, ...], msgspec.Meta(max_length=MAX_ENGINES)] = ()
@@ -250,7 +250,7 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
     @property
     def syncs_commits(self) -> bool:
-        """Whether the node surely rebuilds on demand. One with a partial copy sets `on_demand` in any case."""
+        """Whether the node surely rebuilds on demand. One with a partial copy may set `on_demand` for that."""
         return self.on_demand and {head.stream for head in self.slot_heads} <= {head.stream for head in self.all_heads}
 
     @property

@@ -416,11 +416,11 @@ class SwarmDriver:
         if for_good:
             await asyncio.to_thread(self._catalog.put, DELETED_PARTS, pack([*self._record.given_up.items()]))
 
-    def set_joining(self, stream: str, partial: Head | None) -> None:
+    def set_joining(self, stream: str, partial: Head | None, *, needs_one_band: bool = False) -> None:
         """Advertise the version of a stream's partial copy, or that there is none any more."""
         self._record.joining.pop(stream, None)
         if partial is not None:
-            self._record.joining[stream] = partial
+            self._record.joining[stream] = partial, needs_one_band
         self._announce_soon()
 
     def set_engines(self, engines: tuple[EngineState, ...]) -> None:

@@ -82,8 +82,8 @@ class OwnRecord:
         self._heads: dict[str, Head] = {}
         self._slots: dict[str, Head] = {}
         self.on_demand = False
-        self.joining: dict[str, Head] = {}
-        """By stream, the version of a partial copy."""
+        self.joining: dict[str, tuple[Head, bool]] = {}
+        """By stream, the version of a partial copy, and whether it needs patches with one band."""
         self.site = site
         self.stopped = False
         self.locator: Locator | None = None
@@ -141,7 +141,7 @@ class OwnRecord:
         heads = tuple(self._heads[stream] for stream in sorted(self._heads) if stream not in self.seeding)[:MAX_STREAMS]
         own = self._identity
         slots = [self._slots[head.stream] for head in heads if head.stream in self._slots]
-        slots += [head for head in self.joining.values() if head.stream not in self._heads]
+        slots += [head for head, _ in self.joining.values() if head.stream not in self._heads]
         damaged = {head.stream: (head.epoch, head.version) for head in heads if head.stream in self.damaged}
         record = NodeRecord(
             own.node_public_key,
@@ -160,7 +160,7 @@ class OwnRecord:
             routing=self.routing,
             controllers=self.controllers,
             trainers=tuple(sorted(self.trainers.items())[:MAX_CONTROLLERS]),
-            on_demand=self.on_demand or bool(self.joining),
+            on_demand=self.on_demand or any(one_band for _, one_band in self.joining.values()),
             slot_heads=tuple(slots[:_MAX_HEADS]),
             engines=self.engines,
             started_ms=self.started_ms,

@@ -6,6 +6,7 @@ from typing import Final
 
 from ....protocol.gossip.membership import said_at_s
 from ....protocol.gossip.presence import downloads
+from ....protocol.wire.manifest import NodeRecord
 from ..net.view import View
 
 SLOW_RATE: Final = 250e6 / 8
@@ -26,13 +27,20 @@ ABSENCE_S: Final = 3600
 
 
 def needs_one_band(view: View, stream: str) -> bool:
-    """Return whether a host that rebuilds on demand follows the stream, and is online or only briefly absent."""
+    """Return whether a follower rebuilds on demand and is online or only briefly absent, or is joining by blocks."""
+    if any(_is_copying(record, stream) and view.is_online(node) for node, record in view.records.nodes.items()):
+        return True
     since_s = view.records.members.unix_s - ABSENCE_S
     return any(
         downloads(record, stream) and not record.unlisted and (said_at_s(record) > since_s or view.is_online(node))
         for node, record in view.records.nodes.items()
         if record.on_demand
     )
+
+
+def _is_copying(record: NodeRecord, stream: str) -> bool:
+    has_files = any(head.stream == stream for head in record.slot_heads)
+    return has_files and all(head.stream != stream for head in record.all_heads)
 
 
 def is_cpu_bound(model_bytes: int, patch_share: float, link_rate: float, threads: int) -> bool:

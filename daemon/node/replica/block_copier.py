@@ -170,7 +170,7 @@ class BlockCopier:
         async with self._replica.exclusive():
             await finish(asyncio.to_thread(copy.open, name, layout, digests))
         head = Head(self._stream, manifest.epoch, manifest.version, name)
-        self._driver.set_joining(self._stream, head)
+        self._driver.set_joining(self._stream, head, needs_one_band=bool(copy.versions() - {name}))
         self.show_progress()
 
     def show_progress(self) -> None:

@@ -9,6 +9,7 @@ from daemon.single import EACH_STEP, head_of, member_of
 from support.checkpoints import Training, files_of, weights
 from support.timing import MS, PATIENCE_S, until
 
+from patchswarm.daemon.node.publish.link_choice import needs_one_band
 from patchswarm.daemon.node.replica import bootstrap
 from patchswarm.storage.patch.encoder import PatchEncoder
 from patchswarm.storage.slots.partial_copy import DIRECTORY_NAME
@@ -122,3 +123,14 @@ async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(r
         finally:
             resume.set()
             await publishing
+
+
+@pytest.mark.extended
+async def test_steps_have_one_band_from_the_start_of_a_copy_and_only_in_its_stream(head, root):
+    source, view = Source(head, root), head.driver.view
+    await source.publish()
+    async with member_of(head, root, **EACH_STEP) as host:
+        await until(lambda: needs_one_band(view, "s"))
+        assert not needs_one_band(view, "other")
+        await source.finish(host)
+        await until(lambda: not needs_one_band(view, "s"))
