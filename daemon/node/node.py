@@ -509,6 +509,8 @@ class Node:
         )
         made.steps.budget = self._delta_budget
         made.builder.buffers = self._context.buffers
+        if storage.limits_memory:
+            made.reader.limit_memory(storage.memory_limit)
         made.rebuilds.delta_limit.max_bytes = int(storage.max_delta_bytes)
         holds = StreamHolds(made, self.driver, self._catalog, self._history, self._held_copies)
         self.replicas[stream], self.service.holds[stream] = made, holds

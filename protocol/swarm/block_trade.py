@@ -332,7 +332,8 @@ class BlockTrade:
             run = self._conversion(usable, near, now_s, is_near=True)
             if run is None and not is_near:
                 is_starved = not can_import and now_s - self._supplied_s >= _STARVED_S
-                run = self._conversion(self._free if is_starved else usable & ~near.promised, far, now_s, is_near=False)
+                usable = self._free & ~self._only_whole if is_starved else usable & ~near.promised
+                run = self._conversion(usable, far, now_s, is_near=False)
         if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
             promised = near.promised if is_near else near.promised | far.promised
             unowned = self._free & ~promised if is_near or not self._is_origin_busy() else self._none()
@@ -378,10 +379,11 @@ class BlockTrade:
             for block in left:  # if a willing partner had the block, it was the steps that failed
                 self._only_whole[block] |= any(self.offers(number, run.source, block) for number in holders)
         elif made and not run.source and made[0] not in self._urgent:  # a small file says nothing about the rate
+            is_fragment = run.overtakes and len(made) < self._run_blocks()  # the next probe would be no longer
             is_warm = now_s - self._imported_s < _RATE_KNOWN_S
             self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
             self._import_rate = len(made) / self._import_s
-            self._is_measured = is_warm and self._run_blocks() < 1.5 * len(made)
+            self._is_measured = is_fragment or (is_warm and self._run_blocks() < 1.5 * len(made))
         self._claims_changed |= run.is_claimed
 
     def _offers(self, now_s: float, *, is_near: bool) -> _Offers:

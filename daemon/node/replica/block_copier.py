@@ -184,7 +184,7 @@ class BlockCopier:
 
     async def complete(self) -> None:
         """Return once every block is of one version, and verified. The blocks stay on offer until `close`."""
-        runs, copy = _Runs(), self._copy
+        runs, copy, stalled_s = _Runs(), self._copy, 0.0
         while True:
             for source in copy.versions() - runs.keys() - {copy.manifest}:
                 runs[source] = await self._plan_runs(source)
@@ -193,9 +193,11 @@ class BlockCopier:
                 have.pack(copy.matching().tobytes())
                 trade = self._blocks.begin_trade(self._stream, copy.manifest, have, self._reader.window_blocks)
                 trade.can_use, self._next_target = reading.can_use, b""
+                self._progress_s = time.monotonic() - stalled_s  # this host's own planning is no stall
                 with ungrouped():
                     await cancellable(self._gather(reading, trade, runs))
                 await self._bring_forward(reading, trade, runs)
+                stalled_s = time.monotonic() - self._progress_s
             if self._next_target:
                 await self.aim_at(self._next_target)
                 runs.pop(self._next_target, None)
@@ -216,7 +218,6 @@ class BlockCopier:
         wanted[copy.missing(len(wanted))] = 1
         wanted[[block for own in runs.values() for run in own for block in run.needs]] = 0
         trade.want(wanted, time.monotonic(), copy.missing_files())
-        self._progress_s = time.monotonic()
         fetching: dict[Run, asyncio.Task[None]] = {}
 
         async def fetch(run: Run) -> None:

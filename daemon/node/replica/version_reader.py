@@ -58,7 +58,10 @@ Made = dict[int, memoryview]
 _THREAD_BLOCKS: Final = 16
 _MOST_BLOCKS: Final = 128
 """The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory,
-and one more for the chunks of its steps. A join needs about twice as much."""
+and one more for the chunks of its steps."""
+
+_JOIN_WINDOWS: Final = 4
+_LEAST_BLOCKS: Final = 8
 
 _TRIES: Final = 6
 """A window is asked of at most this many copies at each distance, besides those that the site had at first."""
@@ -93,6 +96,10 @@ class VersionReader:
         self.patches = PatchSupply(slots.stream, driver, store, threads)
         self.poor: deque[Copy] = deque(maxlen=_TRIES)
         """The site's last copies that were slow or gave nothing. Its other copies go first."""
+
+    def limit_memory(self, size_bytes: int) -> None:
+        """Shrink the windows so that a join needs about this much memory."""
+        self.window_blocks = min(self.window_blocks, max(size_bytes // (_JOIN_WINDOWS * BLOCK_BYTES), _LEAST_BLOCKS))
 
     async def metadata(self, manifest: bytes) -> tuple[Layout, bytes]:
         """Return a version's layout and digest table, fetching them if necessary. Raises NotRetainedError."""

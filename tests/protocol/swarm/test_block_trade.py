@@ -154,7 +154,17 @@ def test_a_host_without_a_whole_copy_turns_to_other_sites_when_a_claim_is_not_fu
     joiner.hears(NEAR, claims=ALL)
     joiner.hears(FAR, ranges=ALL)
     assert joiner.trade.next_run(14.0, is_near=False, can_import=False) is None
-    assert joiner.trade.next_run(15.0, is_near=False, can_import=False).source == OWN
+    run = joiner.trade.next_run(15.0, is_near=False, can_import=False)
+    assert run.source == OWN
+    joiner.trade.finished(run, run.blocks, 15.0)
+    joiner.hears(FAR, ranges=((run.blocks[0], run.blocks[-1]),))
+    assert joiner.trade.next_run(16.0, is_near=False, can_import=False) is None, "these could not be made"
+
+
+def test_probing_ends_although_only_fragments_are_left(joiner):
+    joiner.hears(NEAR, ranges=ALL)
+    joiner.trade.gained(range(0, COUNT, 2), 1.0, traded=True)
+    assert [bool(joiner.run(PROBE_S + at, took_s=0.05)) for at in (0.0, 0.1, 0.2)] == [True, True, False]
 
 
 @pytest.mark.parametrize(("node", "keeps"), [(b"", True), (b"\x09", False)])

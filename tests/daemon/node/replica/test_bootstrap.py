@@ -9,6 +9,7 @@ from daemon.single import EACH_STEP, head_of, member_of
 from support.checkpoints import Training, files_of, weights
 from support.timing import MS, PATIENCE_S, until
 
+from patchswarm.daemon.config.units import Size
 from patchswarm.daemon.node.publish.link_choice import needs_one_band
 from patchswarm.daemon.node.replica import bootstrap
 from patchswarm.storage.patch.encoder import PatchEncoder
@@ -123,6 +124,15 @@ async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(r
         finally:
             resume.set()
             await publishing
+
+
+@pytest.mark.extended
+async def test_a_memory_limit_shrinks_the_windows_of_a_join(head, root):
+    source = Source(head, root)
+    await source.publish()
+    async with member_of(head, root, sections={"storage": {"memory_limit": Size(160 << 20)}}) as host:
+        await source.finish(host)
+        assert host.node.replicas["s"].reader.window_blocks == 10
 
 
 @pytest.mark.extended

@@ -164,6 +164,23 @@ async def test_a_neighbor_that_serves_no_block_only_delays_a_join(run, monkeypat
     await run.check(await run.add("new"))
 
 
+@pytest.mark.virtual_clock
+async def test_a_neighbor_that_serves_no_block_is_passed_although_steps_keep_coming(run, monkeypatch):
+    async def nothing(*_, **__):
+        return None
+
+    monkeypatch.setattr(block_copier, "STALL_S", 5.0)
+    await run.begin(100)
+    await run.reaches(neighbor := await run.add("x"))
+    await run.drop_snapshots(neighbor)
+    neighbor.driver.peers.blocks.uploader.read = nothing
+    host = await run.add("new")
+    for _ in range(12):
+        await run.step(neighbor)
+        await asyncio.sleep(1)
+    assert host.node.replicas["s"].slots.slots()
+
+
 async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.begin(200)
     hosts = [await run.add(name) for name in "xy"]
