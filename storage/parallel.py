@@ -16,8 +16,11 @@ def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> N
     """Call `work` on every item, in up to `threads` threads including the caller's.
 
     Items are drawn lazily. After a failure no more are drawn, and it is raised once all threads have stopped.
+    An error that was only caused by another thread's gives way to that.
     """
     source, lock, failed = iter(items), threading.Lock(), threading.Event()
+
+    errors: list[BaseException] = []
 
     def drain(drawn: list[T]) -> None:
         try:
@@ -25,19 +28,23 @@ def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> N
                 work(drawn[0])
                 with lock:
                     drawn = list(islice(source, 1))
-        except BaseException:
+        except BaseException as error:
             failed.set()
-            raise
+            errors.append(error)
 
     firsts = list(islice(source, threads))
     if threads > 0 and len(firsts) < 2:
         drain(firsts)
-        return
-    with ThreadPoolExecutor(threads, thread_name_prefix="apply") as pool:
-        others = [pool.submit(drain, [first]) for first in firsts[1:]]
-        drain(firsts[:1])
-        for other in others:
-            other.result()
+    else:
+        with ThreadPoolExecutor(threads, thread_name_prefix="apply") as pool:
+            for first in firsts[1:]:
+                pool.submit(drain, [first])
+            drain(firsts[:1])
+    if errors:
+        try:
+            raise min(errors, key=lambda error: (isinstance(error, Exception), error.__cause__ in errors))
+        finally:
+            errors.clear()  # or the traceback would keep the work's buffers alive in a cycle
 
 
 def in_threads(work: Callable[[T], R], items: Sequence[T], threads: int) -> list[R]:

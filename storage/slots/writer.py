@@ -100,6 +100,7 @@ class SlotWriter:
         self._idle = threading.Condition()
         self._hash_block: BlockHash = block_digest
         self._hashing = False  # writes are counted only once there are hashes that they could invalidate
+        self._cause: BaseException | None = None
         self._journaled: set[tuple[int, int]] = set()
         self._bases: dict[MappedFiles, NDArray[np.int64]] = {}  # as `direct.write_chunk` takes them
         self._mappings: list[Bytes] = []  # keeps those addresses valid
@@ -425,7 +426,7 @@ class SlotWriter:
 
     def _end(self) -> None:
         self._ended = True
-        self._bases, self._mappings, self._decoders = {}, [], []
+        self._bases, self._mappings, self._decoders, self._cause = {}, [], [], None
         self.journal.close()
         self.recorder.finish()
         with suppress(OSError):  # the next overflow replaces the file
@@ -442,7 +443,7 @@ class SlotWriter:
         except GeneratorExit:  # its consumer has failed, and other threads must not report that in other words
             raise
         except BaseException as error:
-            self._broken = f"a chunk failed: {error}"
+            self._cause, self._broken = error, f"a chunk failed: {error}"
             if isinstance(error, NoSpaceError):
                 self._no_space = str(error)
             if isinstance(error, BaseMismatchError):
@@ -466,7 +467,7 @@ class SlotWriter:
         if self._no_space:  # the caller gets the error of any one thread, and may be able to make room
             raise NoSpaceError(f"{self.directory} can only be aborted: {self._no_space}")
         if self._broken:
-            raise StorageError(f"{self.directory} can only be aborted: {self._broken}")
+            raise StorageError(f"{self.directory} can only be aborted: {self._broken}") from self._cause
 
 
 def _prefault(mapped: MappedFiles, ranges: NDArray[np.int64]) -> None:

@@ -1,6 +1,7 @@
 """Every item is handled once, and a failure ends the work."""
 
 import itertools
+import threading
 
 import pytest
 
@@ -18,3 +19,17 @@ def test_every_item_is_handled_once(count):
 def test_a_failure_in_any_thread_ends_an_endless_source(failing):
     with pytest.raises(ZeroDivisionError):
         for_each(lambda item: 1 / (item - failing), itertools.count(), 4)
+
+
+def test_an_error_that_another_threads_has_caused_gives_way_to_it():
+    cause, has_failed = KeyError("first"), threading.Event()
+
+    def work(item):
+        if item == "this thread":
+            has_failed.wait()
+            raise ValueError("second") from cause
+        has_failed.set()
+        raise cause
+
+    with pytest.raises(KeyError):
+        for_each(work, ["this thread", "another"], 2)

@@ -137,10 +137,12 @@ def ranks_publish_many_small_chunks_while_each_sync_of_the_head_takes_4_s(s):
 @drill(kind=Kind.SHARDED, ranks=1, model_bytes=98304, has_small_chunks=True, retain_versions=1, **STALLS)
 def a_new_host_tries_a_version_only_once_if_one_of_its_shares_is_frozen(s):
     s.publish()
-    s.host()
+    host = s.host()
     s.sleep(2)
+    s.freeze(host)
     s.publish()
     s.freeze(node := s.trainer.nodes[1])  # before anyone has fetched its part
+    s.thaw(host)
     s.sleep(3)
     s.expect(s.fleet.join(on_demand=True), 1, 60)  # the blocks of the head's share earn no second attempt
     assert s.counts["log: could not join by blocks"] == 1
