@@ -49,7 +49,7 @@ _LONGEST_SETTLING_S: Final = 0.05
 _MOST_YIELDED: Final = 3
 """After giving way in this many runs, a host imports the next one regardless, or echoing claims would stop it."""
 _STARVED_S: Final = 15.0
-"""A host that reaches no whole copy ignores its neighbors' promises once they have supplied nothing for this long."""
+"""A host that depends on its neighbors ignores their promises once they have supplied nothing for this long."""
 _RATE_KNOWN_S: Final = 600.0
 _LEAST_PERIOD_S: Final = 1.0
 _RUN_S: Final = 2.0
@@ -101,6 +101,7 @@ class _Offers:
 
     by_version: dict[bytes, bitarray] = field(default_factory=dict)
     promised: bitarray = field(default_factory=bitarray)  # held or claimed
+    has_claims: bool = False
 
 
 class BlockTrade:
@@ -124,6 +125,8 @@ class BlockTrade:
         self.manifest = manifest
         self.window = window
         self.site, self.node = "", b""
+        self.sees_site = True
+        """Whether this host is connected to nearly all of its site, so that it hears of their claims."""
         self.partners: dict[int, _Partner] = {}
         """By connection number."""
         self.hopeful: set[int] = set()
@@ -330,8 +333,8 @@ class BlockTrade:
             if (same := near.by_version.pop(self.manifest, None)) is not None:
                 usable &= ~same
             run = self._conversion(usable, near, now_s, is_near=True)
-            if run is None and not is_near:
-                is_starved = not can_import and now_s - self._supplied_s >= _STARVED_S
+            is_starved = (not can_import or not self.sees_site) and now_s - self._supplied_s >= _STARVED_S
+            if run is None and not is_near and (self.sees_site or is_starved or not near.has_claims):
                 usable = self._free & ~self._only_whole if is_starved else usable & ~near.promised
                 run = self._conversion(usable, far, now_s, is_near=False)
         if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
@@ -396,6 +399,7 @@ class BlockTrade:
                     offers.by_version[partner.manifest] |= partner.have
                 else:
                     offers.by_version[partner.manifest] = partner.have.copy()
+                offers.has_claims |= bool(partner.claims)
                 for first, last in partner.claims:
                     offers.promised[first : last + 1] = 1
         for blocks in offers.by_version.values():

@@ -161,6 +161,15 @@ def test_a_host_without_a_whole_copy_turns_to_other_sites_when_a_claim_is_not_fu
     assert joiner.trade.next_run(16.0, is_near=False, can_import=False) is None, "these could not be made"
 
 
+def test_a_host_that_hears_only_a_part_of_its_site_leaves_other_sites_to_importing_neighbors(joiner):
+    joiner.trade.sees_site = False
+    joiner.hears(FAR, ranges=ALL)
+    joiner.hears(NEAR, claims=((0, 0),))
+    assert joiner.run() is None
+    joiner.hears(NEAR)
+    assert joiner.run().source == OWN
+
+
 def test_probing_ends_although_only_fragments_are_left(joiner):
     joiner.hears(NEAR, ranges=ALL)
     joiner.trade.gained(range(0, COUNT, 2), 1.0, traded=True)
