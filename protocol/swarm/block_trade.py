@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -101,7 +101,7 @@ class _Offers:
 
     by_version: dict[bytes, bitarray] = field(default_factory=dict)
     promised: bitarray = field(default_factory=bitarray)  # held or claimed
-    has_claims: bool = False
+    relay_imports: bool = False
 
 
 class BlockTrade:
@@ -125,8 +125,8 @@ class BlockTrade:
         self.manifest = manifest
         self.window = window
         self.site, self.node = "", b""
-        self.sees_site = True
-        """Whether this host is connected to nearly all of its site, so that it hears of their claims."""
+        self.relays: Container[bytes] = ()
+        """The nodes that hear all claims at this site, if this host does not. It leaves far partners to them."""
         self.partners: dict[int, _Partner] = {}
         """By connection number."""
         self.hopeful: set[int] = set()
@@ -333,9 +333,9 @@ class BlockTrade:
             if (same := near.by_version.pop(self.manifest, None)) is not None:
                 usable &= ~same
             run = self._conversion(usable, near, now_s, is_near=True)
-            is_starved = (not can_import or not self.sees_site) and now_s - self._supplied_s >= _STARVED_S
-            if run is None and not is_near and (self.sees_site or is_starved or not near.has_claims):
-                usable = self._free & ~self._only_whole if is_starved else usable & ~near.promised
+            is_starved = now_s - self._supplied_s >= _STARVED_S
+            if run is None and not is_near and (is_starved or not near.relay_imports):
+                usable = self._free & ~self._only_whole if is_starved and not can_import else usable & ~near.promised
                 run = self._conversion(usable, far, now_s, is_near=False)
         if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
             promised = near.promised if is_near else near.promised | far.promised
@@ -385,7 +385,7 @@ class BlockTrade:
             is_fragment = run.overtakes and len(made) < self._run_blocks()  # the next probe would be no longer
             is_warm = now_s - self._imported_s < _RATE_KNOWN_S
             self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
-            self._import_rate = len(made) / self._import_s
+            self._import_rate = max(len(made) / self._import_s, self._import_rate if is_fragment and is_warm else 0.0)
             self._is_measured = is_fragment or (is_warm and self._run_blocks() < 1.5 * len(made))
         self._claims_changed |= run.is_claimed
 
@@ -399,7 +399,7 @@ class BlockTrade:
                     offers.by_version[partner.manifest] |= partner.have
                 else:
                     offers.by_version[partner.manifest] = partner.have.copy()
-                offers.has_claims |= bool(partner.claims)
+                offers.relay_imports |= bool(partner.claims) and self._peers[number].node in self.relays
                 for first, last in partner.claims:
                     offers.promised[first : last + 1] = 1
         for blocks in offers.by_version.values():

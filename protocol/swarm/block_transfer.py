@@ -16,7 +16,7 @@ from typing import Final
 from bitarray import bitarray
 
 from ..gossip.state import Gossip
-from ..gossip.topology import SMALL_SITE
+from ..gossip.topology import FULL_MESH, SMALL_SITE, by_site, hubs_of
 from ..ids import digest
 from ..rng import Rng
 from ..wire.manifest import TRADING_REVISION
@@ -138,16 +138,19 @@ class BlockTransfer:
         trade = self._trades[stream] = BlockTrade(
             stream, manifest, have, window, self._peers, self._emit, self._rng, now_s
         )
-        trade.site, trade.node, trade.sees_site = self.site, digest(self._gossip.own_key), self._sees_site()
+        trade.site, trade.node, trade.relays = self.site, digest(self._gossip.own_key), self._other_relays()
         trade.is_passed_over = lambda number: number in self._stalled
         for peer in self._peers.values():
             trade.greet(peer)
         return trade
 
-    def _sees_site(self) -> bool:
-        """Whether the site is a full mesh, or this node is one of the relays to which all the others connect."""
-        members = sum(record.site == self.site for record in self._gossip.running().values())
-        return members <= SMALL_SITE or sum(peer.site == self.site for peer in self._peers.values()) >= 0.75 * members
+    def _other_relays(self) -> list[bytes]:
+        """Return the site's relays, unless this node is one of them or the site is a full mesh."""
+        running = self._gossip.running()
+        if len(running) <= FULL_MESH or len((sites := by_site(running))[self.site]) <= SMALL_SITE:
+            return []
+        relays = hubs_of(sites, self.site, self._gossip.publishers())
+        return [] if digest(self._gossip.own_key) in relays else relays
 
     def end_trade(self, stream: str, now_s: float) -> None:
         """Stop trading a stream's blocks."""
@@ -449,7 +452,7 @@ class BlockTransfer:
         self._busy.clear()
         self._reconsider()
         for trade in self._trades.values():
-            trade.site, trade.sees_site = self.site, self._sees_site()
+            trade.site, trade.relays = self.site, self._other_relays()
         for (number, request), pending in list(self._requests.items()):
             if (number, request) not in self._requests:
                 continue

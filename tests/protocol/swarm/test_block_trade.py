@@ -161,12 +161,12 @@ def test_a_host_without_a_whole_copy_turns_to_other_sites_when_a_claim_is_not_fu
     assert joiner.trade.next_run(16.0, is_near=False, can_import=False) is None, "these could not be made"
 
 
-def test_a_host_that_hears_only_a_part_of_its_site_leaves_other_sites_to_importing_neighbors(joiner):
-    joiner.trade.sees_site = False
+def test_a_host_that_hears_only_a_part_of_its_site_leaves_other_sites_to_an_importing_relay(joiner):
+    joiner.trade.relays = [joiner.peers[NEAR].node]
     joiner.hears(FAR, ranges=ALL)
     joiner.hears(NEAR, claims=((0, 0),))
     assert joiner.run() is None
-    joiner.hears(NEAR)
+    joiner.trade.relays = []
     assert joiner.run().source == OWN
 
 
