@@ -135,7 +135,9 @@ class BlockUploader:
             try:
                 await self.send(peer, asked.request, asked.manifest, asked.block, pin=asked.pin, key=asked.key)
             except Exception:
-                _log.exception("a block could not be sent")  # the requests behind it must not be left waiting
+                # `send` handles the errors of connections, so this is a bug. The peer's request times out and goes to
+                # another holder, and the requests behind it must not be left waiting.
+                _log.exception("a block could not be sent")
             requests = self._requests[peer]
             requests.answering -= 1
             self._room += 1
