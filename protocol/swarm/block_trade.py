@@ -157,6 +157,8 @@ class BlockTrade:
         self._trade_rate, self._traded, self._period_s = math.inf, 0, now_s
         self._waiting_s = now_s  # since when nothing was left to import
         self._supplied_s = now_s  # when a neighbor last sent a block
+        self._near_rate, self._supplied, self._compared_s = math.inf, 0, now_s  # of the neighbors' blocks
+        self._far_rate = 0.0  # of the last run from partners at other sites
         self._yielded = 0
 
     def _none(self) -> bitarray:
@@ -171,6 +173,7 @@ class BlockTrade:
         self._claims_changed = True
         self._trade_rate, self._traded, self._period_s = math.inf, 0, now_s
         self._waiting_s = self._supplied_s = now_s
+        self._near_rate, self._supplied, self._compared_s = math.inf, 0, now_s
         self.hopeful.update(self.partners)
 
     @property
@@ -249,7 +252,7 @@ class BlockTrade:
         if partner := self.partners.get(number):
             partner.refusing_since_s = math.inf
             if self._peers[number].site == self.site:
-                self._supplied_s = now_s
+                self._supplied, self._supplied_s = self._supplied + 1, now_s
 
     def offers(self, number: int, manifest: bytes, block: int) -> bool:
         """Whether a partner has announced a block of a version."""
@@ -334,9 +337,11 @@ class BlockTrade:
                 usable &= ~same
             run = self._conversion(usable, near, now_s, is_near=True)
             is_starved = now_s - self._supplied_s >= _STARVED_S
-            if run is None and not is_near and (is_starved or not near.relay_imports):
+            if run is None and not is_near and (is_starved or not near.relay_imports or self._passes_relays(now_s)):
                 usable = self._free & ~self._only_whole if is_starved and not can_import else usable & ~near.promised
                 run = self._conversion(usable, far, now_s, is_near=False)
+                if run is not None and self._far_rate == math.inf:
+                    self._far_rate = 0.0
         if run is None and can_import and imports < (_IMPORTS if self.partners else _LONE_IMPORTS):
             promised = near.promised if is_near else near.promised | far.promised
             unowned = self._free & ~promised if is_near or not self._is_origin_busy() else self._none()
@@ -373,6 +378,8 @@ class BlockTrade:
         self._runs.remove(run)
         made = sorted(set(run.blocks).difference(left))
         self.gained(made, now_s, traded=bool(run.source))
+        if run.source and not run.is_near and run.blocks:
+            self._far_rate = len(made) / max(now_s - run.began_s, 1e-6)
         if made and run.is_claimed and self._yielded >= _MOST_YIELDED:
             self._yielded = 0
         if left:
@@ -385,7 +392,8 @@ class BlockTrade:
             is_fragment = run.overtakes and len(made) < self._run_blocks()  # the next probe would be no longer
             is_warm = now_s - self._imported_s < _RATE_KNOWN_S
             self._import_s, self._imported_s = max(now_s - run.began_s, 1e-6), now_s
-            self._import_rate = max(len(made) / self._import_s, self._import_rate if is_fragment and is_warm else 0.0)
+            keeps_rate = is_fragment and is_warm and self._import_s < _RUN_S
+            self._import_rate = max(len(made) / self._import_s, self._import_rate if keeps_rate else 0.0)
             self._is_measured = is_fragment or (is_warm and self._run_blocks() < 1.5 * len(made))
         self._claims_changed |= run.is_claimed
 
@@ -411,6 +419,14 @@ class BlockTrade:
         if self.is_passed_over(number):
             return False
         return partner.manifest == self.manifest or self.can_use(partner.manifest, partner.have.count() + self.window)
+
+    def _passes_relays(self, now_s: float) -> bool:
+        """Whether to ask far partners beside the site's relays: to measure them, or as they are faster."""
+        if now_s - self._compared_s < _STARVED_S:
+            return OVERTAKING_GAIN * self._near_rate < self._far_rate
+        self._near_rate, self._supplied, self._compared_s = self._supplied / (now_s - self._compared_s), 0, now_s
+        self._far_rate = math.inf  # until a run has begun that measures it
+        return True
 
     def _is_origin_busy(self) -> bool:
         """Whether the whole copies have joiners at their own sites, which import everything and pass it on."""

@@ -170,6 +170,18 @@ def test_a_host_that_hears_only_a_part_of_its_site_leaves_other_sites_to_an_impo
     assert joiner.run().source == OWN
 
 
+@pytest.mark.parametrize(("supplied", "passes"), [(2, True), (300, False)])
+def test_a_relay_is_passed_while_far_partners_are_much_faster(joiner, supplied, passes):
+    joiner.trade.relays = [joiner.peers[NEAR].node]
+    joiner.hears(FAR, ranges=ALL)
+    joiner.hears(NEAR, claims=((0, 0),))
+    for _ in range(supplied):
+        joiner.trade.delivered(NEAR, 14.0)
+    assert joiner.trade.next_run(14.0, is_near=False, can_import=False) is None
+    joiner.trade.finished(joiner.trade.next_run(15.0, is_near=False, can_import=False), [], 15.5)
+    assert bool(joiner.trade.next_run(15.5, is_near=False, can_import=False)) is passes
+
+
 def test_probing_ends_although_only_fragments_are_left(joiner):
     joiner.hears(NEAR, ranges=ALL)
     joiner.trade.gained(range(0, COUNT, 2), 1.0, traded=True)
