@@ -256,9 +256,7 @@ class Node:
 
         right = PublishRight.load(identity.keys)
         lives = Timelines(observe, quiet=bool(right and right.job))  # under `train`, the log is the trainer's too
-        hosts = FleetService(
-            self.driver, identity, config.node, self.replicas, lives, self.publisher.owns, context.disk
-        )
+        hosts = FleetService(self.driver, identity, config, self.replicas, lives, self.publisher.owns, context.disk)
         metrics.add(FleetCollector(hosts.owned))
         metrics.add(DurabilityCollector(self.driver.view, self.publisher.owns))
         self.keeper: Keeper | None = None

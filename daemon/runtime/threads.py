@@ -6,6 +6,7 @@ import asyncio
 import atexit
 import contextlib
 import math
+import socket
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
@@ -193,6 +194,17 @@ async def within(timeout_s: float | None, work: Awaitable[T]) -> T | None:
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s):
             return await work
     return None
+
+
+async def readable(connection: socket.socket) -> None:
+    """Wait until a socket has data, a connection to accept, or an error."""
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
+    loop.add_reader(connection, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(connection)
 
 
 async def cancellable(work: Awaitable[T]) -> T:

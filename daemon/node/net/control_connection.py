@@ -60,8 +60,6 @@ class Handshaker:
         self.bans = BanList()
         self.joiners = PendingHandshakes()
         """The enrollments in progress."""
-        self.accept_tunnel: Callable[[bytes, Streams], Awaitable[None]] | None = None
-        """Runs a tunnel that the member with this key dialed."""
         self.accept_trainer: Callable[[bytes, Streams], Awaitable[None]] | None = None
         """On a head, answers the member with this key, which wants to publish."""
         self.accept_query: Callable[[bytes, Streams], Awaitable[None]] | None = None
@@ -130,8 +128,6 @@ class Handshaker:
                 await self._admit((reader, writer), None)
             case tls.Joiner():
                 await self._serve_join(reader, writer)
-            case tls.TunnelEnd(key) if self.accept_tunnel is not None:
-                await self.accept_tunnel(key, (reader, writer))
             case tls.PublishEnd(key) if self.accept_trainer is not None:
                 await self.accept_trainer(key, (reader, writer))
             case tls.CopiesEnd(key) if self.accept_query is not None:

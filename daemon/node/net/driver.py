@@ -61,14 +61,14 @@ from ..pki.issuers import ClusterView
 from ..pki.known_peers import locator_of, record_scopes, stored_peers
 from ..pki.renewal import CertificateRenewal
 from ..pki.term import Term
-from ..pki.tls import ALPN_PUBLISH, ALPN_TUNNEL
+from ..pki.tls import ALPN_PACKED_TUNNEL, ALPN_PUBLISH, ALPN_TUNNEL
 from .control_connection import Handshaker
 from .copy_query import CopyQueries
 from .data.chunk_io import Kept
 from .data.receiver import ChunkStored
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
-from .listener import Listener
+from .listener import Greet, Listener
 from .node_record import DELETED_PARTS, GRANTS, OwnRecord, remembered, stored_grants
 from .peers import LEAVE_S, Peers
 from .view import View
@@ -131,7 +131,9 @@ class SwarmDriver:
         self._server_tls = identity.server_tls()
         client_tls = identity.client_tls()
         self.tunnel_tls = identity.client_tls()
-        self.tunnel_tls.set_alpn_protocols([ALPN_TUNNEL])
+        self.tunnel_tls.set_alpn_protocols([ALPN_PACKED_TUNNEL, ALPN_TUNNEL])
+        self.greet_tunnel: Greet | None = None
+        """Takes the hosts' tunnels while this node has a router."""
         self.publish_tls = identity.client_tls()
         self.publish_tls.set_alpn_protocols([ALPN_PUBLISH])
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
@@ -213,7 +215,8 @@ class SwarmDriver:
                 self._tasks.create_task(self._gossip_store.run())
                 if listening is not None:
                     self.peers.pool.listening = listening
-                    accepting = Listener(listening, self._server_tls, self.handshaker.accept, self.peers.pool.accept)
+                    control, data = self.handshaker.accept, self.peers.pool.accept
+                    accepting = Listener(listening, self._server_tls, control, data, lambda: self.greet_tunnel)
                     self._tasks.create_task(accepting.run())
                 yield
         finally:

@@ -13,7 +13,8 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import Final
 
 import structlog
@@ -22,6 +23,7 @@ from ....protocol.wire.data_frames import MAGIC, PREAMBLE_BYTES
 from ...config.units import parse_address
 from ...errors import InUseError, reason
 from ...runtime.segments import limit_segments
+from ...runtime.threads import readable
 from ..pki import tls as tls_setup
 
 _log: Final = structlog.get_logger(__name__)
@@ -33,9 +35,12 @@ MAX_HALF_OPEN: Final = 256
 """The most incoming connections that may be unauthenticated at a time."""
 
 _TLS_HANDSHAKE: Final = 0x16  # RFC 8446, section 5.1: ContentType handshake
+_MAX_RECORD_BYTES: Final = 5 + 2**14
 
 Control = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 Plain = Callable[[socket.socket, bytes], Awaitable[None]]
+Greet = Callable[[socket.socket], AbstractAsyncContextManager[Callable[[], Awaitable[None]]]]
+"""Authenticates a connection whose handshake has not begun, and yields a function that runs it."""
 
 
 class PendingHandshakes:
@@ -94,9 +99,21 @@ def bind(address: str) -> socket.socket:
 
 
 class Listener:
-    """Accepts until cancelled. `control` receives TLS connections, and `data` receives data connections."""
+    """Accepts until cancelled. `control` receives TLS connections, and `data` receives data connections.
 
-    def __init__(self, listening: socket.socket, tls: ssl.SSLContext, control: Control, data: Plain) -> None:
+    While `tunnels` returns a function, that receives the tunnels before their handshake. A TLS session could not move
+    to another process after it.
+    """
+
+    def __init__(
+        self,
+        listening: socket.socket,
+        tls: ssl.SSLContext,
+        control: Control,
+        data: Plain,
+        tunnels: Callable[[], Greet | None] = lambda: None,
+    ) -> None:
+        self._tunnels = tunnels
         self._listening = listening
         self._tls = tls
         self._control = control
@@ -112,7 +129,7 @@ class Listener:
                     try:  # not `sock_accept`, which drops a connection that arrives together with the cancellation
                         accepted, _ = self._listening.accept()
                     except BlockingIOError:
-                        await _readable(self._listening)
+                        await readable(self._listening)
                         continue
                     except OSError as error:
                         # Out of descriptors, or the peer was gone already: neither ends the listener.
@@ -127,16 +144,16 @@ class Listener:
             accepted.setblocking(False)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             host = str(accepted.getpeername()[0])
-            async with self._half_open.place(host, among=MAX_HALF_OPEN, limit_s=FIRST_BYTES_S):
-                first = await _peek(accepted)
-                if first == _TLS_HANDSHAKE:
-                    reader, writer = await tls_setup.answer(accepted, self._tls)
-                else:
-                    preamble = await _read_exactly(accepted, PREAMBLE_BYTES)
-            if first == _TLS_HANDSHAKE:
-                await self._control(reader, writer)
-            else:
-                await self._data(accepted, preamble)
+            async with contextlib.AsyncExitStack() as stack:
+                async with self._half_open.place(host, among=MAX_HALF_OPEN, limit_s=FIRST_BYTES_S):
+                    if await _peek(accepted) != _TLS_HANDSHAKE:
+                        run: Callable[[], Awaitable[None]]
+                        run = partial(self._data, accepted, await _read_exactly(accepted, PREAMBLE_BYTES))
+                    elif self._tunnels() and await _is_tunnel(accepted) and (greet := self._tunnels()):
+                        run = await stack.enter_async_context(greet(accepted))
+                    else:
+                        run = partial(self._control, *await tls_setup.answer(accepted, self._tls))
+                await run()
         except (OSError, TimeoutError, EOFError) as error:
             # A port scan, a non-member or a broken path (ssl.SSLError is an OSError), so not worth a warning.
             _log.debug("connection refused", reason=str(error) or type(error).__name__)
@@ -150,19 +167,19 @@ class Listener:
             accepted.close()
 
 
-async def _readable(connection: socket.socket) -> None:
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(connection, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(connection)
+async def _is_tunnel(connection: socket.socket) -> bool:
+    """Return whether a TLS greeting offers the tunnel's protocol, without consuming it. The handshake confirms that."""
+    pause_s = 0.001
+    while True:
+        start = connection.recv(_MAX_RECORD_BYTES, socket.MSG_PEEK)
+        if len(start) >= min(5 + int.from_bytes(start[3:5]), _MAX_RECORD_BYTES):  # RFC 8446, section 5.1
+            return tls_setup.ALPN_TUNNEL.encode() in start
+        await asyncio.sleep(pause_s := min(2 * pause_s, 0.25))  # the socket is readable already, so no event comes
 
 
 async def _peek(connection: socket.socket) -> int:
     """Return the first byte without consuming it. Raises EOFError if it is absent or starts no known protocol."""
-    await _readable(connection)
+    await readable(connection)
     first = connection.recv(1, socket.MSG_PEEK)
     if not first:
         raise EOFError("closed before the first byte")

@@ -27,6 +27,7 @@ from .ca import public_key_of
 ALPN: Final = "patchswarm/1"
 ALPN_JOIN: Final = "patchswarm-join/1"
 ALPN_TUNNEL: Final = "patchswarm-tunnel/1"
+ALPN_PACKED_TUNNEL: Final = "patchswarm-tunnel/2"
 ALPN_PUBLISH: Final = "patchswarm-publish/1"
 ALPN_COPIES: Final = "patchswarm-copies/1"
 
@@ -66,6 +67,7 @@ class CopiesEnd:
 _ENDS: Final[dict[str, type[Member | TunnelEnd | PublishEnd | CopiesEnd]]] = {
     ALPN: Member,
     ALPN_TUNNEL: TunnelEnd,
+    ALPN_PACKED_TUNNEL: TunnelEnd,
     ALPN_PUBLISH: PublishEnd,
     ALPN_COPIES: CopiesEnd,
 }
@@ -88,7 +90,7 @@ def server_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SS
     context = _context(ssl.PROTOCOL_TLS_SERVER, authority_der)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(certificate, key)
-    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_TUNNEL, ALPN_PUBLISH, ALPN_COPIES])
+    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_PACKED_TUNNEL, ALPN_TUNNEL, ALPN_PUBLISH, ALPN_COPIES])
     context.num_tickets = 0  # no resumption: every connection proves its key afresh
     return context
 
@@ -124,6 +126,12 @@ def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | TunnelEnd | Publish
         return _ENDS[protocol](peer_node_key(tls))
     except ValueError as error:
         return Refused(str(error))
+
+
+def is_packed(streams: Streams) -> bool:
+    """Return whether both ends of a tunnel can compress its frames."""
+    session = streams[1].get_extra_info("ssl_object")
+    return bool(session and session.selected_alpn_protocol() == ALPN_PACKED_TUNNEL)
 
 
 def peer_node_key(tls: ssl.SSLObject | ssl.SSLSocket) -> bytes:

@@ -16,7 +16,7 @@ from ....protocol.gossip.fleet_table import HostState, RouterState, Source
 from ....protocol.gossip.report_tree import LocalHost
 from ....protocol.ids import check_stream_name
 from ....protocol.wire.reports import MAX_GATEWAYS, GatewayReport, Order, Role, StreamReport, gateway_id
-from ...config.schema import Node
+from ...config.schema import Config
 from ...ipc.errors import BarrierTimeoutError, InvalidRequestError, SettingsRefusedError, UnknownStreamError
 from ...ipc.fleet import (
     BarrierResult,
@@ -64,7 +64,7 @@ class FleetService:
         self,
         driver: SwarmDriver,
         identity: Identity,
-        config: Node,
+        config: Config,
         replicas: Mapping[str, Replica],
         timelines: Timelines,
         owns: Callable[[str], bool],
@@ -78,7 +78,8 @@ class FleetService:
         self._owns = owns
         self._stalls = StallWatch(driver, disk or DiskProbe())
         self._is_head = identity.publisher_key is not None
-        host = config.addresses[0].rpartition(":")[0] if config.addresses else socket.gethostname()
+        node = config.node
+        host = node.addresses[0].rpartition(":")[0] if node.addresses else socket.gethostname()
         self._gateways = GatewayRegistry(host, self._since_commit_ms)
         self.served = ServedStreams()
         self.stored_holds: Callable[[str], list[HoldInfo]] = lambda _stream: []
@@ -90,8 +91,8 @@ class FleetService:
         self._arrivals: dict[tuple[str, Until], Arrivals] = {}
         self._rights = ControlRights(driver, identity)
         self._vouching = Vouching(driver, driver.catalog)
-        self.routing = Routing(driver, self._tunneled if config.tunnel else dict, self.changed)
-        name = config.name or socket.gethostname()
+        self.routing = Routing(driver, config, self._tunneled if node.tunnel else dict, self.changed)
+        name = node.name or socket.gethostname()
         self._tree.local = LocalHost(
             identity.node_key, name, self._describe, self._wake, self.routing.reached, self._gateways.call
         )

@@ -5,18 +5,25 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from ....protocol.ids import short
 from ....protocol.wire.manifest import MAX_ROUTING
 from ....protocol.wire.reports import REACHED_ID_BYTES, gateway_id
+from ...config.schema import Config
 from ...errors import reason
 from ...ipc.errors import InvalidRequestError, UnavailableError
 from ...ipc.fleet import RouterRegistration, Tunnels
 from ...runtime.threads import within
 from ..net.driver import SwarmDriver
 from ..tunnel.acceptor import TunnelAcceptor
+from ..tunnel.channel import Setup
 from ..tunnel.dialer import LocalGateway, Rights, TunnelDialer
+from ..tunnel.pool import WorkerPool
+from ..tunnel.stream import Resources
+from ..tunnel.traffic import Traffic
+from ..tunnel.windows import Budget
 from .control_rights import controllers
 
 _POLL_S: Final = 0.25
@@ -29,34 +36,50 @@ class Routing:
     """`gateways` returns the local gateways that tunnels may reach. `changed` is called when a router's reach does."""
 
     def __init__(
-        self, driver: SwarmDriver, gateways: Callable[[], Mapping[str, LocalGateway]], changed: Callable[[str], None]
+        self,
+        driver: SwarmDriver,
+        config: Config,
+        gateways: Callable[[], Mapping[str, LocalGateway]],
+        changed: Callable[[str], None],
     ) -> None:
         self._driver = driver
         self._gateways = gateways
         self._changed = changed
-        self._dialer = TunnelDialer(driver, gateways, self._rights)
-        self._acceptor = TunnelAcceptor(driver.view.records)
+        limit_bytes, congestion = int(config.storage.memory_limit), config.limits.congestion
+        resources = Resources(Budget(limit_bytes), congestion)
+        self._dialer = TunnelDialer(driver, gateways, self._rights, self._is_elsewhere, resources)
+        self._pool = WorkerPool(Setup(limit_bytes, congestion, config.log.level, config.log.format))
+        self._acceptor = TunnelAcceptor(driver.view.records, driver.identity, self._is_elsewhere, self._pool)
         self._routers: dict[str, RouterRegistration] = {}
         self._expires_s: dict[str, float] = {}
         self._wanted: dict[str, dict[str, bytes]] = {}  # router -> gateway ID -> node
         self._wake = asyncio.Event()
         self._is_stopping = False
-        driver.handshaker.accept_tunnel = self._acceptor.accept
+        self._tasks: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
         """Keep the tunnels until cancelled."""
-        try:
-            async with asyncio.TaskGroup() as tasks:
+        async with asyncio.TaskGroup() as tasks:
+            self._tasks = tasks
+            try:
                 while True:
                     self._wake.clear()
                     for name in [name for name, at_s in self._expires_s.items() if at_s < time.monotonic()]:
                         self.remove(name)
-                    self._acceptor.update({key: node for each in self._wanted.values() for key, node in each.items()})
+                    self._take_tunnels()
+                    wanted = {key: node for each in self._wanted.values() for key, node in each.items()}
+                    self._acceptor.update(wanted, tasks)
                     self._dialer.is_draining = self._is_stopping or self._driver.renewal.copies.stands_by
                     is_busy = self._dialer.update(tasks) or self._routers or self._acceptor.tunnels
                     await within(_POLL_S if is_busy else 8 * _POLL_S, self._wake.wait())
-        finally:
-            self._acceptor.update({})
+            finally:
+                self._tasks = self._driver.greet_tunnel = None
+                self._acceptor.close()
+
+    def traffic(self) -> dict[bytes, Traffic]:
+        """Return what each open tunnel has carried, by the node at its other end. A router's figures lag by 2 s."""
+        accepted = {node: each.state.traffic for node, each in self._acceptor.tunnels.items()}
+        return {node: each.traffic for node, each in self._dialer.tunnels.items()} | accepted
 
     def wake(self) -> None:
         """Look for routers now, because a gateway has registered."""
@@ -68,7 +91,8 @@ class Routing:
 
     def stop_accepting(self) -> None:
         """Take no more connections into tunnels."""
-        self._is_stopping = self._acceptor.is_stopping = True
+        self._is_stopping = True
+        self._acceptor.drain()
         self.wake()
 
     async def drain(self, grace_s: float) -> None:
@@ -83,6 +107,10 @@ class Routing:
             await asyncio.sleep(0.05)
 
     def problems(self) -> list[str]:
+        """Return why this node's routers get no tunnels, and why it has none to other routers."""
+        return [*([self._pool.problem] if self._pool.problem and self._routers else []), *self._dial_problems()]
+
+    def _dial_problems(self) -> list[str]:
         """Return why routers could not be dialed, if this node has no address or a gateway on loopback."""
         own = self._driver.view.own_record
         on_loopback = any(each.is_loopback_only for each in self._gateways().values())
@@ -108,12 +136,12 @@ class Routing:
             self._announce({router.stream, (before or router).stream})
             self.wake()
         try:
-            ports = await self._acceptor.open_ports(wanted)
+            ports = self._acceptor.open_ports(wanted)
         except OSError as error:
             raise UnavailableError(f"cannot open a loopback port for a tunnel: {reason(error)}") from None
         tunnels = self._acceptor.tunnels.items()
         connected = [node.hex() for node, each in tunnels if each.is_ready]
-        draining = [node.hex() for node, each in tunnels if each.was_answered and not each.is_ready]
+        draining = [node.hex() for node, each in tunnels if each.state.was_answered and not each.is_ready]
         return Tunnels(connected=connected, ports=ports, draining=draining)
 
     def remove(self, name: str) -> None:
@@ -133,7 +161,17 @@ class Routing:
     def _rights(self) -> Rights:
         return {node: each.controls for node, each in controllers(self._driver.view.records).items()}
 
+    def _is_elsewhere(self, node: bytes) -> bool:
+        own, other = self._driver.view.own_record, self._driver.view.records.nodes.get(node)
+        return bool(own and other and own.site != other.site)
+
+    def _take_tunnels(self) -> None:
+        """Only a node with a router starts workers for those who dial it."""
+        tasks = self._tasks
+        self._driver.greet_tunnel = partial(self._acceptor.greet, tasks) if tasks and self._routers else None
+
     def _announce(self, streams: set[str]) -> None:
+        self._take_tunnels()
         self._driver.set_routing(tuple(sorted({each.stream for each in self._routers.values()})))
         for stream in streams:
             self._changed(stream)

@@ -18,6 +18,7 @@ from ...runtime.threads import cancellable
 from ..net.driver import SwarmDriver
 from ..pki import tls
 from .multiplexer import Tunnel
+from .stream import Resources
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -49,7 +50,11 @@ class TunnelDialer:
         driver: SwarmDriver,
         gateways: Callable[[], Mapping[str, LocalGateway]],
         rights: Callable[[], Rights],
+        is_elsewhere: Callable[[bytes], bool],
+        resources: Resources,
     ) -> None:
+        self._is_elsewhere = is_elsewhere
+        self._resources = resources
         self._driver = driver
         self._gossip = driver.view.records
         self._registered = gateways
@@ -129,7 +134,7 @@ class TunnelDialer:
                 self.failures[node] = str(error)
             else:
                 self.failures.pop(node, None)
-                tunnel = self.tunnels[node] = Tunnel(streams, partial(self._locate, node))
+                tunnel = self.tunnels[node] = self._open(node, streams)
                 try:
                     reason = await cancellable(tunnel.run())
                 except Exception:  # a bug that a member triggers must end this tunnel, not the node
@@ -143,6 +148,10 @@ class TunnelDialer:
                     self._trusted.pop(node, None)
             await asyncio.sleep(doubled(_FIRST_RETRY_S, failures, _LAST_RETRY_S) * random.uniform(0.5, 1))  # noqa: S311
             failures += 1
+
+    def _open(self, node: bytes, streams: tls.Streams) -> Tunnel:
+        locate, crosses_sites = partial(self._locate, node), self._is_elsewhere(node)
+        return Tunnel(streams, self._resources, locate, is_packed=tls.is_packed(streams), crosses_sites=crosses_sites)
 
     async def _dial(self, node: bytes) -> tls.Streams:
         """Connect to a router's daemon and check its key. Raises ConnectionError with the cause for each address."""

@@ -1,8 +1,9 @@
 """Carry many TCP connections over one, as HTTP/2 CONNECT streams (RFC 9113, section 8.5).
 
-The router's side is the HTTP/2 client, although the host dialed. Bytes pass unchanged, so a gateway's own TLS and
+The router's side is the HTTP/2 client, although the host dialed. Bytes arrive unchanged, so a gateway's own TLS and
 token apply end to end. A stream's window reopens only as its local socket takes the data, and the connection's window
-reopens at once, so a slow reader stalls only its own stream. There is no half-close: RST_STREAM follows the last byte.
+reopens at once, so a slow reader stalls only its own stream. SETTINGS_INITIAL_WINDOW_SIZE resizes the windows of all
+streams, open ones included. There is no half-close: RST_STREAM follows the last byte.
 
 Each end carries a response until the next one has it, so an idle tunnel can be cut without loss. The host follows
 RST_STREAM with a PING, and waits for the answer. The router waits until its client closes, even if the tunnel is gone.
@@ -19,7 +20,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Final, cast
+from typing import Final
 
 from h2 import events
 from h2.config import H2Configuration
@@ -27,23 +28,26 @@ from h2.connection import H2Connection
 from h2.exceptions import H2Error, StreamClosedError, StreamIDTooLowError, TooManyStreamsError
 from h2.settings import SettingCodes, Settings
 
-from ...ipc.router_answers import no_gateway
 from ...runtime.threads import within
 from ..pki.tls import Streams
+from .compression import COMPRESSED, FRAME_BYTES, SMALL_BYTES, Packer, declared_bytes
+from .stream import REFUSAL, Resources, Stream
+from .traffic import Traffic
+from .windows import window_for
 
 MAX_STREAMS: Final = 8192
-WINDOW_BYTES: Final = 256 * 1024
 PING_S: Final = 5.0
 """Pings also keep the connection's entry in NAT tables and proxies."""
 SILENCE_S: Final = 20.0
 """Longer than on a control connection, because closing a tunnel cuts the generations in it."""
 
-_CONNECTION_WINDOW_BYTES: Final = 1 << 30
-_BATCH_BYTES: Final = 64 * 1024
-_FRAME_BYTES: Final = 16 * 1024
+_FAR_S: Final = 0.005
+"""A link with a longer round trip leaves the site, whatever the sites of its ends are called."""
+_ROUND_TRIPS: Final = 12
+_CONNECTION_WINDOW_BYTES: Final = 64 * 1024 * 1024
+"""Limits what can still arrive after the streams' windows have shrunk."""
 _MAX_UNSENT_BYTES: Final = 8 * 1024 * 1024
 """Only replies to a peer that sends without reading can pile up this far."""
-_REFUSAL: Final = no_gateway("the tunnel cannot reach the gateway")
 
 Locate = Callable[[str], tuple[str, int] | None]
 """Returns the local address of the gateway with this ID, or None if the other side may not connect to it."""
@@ -69,115 +73,70 @@ class _Connection(H2Connection):
         return self._opened % 64 == 0
 
 
-class Stream(asyncio.Protocol):
-    """One local socket. Its callbacks only note what happened and call `notify`."""
-
-    def __init__(self, notify: Callable[[Stream], None], gateway: str, number: int = 0) -> None:
-        self.notify = notify
-        self.gateway = gateway
-        self.number = number
-        """The HTTP/2 stream ID; 0 until the stream is opened."""
-        self.transport: asyncio.Transport | None = None
-        self.outgoing = bytearray()
-        self.unacknowledged = 0
-        self.is_due = self.is_full = self.is_lost = self.is_reset = False
-        self.is_accepted = False
-        """Whether the host has taken the stream. Only the router's end knows."""
-        self._early = bytearray()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Send what has arrived early, unless the router has abandoned the request."""
-        self.transport = cast("asyncio.Transport", transport)
-        if self.is_reset and self.number:
-            self.transport.abort()
-            return
-        self.transport.write(bytes(self._early))
-        self._early.clear()
-        if self.is_reset:
-            self.finish()
-        else:
-            self.notify(self)
-
-    def data_received(self, data: bytes) -> None:
-        """Keep up to a batch for the tunnel."""
-        if self.is_reset:
-            return
-        self.outgoing += data
-        if len(self.outgoing) >= _BATCH_BYTES and self.transport is not None:
-            self.transport.pause_reading()
-        self.notify(self)
-
-    def connection_lost(self, _error: Exception | None) -> None:
-        """Note that the socket has closed."""
-        self.is_lost = True
-        self.notify(self)
-
-    def pause_writing(self) -> None:
-        """Keep the stream's window shut."""
-        self.is_full = True
-
-    def resume_writing(self) -> None:
-        """Let the stream's window reopen."""
-        self.is_full = False
-        self.notify(self)
-
-    def deliver(self, data: bytes) -> None:
-        """Pass bytes from the tunnel to the socket."""
-        if self.transport is None:
-            self._early += data
-        elif not self.transport.is_closing():
-            self.transport.write(data)
-
-    def refuse(self) -> None:
-        """Answer a router's connection that has not reached the gateway, and end it."""
-        if not self.is_reset:
-            self.deliver(_REFUSAL)
-            self.finish()
-
-    def finish(self) -> None:
-        """End the response, and discard the rest of the request until the client closes.
-
-        If the socket closed with unread data, the kernel would reset it and drop the tail (RFC 9112, section 9.6).
-        """
-        self.is_reset = True
-        self.outgoing.clear()
-        if self.transport is not None and not self.transport.is_closing():
-            self.transport.resume_reading()
-            with contextlib.suppress(OSError):  # the next read reports it
-                self.transport.write_eof()
-
-
 class Tunnel:
-    """One end of a tunnel. The host's end has `locate`; the router's end gets its connections from `protocol`."""
+    """One end of a tunnel. The host's end has `locate`; the router's end gets its connections from `protocol`.
 
-    def __init__(self, streams: Streams, locate: Locate | None = None) -> None:
+    `is_packed` says that both ends begin each frame with its kind, and so can compress.
+    """
+
+    def __init__(
+        self,
+        streams: Streams,
+        resources: Resources,
+        locate: Locate | None = None,
+        *,
+        is_packed: bool = False,
+        crosses_sites: bool = False,
+    ) -> None:
         self._reader, self._writer = streams
+        self._resources = resources
         self._locate = locate
         self._is_router = locate is None
+        self._is_packed = is_packed
+        self._crosses_sites = crosses_sites
+        self._is_far = False
+        self._window_bytes = min(window_for(None), resources.budget.window_bytes)
+        """The window that this end wants. The settings have the one that the other end has acknowledged."""
         self._h2 = _Connection(H2Configuration(client_side=self._is_router, header_encoding=None))
         self._h2.local_settings = Settings(
             self._is_router,
             {
                 SettingCodes.ENABLE_PUSH: 0,
-                SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
+                SettingCodes.INITIAL_WINDOW_SIZE: self._window_bytes,
                 SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
+                SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES,
             },
         )
+        self._h2.max_inbound_frame_size = FRAME_BYTES
+        self._is_settling = True
+        """Whether settings await their acknowledgment. h2 would take that for later ones too."""
         self._streams: set[Stream] = set()
         self._by_number: dict[int, Stream] = {}
         self._unconfirmed: dict[bytes, Stream] = {}
         """The streams that the host has sent to their end, by the data of the PING that followed."""
         self._due: deque[Stream] = deque()
+        self._due_in_bulk: deque[Stream] = deque()
         self._wake = asyncio.Event()
         self._tasks = asyncio.TaskGroup()
         self._heard_s = time.monotonic()
         self._heard = asyncio.Event()
-        self._reason = ""
+        self._timed = b"", 0.0
+        """The data and the time of the PING that measures the round trip."""
+        self._round_trips_s: deque[float] = deque(maxlen=_ROUND_TRIPS)
+        self._sent_bytes = self._received_bytes = self._wire_sent_bytes = self._wire_received_bytes = 0
         self._is_draining = False
-        self.on_ready: Callable[[], None] = lambda: None
-        """Called when `is_ready` may have become true."""
+        self.reason = ""
+        """Why the tunnel has closed; empty while it is open."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when `is_ready` may have changed."""
         self.was_answered = False
         """Whether the other end has sent anything, and so has accepted the tunnel."""
+
+    @property
+    def traffic(self) -> Traffic:
+        """What the tunnel has carried so far."""
+        counts = self._sent_bytes, self._received_bytes, self._wire_sent_bytes, self._wire_received_bytes
+        return Traffic(min(self._round_trips_s, default=None), *counts)
 
     @property
     def is_idle(self) -> bool:
@@ -187,30 +146,20 @@ class Tunnel:
     @property
     def is_ready(self) -> bool:
         """Whether the host takes new connections."""
-        return self.was_answered and not self._reason and self._h2.remote_settings.max_concurrent_streams > 0
+        return self.was_answered and not self.reason and self._h2.remote_settings.max_concurrent_streams > 0
 
     def protocol(self, gateway: str) -> asyncio.Protocol:
         """Return the protocol for a local connection that is to reach the gateway with this ID."""
-        stream = Stream(self._notify, gateway)
-        self.carry(stream)
-        return stream
-
-    def carry(self, stream: Stream) -> None:
-        """Take over a local connection of which nothing has been sent."""
-        if self._reason or len(self._streams) >= MAX_STREAMS:
+        stream = Stream(self._notify, self._resources, gateway)
+        if self.reason or len(self._streams) >= MAX_STREAMS:
             stream.refuse()
-            return
         self._streams.add(stream)
-        stream.notify = self._notify
-        if stream.transport is not None:
-            self._notify(stream)
+        return stream
 
     def set_draining(self, is_draining: bool) -> None:
         """Tell the router whether this host wants no more connections. Open ones go on."""
-        if is_draining != self._is_draining and self.was_answered and not self._reason:
-            self._is_draining = is_draining
-            self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 0 if is_draining else MAX_STREAMS})
-            self._wake.set()
+        self._is_draining = is_draining
+        self._configure()
 
     def carries(self) -> set[str]:
         """Return the IDs of the gateways that have open connections."""
@@ -220,31 +169,36 @@ class Tunnel:
         """Break the connections to one gateway."""
         for stream in self._streams:
             if stream.gateway == gateway and stream.transport is not None:
-                stream.transport.abort()
+                stream.abort()
 
     async def answers(self, within_s: float) -> bool:
         """Ping the other end, and return whether anything arrives in time."""
-        if not self._reason:
+        if not self.reason:
             self._heard.clear()
             self._h2.ping(bytes(8))
             self._wake.set()
             await within(within_s, self._heard.wait())
-        return self._heard.is_set() and not self._reason
+        return self._heard.is_set() and not self.reason
 
     def close(self, reason: str) -> None:
         """Cut the tunnel and every connection in it."""
-        self._reason = self._reason or reason
+        self.reason = self.reason or reason
         self._writer.transport.abort()
         self._heard.set()
+        self.on_change()
 
     async def run(self) -> str:
         """Carry connections until the tunnel closes, and return why it did."""
+        self._resources.budget.watchers.add(self._configure)
         try:
             async with self._tasks:
-                if connection := self._writer.get_extra_info("socket"):
-                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    # Tokens would otherwise queue in the kernel behind megabytes of another stream.
-                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 2 * _BATCH_BYTES)
+                self._set_option(socket.TCP_NODELAY, 1)
+                # Tokens would otherwise queue in the kernel or the transport behind megabytes of another stream.
+                self._set_option(socket.TCP_NOTSENT_LOWAT, 2 * FRAME_BYTES)
+                if not self._writer.is_closing():
+                    self._writer.transport.set_write_buffer_limits(FRAME_BYTES)
+                if self._resources.congestion not in {"auto", "system"}:
+                    self._set_option(socket.TCP_CONGESTION, self._resources.congestion.encode())
                 self._h2.initiate_connection()
                 self._flush()
                 self._tasks.create_task(self._send())
@@ -253,11 +207,12 @@ class Tunnel:
         except* (OSError, H2Error) as errors:
             self.close(str(errors.exceptions[0]) or type(errors.exceptions[0]).__name__)
         finally:
+            self._resources.budget.watchers.remove(self._configure)
             self.close("stopping")
             for stream in list(self._streams):
                 stream.is_accepted = bool(stream.number)  # its request may have run
                 self._end(stream)
-        return self._reason
+        return self.reason
 
     async def linger(self) -> None:
         """After `run`, wait until the router's clients have taken what had arrived for them."""
@@ -268,25 +223,65 @@ class Tunnel:
     async def _ping(self) -> None:
         while time.monotonic() - self._heard_s < SILENCE_S:
             await asyncio.sleep(PING_S)
-            self._h2.ping(bytes(8))
+            self._time_round_trip()
             self._flush()
         raise TimeoutError(f"nothing received for {SILENCE_S:g} s")
 
     def _flush(self) -> None:
         if (data := self._h2.data_to_send()) and not self._writer.is_closing():
             self._writer.write(data)
+            self._wire_sent_bytes += len(data)
             if self._writer.transport.get_write_buffer_size() > _MAX_UNSENT_BYTES:
                 raise ConnectionError("the other end does not read")
+
+    # -- following the link ---------------------------------------------------------------------------------
+
+    def _time_round_trip(self) -> None:
+        # The top bit keeps the data apart from a stream's number.
+        self._timed = (1 << 63 | time.monotonic_ns()).to_bytes(8), time.monotonic()
+        self._h2.ping(self._timed[0])
+
+    def _follow(self, round_trip_s: float) -> None:
+        """Adapt to a measured round trip. Only this lets the windows grow, so that they do not swing."""
+        self._round_trips_s.append(round_trip_s)
+        least_s = min(self._round_trips_s)
+        if least_s >= _FAR_S and not self._is_far and self._resources.congestion == "auto":
+            # CUBIC starts slowly after each pause between turns, and takes any loss for congestion.
+            self._set_option(socket.TCP_CONGESTION, b"bbr")
+        self._is_far = least_s >= _FAR_S
+        self._window_bytes = window_for(least_s)
+        self._configure()
+
+    def _configure(self) -> None:
+        """Send the settings that have changed."""
+        self._window_bytes = min(self._window_bytes, self._resources.budget.window_bytes)
+        wanted = {
+            SettingCodes.INITIAL_WINDOW_SIZE: self._window_bytes,
+            SettingCodes.MAX_CONCURRENT_STREAMS: 0 if self._is_draining else MAX_STREAMS,
+        }
+        if not (self._is_settling or self.reason) and wanted.items() - self._h2.local_settings.items():
+            self._is_settling = True
+            with contextlib.suppress(H2Error):  # it has just failed, which must not reach another tunnel's task
+                self._h2.update_settings(dict(wanted.items()))
+            self._wake.set()
+
+    def _set_option(self, option: int, value: int | bytes) -> None:
+        with contextlib.suppress(OSError, ValueError):  # the kernel may refuse it, or the socket has just closed
+            if connection := self._writer.get_extra_info("socket"):
+                connection.setsockopt(socket.IPPROTO_TCP, option, value)
 
     # -- from the tunnel to local sockets -------------------------------------------------------------------
 
     async def _receive(self) -> None:
-        while data := await self._reader.read(_BATCH_BYTES):
+        while data := await self._reader.read(4 * FRAME_BYTES):
+            if not self.was_answered:  # an earlier ping would also measure the wait for admission
+                self._time_round_trip()
+            self._wire_received_bytes += len(data)
             self._heard_s, self.was_answered = time.monotonic(), True
             self._heard.set()
             for event in self._h2.receive_data(data):
                 self._handle(event)
-            if (window := self._h2.inbound_flow_control_window) < _CONNECTION_WINDOW_BYTES // 2:
+            if (window := self._h2.inbound_flow_control_window) < _CONNECTION_WINDOW_BYTES * 3 // 4:
                 self._h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES - window)
             self._flush()
         raise ConnectionError("closed by the other end")
@@ -295,27 +290,46 @@ class Tunnel:
         stream = self._by_number.get(getattr(event, "stream_id", 0))
         match event:
             case events.DataReceived() if stream:
-                stream.deliver(event.data)
-                stream.unacknowledged += event.flow_controlled_length
-                if stream.unacknowledged >= WINDOW_BYTES // 4:
-                    self._notify(stream)
+                self._deliver(stream, event)
             case events.ResponseReceived() if stream:
                 stream.is_accepted = True
             case events.StreamReset() if stream:
                 self._end(stream)
             case events.PingAckReceived() if event.ping_data in self._unconfirmed:
                 self._end(self._unconfirmed.pop(event.ping_data))
+            case events.PingAckReceived() if event.ping_data == self._timed[0]:
+                self._follow(time.monotonic() - self._timed[1])
             case events.WindowUpdated() if stream:
                 self._notify(stream)
-            case events.WindowUpdated(stream_id=0) | events.RemoteSettingsChanged():
-                for each in self._by_number.values():
-                    self._notify(each)
-                self.on_ready()
+            case events.WindowUpdated(stream_id=0) | events.RemoteSettingsChanged() | events.SettingsAcknowledged():
+                self._on_limits(event)
             case events.RequestReceived():
                 with contextlib.suppress(StreamClosedError, StreamIDTooLowError):  # reset later in the same read
                     self._accept(event.stream_id, dict(event.headers).get(b":authority", b"").decode("latin-1"))
             case events.ConnectionTerminated():
                 raise ConnectionError(f"the other end reported {event.error_code!r}")
+
+    def _deliver(self, stream: Stream, event: events.DataReceived) -> None:
+        data, is_compressed = event.data, False
+        if self._is_packed:
+            data, is_compressed = data[1:], data.startswith(COMPRESSED)
+        self._received_bytes += declared_bytes(data) if is_compressed else len(data)
+        stream.unacknowledged += event.flow_controlled_length - len(data)
+        stream.deliver(data, is_compressed=is_compressed)
+        if self._owes_window(stream):
+            self._notify(stream)
+
+    def _owes_window(self, stream: Stream) -> bool:
+        return stream.unacknowledged >= self._h2.local_settings.initial_window_size // 4
+
+    def _on_limits(self, event: events.Event) -> None:
+        """Look at every stream again, after a window or the limit on streams has changed at either end."""
+        if isinstance(event, events.SettingsAcknowledged):
+            self._is_settling = False
+            self._configure()
+        for stream in self._by_number.values():
+            self._notify(stream)
+        self.on_change()
 
     def _accept(self, number: int, gateway: str) -> None:
         address = self._locate(gateway) if self._locate and len(self._streams) < MAX_STREAMS else None
@@ -323,7 +337,7 @@ class Tunnel:
             self._h2.reset_stream(number)
             return
         self._h2.send_headers(number, [(b":status", b"200")])
-        stream = self._by_number[number] = Stream(self._notify, gateway, number)
+        stream = self._by_number[number] = Stream(self._notify, self._resources, gateway, number)
         self._streams.add(stream)
         self._tasks.create_task(_connect(stream, *address))
 
@@ -336,37 +350,43 @@ class Tunnel:
             stream.refuse()
         elif self._is_router:
             stream.finish()
-        elif stream.transport is not None:
-            stream.transport.abort()  # the rest of an abandoned request is not delivered
+        else:
+            stream.abort()  # the rest of an abandoned request is not delivered
         stream.is_reset = True
 
     # -- from local sockets to the tunnel -------------------------------------------------------------------
 
     def _notify(self, stream: Stream) -> None:
-        if self._reason and stream.is_lost:
+        if self.reason and stream.is_lost:
             self._streams.discard(stream)
             self._wake.set()
-        elif not (stream.is_due or self._reason):
+        elif not (stream.is_due or self.reason):
             stream.is_due = True
-            self._due.append(stream)
+            (self._due if len(stream.outgoing) < SMALL_BYTES else self._due_in_bulk).append(stream)
             self._wake.set()
 
     async def _send(self) -> None:
-        """Give each stream that is due one frame in turn."""
+        """Give each stream that is due one frame in turn. Those with little to send, such as a token, go first."""
         while True:
             await self._wake.wait()
-            size = 0
-            while self._due and size < _BATCH_BYTES:
-                stream = self._due.popleft()
-                stream.is_due = False
-                try:
-                    size += self._advance(stream)
-                except (StreamClosedError, TooManyStreamsError):
-                    self._end(stream)
-            if not self._due:
-                self._wake.clear()
+            self._serve(self._due)
+            self._serve(self._due_in_bulk)
             self._flush()
+            if self._due or self._due_in_bulk:
+                await asyncio.sleep(0)  # the event loop has other work, and tokens may have come
+            else:
+                self._wake.clear()
             await self._writer.drain()
+
+    def _serve(self, due: deque[Stream]) -> None:
+        size = 0
+        while due and size < FRAME_BYTES:
+            stream = due.popleft()
+            stream.is_due = False
+            try:
+                size += self._advance(stream)
+            except (StreamClosedError, TooManyStreamsError):
+                self._end(stream)
 
     def _advance(self, stream: Stream) -> int:
         """Open, acknowledge, send or reset, as the stream needs. Returns the number of bytes sent."""
@@ -384,13 +404,21 @@ class Tunnel:
             number = self._h2.get_next_available_stream_id()
             self._h2.send_headers(number, [(b":method", b"CONNECT"), (b":authority", stream.gateway.encode())])
             stream.number, self._by_number[number] = number, stream
-        if stream.unacknowledged >= WINDOW_BYTES // 4 and stream.transport is not None and not stream.is_full:
+        if self._owes_window(stream):
             self._h2.increment_flow_control_window(stream.unacknowledged, stream.number)
             stream.unacknowledged = 0
-        size = min(len(stream.outgoing), self._h2.local_flow_control_window(stream.number), _FRAME_BYTES)
-        if size <= 0:
+        room = min(self._h2.local_flow_control_window(stream.number), self._h2.max_outbound_frame_size, FRAME_BYTES)
+        if (size := min(len(stream.outgoing), room - self._is_packed)) <= 0:
             return 0
-        self._h2.send_data(stream.number, bytes(stream.outgoing[:size]))
+        if self._is_packed:
+            if stream.packer is None:
+                compresses = self._crosses_sites or self._is_far
+                stream.packer = Packer(self._resources.codec, stream.outgoing, compresses=compresses)
+            frame, size = stream.packer.pack(stream.outgoing, size)
+        else:
+            frame = bytes(stream.outgoing[:size])
+        self._h2.send_data(stream.number, frame)
+        self._sent_bytes += size
         del stream.outgoing[:size]
         if stream.outgoing or stream.is_lost:
             self._notify(stream)
@@ -403,5 +431,5 @@ async def _connect(stream: Stream, host: str, port: int) -> None:
     try:
         await asyncio.get_running_loop().create_connection(lambda: stream, host, port)
     except OSError as error:
-        stream.outgoing += _REFUSAL
+        stream.outgoing += REFUSAL
         stream.connection_lost(error)

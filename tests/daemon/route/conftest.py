@@ -20,6 +20,8 @@ from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.compat.route import keep_synced
 from patchswarm.daemon.gateway.access import Access
 from patchswarm.daemon.node.service import routing
+from patchswarm.daemon.node.tunnel import pool, worker
+from patchswarm.daemon.node.tunnel.channel import Channel
 from patchswarm.daemon.route import caller, fan_out, fleet_pause, main
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.identity import identify
@@ -32,6 +34,22 @@ def _patient_router(monkeypatch):
     """A router in this process goes on without an answer after a second or two, which a stall would use up."""
     for module, name in (main, "_RECHECK_S"), (fleet_pause, "_READ_S"), (caller, "_ASK_S"), (fan_out, "_REPORT_S"):
         monkeypatch.setattr(module, name, 10_000 * MS)
+
+
+@pytest.fixture
+def inline_workers(monkeypatch):
+    """Run the tunnels' workers as tasks, so that a test can look into them."""
+
+    @contextlib.asynccontextmanager
+    async def task(theirs, setup):
+        running = asyncio.create_task(worker.serve(Channel(theirs), setup))
+        try:
+            yield
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+
+    monkeypatch.setattr(pool, "_process", task)
 
 
 @pytest.fixture

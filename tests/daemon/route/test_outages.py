@@ -23,7 +23,6 @@ from patchswarm.daemon.ipc import router_answers as answers
 from patchswarm.daemon.ipc.fleet import Registration, ServedVersion, Tunnels
 from patchswarm.daemon.node.pki import copies, renewal
 from patchswarm.daemon.node.tunnel import acceptor, dialer
-from patchswarm.daemon.node.tunnel.multiplexer import Tunnel
 from patchswarm.daemon.route import outages
 from patchswarm.daemon.route.workers import Gateway, Worker
 from patchswarm.protocol.wire.reports import gateway_id
@@ -229,15 +228,15 @@ async def test_a_second_tunnel_replaces_the_first_only_if_that_is_dead(fleet, ro
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
         await serving(fleet)
         ((router, first),) = tunnels_of(member).items()
-        dial = member.node._routing._dialer._dial
-        second = Tunnel(await dial(router), lambda _: None)
+        own = member.node._routing._dialer
+        second = own._open(router, await own._dial(router))
         await second.run()
         assert not second.was_answered
         assert list(tunnels_of(member).values()) == [first]
 
         monkeypatch.setattr(acceptor, "ANSWER_S", 200 * MS)
         first._writer.transport.pause_reading()  # the NAT has forgotten it
-        third = Tunnel(await dial(router), lambda _: None)
+        third = own._open(router, await own._dial(router))
         running = asyncio.create_task(third.run())
         await until(lambda: third.was_answered)
         third.close("done")

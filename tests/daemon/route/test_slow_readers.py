@@ -150,7 +150,7 @@ async def test_a_router_waits_for_the_last_byte_until_its_grace_period_ends(flee
 
 def narrow_port(head):
     """Return the port for a client in HAProxy's place. The kernel takes so little that the daemon keeps the tail."""
-    ((listener,),) = (port.server.sockets for port in head.node._routing._acceptor._ports.values())
+    (listener,) = (port.listening for port in head.node._routing._acceptor._ports.values())
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     return f":{listener.getsockname()[1]}"
 
@@ -238,7 +238,7 @@ async def test_a_response_is_whole_after_sigterm_to_serve_and_route(head, root):
         (tunnel,) = head.node._routing._acceptor.tunnels.values()
         serve.process.terminate()
         route.terminate()
-        while tunnel._by_number:  # read only as much as the host needs to send its last byte
+        while not tunnel.reason:  # read only as much as the host needs to send its last byte, and to leave
             await client.read(32768)
             await asyncio.sleep(2 * MS)
         assert await serve.ended() == 0

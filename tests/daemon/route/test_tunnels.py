@@ -22,6 +22,7 @@ from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.ipc.errors import BarrierTimeoutError
 from patchswarm.daemon.ipc.fleet import RouterRegistration
+from patchswarm.daemon.node.pki import tls
 from patchswarm.daemon.node.pki.revocation import revocation
 from patchswarm.daemon.route import outages
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -44,7 +45,18 @@ async def test_requests_stream_and_abort_through_a_tunnel_as_soon_as_the_barrier
         await fleet.engine.until(lambda: not fleet.engine.running)
 
 
-async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_the_renewed_certificate(fleet, root):
+@pytest.mark.usefixtures("inline_workers")
+async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_the_renewed_certificate(
+    fleet, root, monkeypatch
+):
+    shown, classify = [], tls.classify
+
+    def note(session):
+        if isinstance(kind := classify(session), tls.TunnelEnd) and session.server_side:
+            shown.append(ssl.cert_time_to_seconds(session.getpeercert()["notAfter"]))
+        return kind
+
+    monkeypatch.setattr(tls, "classify", note)
     first = await fleet.router()
     async with (
         member_of(fleet.head, root, enrolled=UTC_NOW - dt.timedelta(days=60)) as member,
@@ -62,8 +74,7 @@ async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_t
         old = tunnels[node]
         old.close("cut by the test")
         await until(lambda: tunnels.get(node, old) is not old)
-        shown = tunnels[node]._writer.get_extra_info("ssl_object").getpeercert()["notAfter"]
-        assert ssl.cert_time_to_seconds(shown) == member.driver.renewal.ends_at
+        assert shown[-1] == member.driver.renewal.ends_at
         await until(lambda: succeeds(complete(first)))
 
 

@@ -12,6 +12,8 @@ from support.timing import until
 
 from patchswarm.daemon.node.tunnel import multiplexer
 from patchswarm.daemon.node.tunnel.multiplexer import Tunnel
+from patchswarm.daemon.node.tunnel.stream import REFUSAL, Resources
+from patchswarm.daemon.node.tunnel.windows import NEAR_BYTES, Budget
 
 
 @pytest.fixture
@@ -31,8 +33,8 @@ async def link():
         (gateway, requests), (peer, dialed) = await listen(), await listen()
         host_streams = closing(await asyncio.open_connection(*peer))
         host, router = (
-            Tunnel(host_streams, {"known": gateway, "dead": ("127.0.0.1", 0)}.get),
-            Tunnel(await dialed.get()),
+            Tunnel(host_streams, Resources(Budget(2**29)), {"known": gateway, "dead": ("127.0.0.1", 0)}.get),
+            Tunnel(await dialed.get(), Resources(Budget(2**29))),
         )
         runs = [asyncio.create_task(each.run()) for each in (host, router)]
         stack.push_async_callback(asyncio.gather, *runs)
@@ -68,8 +70,8 @@ async def stalled(link):
     (stream,) = link.router._streams
     stream.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     delivered, deliver = [], stream.deliver
-    stream.deliver = lambda data: delivered.append(len(data)) or deliver(data)
-    gateway[1].write(response := os.urandom(multiplexer.WINDOW_BYTES))
+    stream.deliver = lambda data, **kind: delivered.append(len(data)) or deliver(data, **kind)
+    gateway[1].write(response := os.urandom(NEAR_BYTES))
     await until(lambda: sum(delivered) == len(response))
     assert stream.transport.get_write_buffer_size()
     return client, gateway[1], stream, response
@@ -123,15 +125,15 @@ async def test_a_client_that_does_not_read_stalls_only_its_own_stream(link):
     unsent = None
     while unsent != (unsent := flood.transport.get_write_buffer_size()):
         for _ in range(4):
-            gateway_out.write(bytes(multiplexer.WINDOW_BYTES))
-            await client_in.readexactly(multiplexer.WINDOW_BYTES)
+            gateway_out.write(bytes(NEAR_BYTES))
+            await client_in.readexactly(NEAR_BYTES)
     assert unsent > 0  # the pressure reached the sender
     held = [
         len(stream.outgoing) + stream.transport.get_write_buffer_size()
         for end in (link.host, link.router)
         for stream in end._streams
     ]
-    assert max(held) <= 2 * multiplexer.WINDOW_BYTES
+    assert max(held) <= 2 * NEAR_BYTES
     await slow_in.readexactly(total)
 
 
@@ -149,7 +151,7 @@ async def test_a_client_that_leaves_closes_only_its_connection_to_the_gateway(li
 @pytest.mark.parametrize("name", ["unknown", "dead"])
 async def test_a_gateway_that_is_not_offered_or_does_not_listen_ends_only_that_connection(link, name):
     reader, _ = await link.dial(name)
-    assert await reader.read() == multiplexer._REFUSAL
+    assert await reader.read() == REFUSAL
     await link.connect()
 
 
