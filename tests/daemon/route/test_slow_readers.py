@@ -22,6 +22,8 @@ from support.timing import MS, PATIENCE_S, until
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.gateway.admission import PARTIAL_S
+from patchswarm.daemon.node.service.routing import Routing
+from patchswarm.daemon.node.tunnel.multiplexer import Tunnel
 from patchswarm.daemon.route import main as route_main
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.workers import Worker
@@ -29,6 +31,13 @@ from patchswarm.daemon.runtime import delivery
 from patchswarm.daemon.serve.daemon import STOP_S, until_tunneled
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
+
+
+@pytest.fixture(autouse=True)
+def _near_tunnels(monkeypatch, inline_workers):
+    """The sizes here say where a response's tail lies, so tunnels neither compress nor widen their windows."""
+    monkeypatch.setattr(Routing, "_is_elsewhere", lambda *_: False)
+    monkeypatch.setattr(Tunnel, "_follow", lambda *_: None)
 
 
 class Reader:
@@ -219,8 +228,8 @@ async def test_a_daemons_own_gateway_and_its_tunnels_share_one_grace_period(flee
 async def commands(head, root):
     """Run `route` on the head, and `serve` with a daemon of its own and an address that only a tunnel reaches."""
     await publish(head, root, 1)
-    arguments = ["--stream", "qwen", "--grace", "100", "--home", root / "host", "--site", "b", "--listen", ""]
-    arguments += ["--gateway-advertise", "127.0.0.2"]
+    arguments = ["--stream", "qwen", "--grace", "100", "--home", root / "host", "--listen", ""]
+    arguments += ["--site", head.config.node.site, "--gateway-advertise", "127.0.0.2"]
     arguments += ["--engine", "vllm", "--engine-env", stand_in_engine.install(root / "env", forked=True)]
     async with (
         route_command(head, "--grace", "100") as (route, url),

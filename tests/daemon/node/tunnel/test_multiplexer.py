@@ -1,54 +1,22 @@
 """Two ends of a tunnel on loopback, with a plain TCP server in place of the gateway."""
 
-import asyncio
-import contextlib
 import os
 import socket
-from functools import partial
-from types import SimpleNamespace
 
 import pytest
+from daemon.node.tunnel.links import linked
 from support.timing import until
 
 from patchswarm.daemon.node.tunnel import multiplexer
-from patchswarm.daemon.node.tunnel.multiplexer import Tunnel
-from patchswarm.daemon.node.tunnel.stream import REFUSAL, Resources
-from patchswarm.daemon.node.tunnel.windows import NEAR_BYTES, Budget
+from patchswarm.daemon.node.tunnel.stream import REFUSAL
+from patchswarm.daemon.node.tunnel.windows import NEAR_BYTES
 
 
-@pytest.fixture
-async def link():
-    async with contextlib.AsyncExitStack() as stack:
-
-        def closing(streams):
-            stack.callback(streams[1].transport.abort)
-            return streams
-
-        async def listen():
-            accepted = asyncio.Queue()
-            server = await asyncio.start_server(lambda *s: accepted.put_nowait(closing(s)), "127.0.0.1", backlog=512)
-            stack.callback(server.close)
-            return server.sockets[0].getsockname(), accepted
-
-        (gateway, requests), (peer, dialed) = await listen(), await listen()
-        host_streams = closing(await asyncio.open_connection(*peer))
-        host, router = (
-            Tunnel(host_streams, Resources(Budget(2**29)), {"known": gateway, "dead": ("127.0.0.1", 0)}.get),
-            Tunnel(await dialed.get(), Resources(Budget(2**29))),
-        )
-        runs = [asyncio.create_task(each.run()) for each in (host, router)]
-        stack.push_async_callback(asyncio.gather, *runs)
-        stack.callback(host.close, "done")
-
-        async def dial(name="known"):
-            server = await asyncio.get_running_loop().create_server(partial(router.protocol, name), "127.0.0.1")
-            stack.callback(server.close)
-            return closing(await asyncio.open_connection(*server.sockets[0].getsockname()))
-
-        async def connect():
-            return await dial(), await requests.get()
-
-        yield SimpleNamespace(host=host, router=router, runs=runs, dial=dial, connect=connect, raw=host_streams[1])
+@pytest.fixture(params=[False, True], ids=["plain", "packed"])
+async def link(request, monkeypatch):
+    monkeypatch.setattr(multiplexer, "window_for", lambda _: NEAR_BYTES)  # a stall must not pass for distance
+    async with linked(is_packed=request.param) as made:
+        yield made
 
 
 async def test_bytes_arrive_unchanged_in_both_directions_and_a_close_follows_the_last_one(link):
