@@ -156,9 +156,22 @@ def test_history(run):
 
 @pytest.mark.slow
 @needs_haproxy
-def test_router(run, monkeypatch):
-    monkeypatch.setattr("benchmarks.route.LARGE_REQUESTS", 2)
-    assert run("benchmarks.route", "--requests 4 --streams 2")["failed"] == 0
+def test_router_with_waiting_requests(run, monkeypatch):
+    monkeypatch.setattr("benchmarks.route.waiting.LARGE_REQUESTS", 2)
+    assert run("benchmarks.route.command", "--only waiting --requests 4")["waiting"]["failed"] == 0
+
+
+@pytest.mark.slow
+@needs_haproxy
+def test_router_with_far_hosts(run, monkeypatch):
+    small = {"turns.ROUNDS": 1, "turns.AT_ONCE": 2, "cpu.AT_ONCE": 2, "cpu.SECONDS": 0.5, "cpu.REQUESTS": 200}
+    for constant, value in (small | {"cpu.PUBLISHES": 1}).items():
+        monkeypatch.setattr(f"benchmarks.route.{constant}", value)
+    found = run("benchmarks.route.command", f"--only turns,cpu --round-trip-ms 20 --hosts 2 --against {ROOT}")
+    assert list(found["turns"]) == ["relay alone", "HAProxy alone", "tunnel"]
+    assert all(path["a short request, s"] > 0.018 for path in found["turns"].values())
+    assert found["turns"]["relay alone"]["bytes on the wire over the turns'"] == pytest.approx(1, abs=0.01)
+    assert found["against"]["cpu"]["µs per MB"]["HAProxy"] > 0
 
 
 @pytest.mark.slow

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from typing import cast
 
 import numpy as np
-from measuring.processes import cpu_s
+
+from .fleet import Figures, Meter
 
 RAMP_S = 1.0
 """Streams begin one after the other; tokens count from a little later on, when all of them run."""
@@ -59,14 +60,14 @@ class Reader(asyncio.Protocol):
 
 @dataclass(frozen=True)
 class Round:
-    """The median age of a round's tokens, and a process's CPU time per token."""
+    """The median age of a round's tokens, and the CPU seconds per token."""
 
     p50_ms: float
-    cpu_us: float
+    cpu_s: Figures
 
 
-async def round_of(port: int, pid: int, load: Load) -> Round:
-    """Stream one round through `port`, and count the CPU time of the process `pid`."""
+async def round_of(port: int, meter: Meter, load: Load) -> Round:
+    """Stream one round through `port`."""
     body = json.dumps(
         {
             "model": "m",
@@ -88,13 +89,14 @@ async def round_of(port: int, pid: int, load: Load) -> Round:
         readers.append(reader)
         await asyncio.sleep(RAMP_S / load.streams)
     await asyncio.sleep(RAMP_S / 4)
-    from_ns, before_s = time.monotonic_ns(), cpu_s(pid)
+    from_ns = time.monotonic_ns()
+    meter.reset()
     await asyncio.sleep(load.seconds)
-    until_ns, after_s = time.monotonic_ns(), cpu_s(pid)
+    until_ns, used_s = time.monotonic_ns(), meter.read()
     await asyncio.wait_for(asyncio.gather(*(reader.ended for reader in readers)), 60 + 4 * load.seconds)
     expected = load.streams * load.tokens
     if len(tokens) != expected:
         raise SystemExit(f"error: {len(tokens)} tokens of {expected} came through port {port}")
     ages = [came - made for made, came in tokens if from_ns <= made < until_ns]
     ages = ages or [came - made for made, came in tokens]  # a stall can outlast a very short round
-    return Round(float(np.median(ages)) / 1e6, (after_s - before_s) / len(ages) * 1e6)
+    return Round(float(np.median(ages)) / 1e6, {name: each / len(ages) for name, each in used_s.items()})

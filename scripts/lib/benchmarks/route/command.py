@@ -1,0 +1,127 @@
+"""Measure the router and its tunnels, with real daemons, `route`, HAProxy and gateways before stand-in engines.
+
+cases:
+  turns    short requests and agent turns to a far host: by the relay alone, by HAProxy without a tunnel, by a tunnel
+  cpu      CPU time per streamed token, request and byte with several far hosts; a publish beside a flood of requests
+  waiting  HAProxy's memory while requests wait
+  balance  where the requests go (not by default)
+
+A relay makes the hosts far. The case cpu also runs the build of --against. Needs HAProxy.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import uvloop
+from local_fleet import free_port
+from measuring.options import Parser
+from measuring.targets import Target, close
+
+from benchmarks.balance import balance
+from benchmarks.step.command import other_build
+from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
+
+from . import cpu, turns, waiting
+from .fleet import LOOPBACK, Figures, Fleet, module
+
+CASES: Final = ("turns", "cpu", "waiting", "balance")
+RELEASE: Final = "94a9ab88"
+"""0.5.0, whose tunnels all run on the daemon's event loop."""
+
+
+def table(title: str, columns: Mapping[str, Figures]) -> None:
+    """Print figures side by side."""
+    print(f"\n{title:40}" + "".join(f"{name:>20}" for name in columns))
+    for row in dict.fromkeys(row for column in columns.values() for row in column):
+        cells = (f"{column[row]:.4g}" if row in column else "" for column in columns.values())
+        print(f"  {row:38}" + "".join(f"{cell:>20}" for cell in cells), flush=True)
+
+
+def far_fleet(options: argparse.Namespace, python: Sequence[str] = ()) -> dict[str, Any]:
+    """Run the cases turns and cpu with this checkout, or only cpu with another build."""
+    found: dict[str, Any] = {}
+    proxy, engine, to_engine, gateway, to_gateway = (free_port() for _ in range(5))
+    with contextlib.ExitStack() as stack:
+        fleet, routes = Fleet(stack, python), (f"{proxy}:", f"{to_engine}:{engine}", f"{to_gateway}:{gateway}")
+        fleet.run("relay", module("relay", options.round_trip_ms / 1e3, *routes))
+        fleet.add_head()
+        fleet.add_host("--proxy", f"http://{LOOPBACK}:{proxy}", port=engine)
+        if "turns" in options.only and not python:
+            found["turns"] = paths = {"relay alone": uvloop.run(turns.measure(fleet, to_engine, tunnel=False))}
+            with fleet.routing(1, (gateway, to_gateway)) as port:
+                paths["HAProxy alone"] = uvloop.run(turns.measure(fleet, port, tunnel=False))
+            with fleet.routing(1) as port:
+                paths["tunnel"] = uvloop.run(turns.measure(fleet, port, tunnel=True))
+            table("turns", paths)
+        if "cpu" in options.only:
+            for _ in range(options.hosts - 1):
+                fleet.add_host("--proxy", f"http://{LOOPBACK}:{proxy}")
+            with fleet.routing(options.hosts) as port:
+                found["cpu"] = cpu.costs(fleet, port, options.streams)
+                table(f"cpu, {options.hosts} hosts", found["cpu"])
+                found["delays"] = cpu.delays(fleet, port)
+                table("a flooded router", {"": found["delays"]})
+    return found
+
+
+def balance_targets(figures: Figures) -> list[Target]:
+    """Judge the figures of `balance`."""
+    cases = ("steady", "burst", "burst_two_routers")
+    targets = [Target(f"{each}: distance from a ratio of 8", abs(figures[f"{each}_ratio"] - 8), 2) for each in cases]
+    return targets + [
+        Target(f"{each}: a failing host's share", figures[f"{each}_failed_percent"], 33, unit="%") for each in cases[:2]
+    ]
+
+
+def parse() -> argparse.Namespace:
+    """Return the arguments, with `only` as the set of cases to run."""
+    parser = Parser("bench route", __doc__)
+    parser.add_argument("--only", metavar="CASE,...", default=",".join(CASES[:3]), help="run only these cases")
+    parser.add_argument(
+        "--against", metavar="COMMIT|DIR", default=RELEASE, help="the other build, or '' for none (default: 0.5.0)"
+    )
+    parser.add_number("--round-trip-ms", 150, "what the relay adds", least=0)
+    parser.add_number("--hosts", 4, "hosts of the case cpu")
+    parser.add_number("--streams", 320, "its streams of 20 tokens per second")
+    parser.add_number("--requests", 3000, "small requests that wait at once")
+    options = parser.parse_args()
+    options.only = set(options.only.split(","))
+    if options.only - set(CASES):
+        parser.error(f"--only takes {', '.join(CASES)}")
+    return options
+
+
+def main() -> int:
+    """Run the benchmark and return its exit code."""
+    options = parse()
+    raise_open_file_limit()
+    print(f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
+    found: dict[str, Any] = {}
+    targets: list[Target] = []
+    if options.only & {"turns", "cpu"}:
+        found |= far_fleet(options)
+    if "cpu" in options.only and options.against:
+        print(f"\nthe same with {options.against}", flush=True)
+        with other_build(options.against) as python:
+            found["against"] = far_fleet(options, python)
+    if "turns" in options.only:
+        targets += turns.targets(found["turns"]["tunnel"], found["turns"]["relay alone"])
+    if "cpu" in options.only:
+        targets += cpu.cost_targets(found["cpu"], found["against"]["cpu"]) if options.against else []
+        targets += cpu.delay_targets(found["delays"])
+    if "waiting" in options.only:
+        found["waiting"] = waiting.measure(options.requests)
+        table("waiting requests", {"HAProxy": found["waiting"]})
+        targets += waiting.targets(found["waiting"])
+    if "balance" in options.only:
+        found["balance"] = asyncio.run(balance())
+        table("balance", {"": found["balance"]})
+        targets += balance_targets(found["balance"])
+    print("", *targets, sep="\n")
+    return close(found, targets, options.json)
