@@ -150,7 +150,8 @@ class Storage(Section, frozen=True):
         Size,
         _doc(
             "Memory limit for chunks and patches in flight. Unless this key is set, each of a stream's two relative "
-            "deltas may take up to 1/16 of the model's size, and rebuilds up to a quarter of the free memory."
+            "deltas may take up to 1/16 of the model's size, and rebuilds up to a quarter of the free memory. "
+            "The same amount limits what waits for slow readers of tunnels, in each process."
         ),
     ] = _UNSET_MEMORY
     retain_versions: Annotated[
@@ -485,8 +486,8 @@ class Limits(Section, frozen=True):
         str,
         msgspec.Meta(pattern=r"^[a-z0-9_]{1,15}$"),
         _doc(
-            "TCP congestion control of data connections. 'auto': cubic, and bbr while a path loses packets; "
-            "'system': the kernel's default; or the name of an algorithm."
+            "TCP congestion control of data connections and tunnels. 'auto': cubic, but bbr while a path loses "
+            "packets and for far tunnels; 'system': the kernel's default; or the name of an algorithm."
         ),
     ] = "auto"
 

@@ -66,7 +66,7 @@ def test_the_quick_seeds_break_no_rule_and_do_all_that_they_should(quick):
     assert EXPECTED - counts.keys() == set()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_more_seeds_break_no_rule(tmp_path):
     _, counts = simulate(tmp_path, *MORE_SEEDS)
     assert counts["checked: publishing works, and all hosts follow"] >= len(MORE_SEEDS)

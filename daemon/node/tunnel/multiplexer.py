@@ -20,8 +20,10 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
+from errno import ENOENT, EPERM
 from typing import Final
 
+import structlog
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
@@ -34,6 +36,8 @@ from .compression import COMPRESSED, FRAME_BYTES, SMALL_BYTES, Packer, declared_
 from .stream import REFUSAL, Resources, Stream
 from .traffic import Traffic
 from .windows import window_for
+
+_log: Final = structlog.get_logger(__name__)
 
 MAX_STREAMS: Final = 8192
 PING_S: Final = 5.0
@@ -198,7 +202,7 @@ class Tunnel:
                 if not self._writer.is_closing():
                     self._writer.transport.set_write_buffer_limits(FRAME_BYTES)
                 if self._resources.congestion not in {"auto", "system"}:
-                    self._set_option(socket.TCP_CONGESTION, self._resources.congestion.encode())
+                    self._select(self._resources.congestion)
                 self._h2.initiate_connection()
                 self._flush()
                 self._tasks.create_task(self._send())
@@ -247,7 +251,7 @@ class Tunnel:
         least_s = min(self._round_trips_s)
         if least_s >= _FAR_S and not self._is_far and self._resources.congestion == "auto":
             # CUBIC starts slowly after each pause between turns, and takes any loss for congestion.
-            self._set_option(socket.TCP_CONGESTION, b"bbr")
+            self._select("bbr")
         self._is_far = least_s >= _FAR_S
         self._window_bytes = window_for(least_s)
         self._configure()
@@ -265,10 +269,21 @@ class Tunnel:
                 self._h2.update_settings(dict(wanted.items()))
             self._wake.set()
 
-    def _set_option(self, option: int, value: int | bytes) -> None:
-        with contextlib.suppress(OSError, ValueError):  # the kernel may refuse it, or the socket has just closed
+    def _select(self, algorithm: str) -> None:
+        refused = self._resources.refused_algorithms
+        if self._set_option(socket.TCP_CONGESTION, algorithm.encode()) in {ENOENT, EPERM} and algorithm not in refused:
+            refused.add(algorithm)
+            remedy = f"run 'modprobe tcp_{algorithm}', and list it in net.ipv4.tcp_allowed_congestion_control"
+            _log.warning("the kernel refused a TCP congestion control for tunnels", algorithm=algorithm, remedy=remedy)
+
+    def _set_option(self, option: int, value: int | bytes) -> int | None:
+        """Return the kernel's error number if it refuses. The tunnel works without any of its options."""
+        try:
             if connection := self._writer.get_extra_info("socket"):
                 connection.setsockopt(socket.IPPROTO_TCP, option, value)
+        except (OSError, ValueError) as error:  # uvloop raises ValueError for a socket that has just closed
+            return getattr(error, "errno", None)
+        return None
 
     # -- from the tunnel to local sockets -------------------------------------------------------------------
 

@@ -29,6 +29,8 @@ class Resources:
     congestion: str = "auto"
     """The value of `limits.congestion`."""
     codec: Codec = field(default_factory=Codec)
+    refused_algorithms: set[str] = field(default_factory=set)
+    """The congestion controls whose refusal has been logged."""
 
 
 class Stream(asyncio.Protocol):

@@ -197,6 +197,7 @@ async def test_a_version_is_not_restored_without_room_for_it(cluster, monkeypatc
             await holds.enter_async_context(copy.holding(identity(oldest)))
 
 
+@pytest.mark.slow
 async def test_a_held_engine_starts_on_its_version_also_after_a_crash_and_for_an_older_config(root):
     async with cluster_of(root) as cluster:
         for size in 1, 2, 2:

@@ -103,7 +103,7 @@ async def test_each_number_goes_to_one_of_the_heads_that_race_in_a_directory(hom
     await race(homes)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_seaweedfs_fences_unless_a_proxy_drops_the_conditions(homes, root, monkeypatch):
     monkeypatch.setattr(claims, "TIMEOUT_S", PATIENCE_S)  # a new SeaweedFS makes no volume for 10 s
     monkeypatch.setattr(restore_guard, "WAIT_S", 200 * MS)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from daemon.node.tunnel.links import linked
+from structlog.testing import capture_logs
 from support.timing import until
 
 from patchswarm.daemon.node.tunnel import multiplexer, windows
@@ -73,6 +74,14 @@ async def test_a_far_tunnel_uses_bbr_unless_another_algorithm_is_set(monkeypatch
         await until(lambda: link.host.was_answered)
         link.host._follow(round_trip_s)
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == algorithm.encode()
+
+
+async def test_an_algorithm_that_the_kernel_lacks_is_logged_once_and_the_tunnel_works():
+    with capture_logs() as logged:
+        async with linked(congestion="unheard_of") as link:
+            await turn(link, b"?", b"!")
+            link.host._select("unheard_of")
+    assert [each["algorithm"] for each in logged] == ["unheard_of"] * 2  # one for each end
 
 
 async def stall(link, response):
