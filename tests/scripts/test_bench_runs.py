@@ -176,6 +176,17 @@ def test_router_with_far_hosts(run, monkeypatch):
 
 @pytest.mark.slow
 @needs_haproxy
+@needs_lab
+def test_router_in_the_wan_lab(run, monkeypatch):
+    for constant, value in {"AT_ONCE": 2, "CONNECTIONS": (1, 2), "IDLE_S": 0}.items():
+        monkeypatch.setattr(f"benchmarks.route.wan.{constant}", value)
+    paths = run("benchmarks.route.command", "--only wan --round-trip-ms 10 --loss 0 --congestion cubic")["wan, 0% loss"]
+    assert list(paths) == ["1 x cubic", "2 x cubic", "tunnel"]
+    assert all(path["turns at once, MB/s"] > 0 for path in paths.values())
+
+
+@pytest.mark.slow
+@needs_haproxy
 def test_soak(run):
     """These rounds hit both engines, a gateway, the head's daemon, HAProxy, the trainer and two links."""
     found = run("benchmarks.soak.command", "--seed 54343 --rounds 1-2 --hosts 2 --streams 6")

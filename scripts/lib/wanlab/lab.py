@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -28,8 +28,9 @@ SYSCTLS = {
     "ipv6/conf/all/disable_ipv6": "1",
     "ipv6/conf/default/disable_ipv6": "1",
     "ipv4/tcp_no_metrics_save": "1",  # no connection learns from an earlier run
-    "ipv4/tcp_slow_start_after_idle": "0",  # as docs/reference/operations.md says for long fat links
 }
+TUNED = {"ipv4/tcp_slow_start_after_idle": "0"}
+"""As docs/reference/operations.md says for long fat links."""
 
 
 class Lab:
@@ -91,14 +92,14 @@ class Lab:
 
 
 @contextmanager
-def running(plan: Plan, congestion: str = "") -> Iterator[Lab]:
+def running(plan: Plan, congestion: str = "", sysctls: Mapping[str, str] = TUNED) -> Iterator[Lab]:
     """A lab as long as the context lasts. `congestion`: default control of all hosts, "" for bbr where there is it."""
     available = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
     chosen = congestion or ("bbr" if "bbr" in available else "cubic")
     if chosen not in available:
         raise LabError(f"this kernel has no congestion control {chosen}; it has {', '.join(available)}")
     with contextlib.ExitStack() as stack:
-        namespaces = make(plan, SYSCTLS | {"ipv4/tcp_congestion_control": chosen})
+        namespaces = make(plan, {**SYSCTLS, **sysctls, "ipv4/tcp_congestion_control": chosen})
         for namespace in namespaces:
             stack.callback(namespace.close)
         ours, theirs = socket.socketpair()

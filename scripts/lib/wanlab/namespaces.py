@@ -12,12 +12,15 @@ import os
 import shutil
 import socket
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from .plan import Plan
+
+T = TypeVar("T")
 
 _CLONE_NEWNET = 0x40000000
 _TUN = Path("/dev/net/tun")
@@ -58,6 +61,17 @@ class Namespace:
         """
         network = f"--net=/proc/{os.getpid()}/fd/{self.descriptor}"
         return ("nice", "-n", _NICE, "nsenter", network, "setpriv", "--pdeathsig", "KILL", "--")
+
+    def call(self, function: Callable[..., T], *arguments: object) -> T:
+        """Run a function in a thread that is in here."""
+
+        def inside() -> T:
+            if ctypes.CDLL(None, use_errno=True).setns(self.descriptor, _CLONE_NEWNET) != 0:
+                raise LabError(f"cannot enter the namespace of {self.name}: {os.strerror(ctypes.get_errno())}")
+            return function(*arguments)
+
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(inside).result()
 
     def close(self) -> None:
         """Give the descriptors back."""

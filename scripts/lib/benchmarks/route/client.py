@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import sys
 import time
 from collections.abc import AsyncIterator, Iterable
@@ -49,17 +50,21 @@ class Client:
 
         await asyncio.gather(*(send() for _ in range(at_once)))
 
-    async def burst(self, turns: int) -> tuple[float, float]:
-        """Send turns at once, and a short request every 50 ms. Return the turns' MB/s, and the worst short one's s."""
-        before_bytes, beside = self.size_bytes, []
-        everyone = asyncio.gather(*(self.turn() for _ in range(turns)))
-        start_s = time.monotonic()
-        while not everyone.done():
-            beside.append(asyncio.create_task(self.short()))
-            await asyncio.wait([everyone], timeout=_BESIDE_S)
-        rate = (self.size_bytes - before_bytes) / (time.monotonic() - start_s) / 1e6
-        await everyone
-        return rate, max(await asyncio.gather(*beside))
+    async def burst(self, turns: int, limit_s: float = math.inf) -> tuple[float, float]:
+        """Send turns at once, and a short request every 50 ms. Return the turns' MB/s, and the worst short one's s.
+
+        The turns that are still running after `limit_s` are abandoned.
+        """
+        before_bytes, start_s, beside = self.size_bytes, time.monotonic(), []
+        async with asyncio.TaskGroup() as tasks:
+            running = {tasks.create_task(self.turn()) for _ in range(turns)}
+            while running and time.monotonic() < start_s + limit_s:
+                beside.append(tasks.create_task(self.short()))
+                _, running = await asyncio.wait(running, timeout=_BESIDE_S)
+            rate = (self.size_bytes - before_bytes) / (time.monotonic() - start_s) / 1e6
+            for each in running:
+                each.cancel()
+        return rate, max(each.result() for each in beside)
 
     async def _post(self, body: bytes) -> float:
         start_s = time.monotonic()
@@ -72,10 +77,10 @@ class Client:
 
 
 @contextlib.asynccontextmanager
-async def connected(port: int, address: str = "127.0.0.1") -> AsyncIterator[Client]:
+async def connected(port: int) -> AsyncIterator[Client]:
     """Yield a client. Any status other than success raises aiohttp's error."""
     async with ClientSession(
-        f"http://{address}:{port}",
+        f"http://127.0.0.1:{port}",
         connector=TCPConnector(limit=0, keepalive_timeout=120),
         timeout=ClientTimeout(600),
         raise_for_status=True,

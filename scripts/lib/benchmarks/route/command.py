@@ -4,6 +4,7 @@ cases:
   turns    short requests and agent turns to a far host: by the relay alone, by HAProxy without a tunnel, by a tunnel
   cpu      CPU time per streamed token, request and byte with several far hosts; a publish beside a flood of requests
   waiting  HAProxy's memory while requests wait
+  wan      the turns over the WAN lab's links, beside plain TCP (not by default; needs root)
   balance  where the requests go (not by default)
 
 A relay makes the hosts far. The case cpu also runs the build of --against. Needs HAProxy.
@@ -22,15 +23,16 @@ import uvloop
 from local_fleet import free_port
 from measuring.options import Parser
 from measuring.targets import Target, close
+from wanlab.namespaces import missing
 
 from benchmarks.balance import balance
 from benchmarks.step.command import other_build
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
 
-from . import cpu, turns, waiting
+from . import cpu, turns, waiting, wan
 from .fleet import LOOPBACK, Figures, Fleet, module
 
-CASES: Final = ("turns", "cpu", "waiting", "balance")
+CASES: Final = ("turns", "cpu", "waiting", "wan", "balance")
 RELEASE: Final = "94a9ab88"
 """0.5.0, whose tunnels all run on the daemon's event loop."""
 
@@ -86,14 +88,18 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--against", metavar="COMMIT|DIR", default=RELEASE, help="the other build, or '' for none (default: 0.5.0)"
     )
-    parser.add_number("--round-trip-ms", 150, "what the relay adds", least=0)
+    parser.add_number("--round-trip-ms", 150, "what the relay or the lab adds", least=0)
     parser.add_number("--hosts", 4, "hosts of the case cpu")
     parser.add_number("--streams", 320, "its streams of 20 tokens per second")
     parser.add_number("--requests", 3000, "small requests that wait at once")
+    parser.add_argument("--loss", type=float, nargs="+", default=[0, 0.1, 1], metavar="PERCENT", help="of the case wan")
+    parser.add_argument("--congestion", choices=("auto", "bbr", "cubic"), default="auto", help="its limits.congestion")
     options = parser.parse_args()
     options.only = set(options.only.split(","))
     if options.only - set(CASES):
         parser.error(f"--only takes {', '.join(CASES)}")
+    if "wan" in options.only and (lacking := missing()):
+        parser.error(f"the WAN lab needs {lacking}")
     return options
 
 
@@ -119,6 +125,10 @@ def main() -> int:
         found["waiting"] = waiting.measure(options.requests)
         table("waiting requests", {"HAProxy": found["waiting"]})
         targets += waiting.targets(found["waiting"])
+    for percent in options.loss if "wan" in options.only else ():
+        title = f"wan, {percent:g}% loss"
+        found[title] = wan.measure(options.round_trip_ms / 1e3, percent / 100, options.congestion)
+        table(title, found[title])
     if "balance" in options.only:
         found["balance"] = asyncio.run(balance())
         table("balance", {"": found["balance"]})

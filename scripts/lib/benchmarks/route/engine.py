@@ -1,6 +1,6 @@
 """A stand-in for SGLang that streams tokens, and answers `/generate` at once.
 
-    python -m benchmarks.route.engine ADDRESS PORT
+    python -m benchmarks.route.engine ADDRESS PORT [CONGESTION]
 
 A long prompt gets an agent's turn on a model like Qwen3-235B. Its values are random, with skewed frequencies.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import itertools
+import socket
 import sys
 from typing import Final
 
@@ -92,12 +93,22 @@ class _Connection(Connection):
             super()._answer(path, body)
 
 
-async def _serve(address: str, port: int) -> None:
-    engine = _Engine()
-    async with await asyncio.get_running_loop().create_server(engine.connection, address, port, backlog=4096):
+def tcp_socket(congestion: str) -> socket.socket:
+    """Return a socket with this congestion control, or else with the kernel's default."""
+    made = socket.socket()
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if congestion:
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, congestion.encode())
+    return made
+
+
+async def _serve(address: str, port: str, congestion: str = "") -> None:
+    engine, listener = _Engine(), tcp_socket(congestion)
+    listener.bind((address, int(port)))
+    async with await asyncio.get_running_loop().create_server(engine.connection, sock=listener, backlog=4096):
         print("ready", flush=True)
         await engine.run()
 
 
 if __name__ == "__main__":
-    uvloop.run(_serve(sys.argv[1], int(sys.argv[2])))
+    uvloop.run(_serve(*sys.argv[1:]))

@@ -85,10 +85,9 @@ class Fleet:
         return node
 
     def add_host(self, *options: str, enter: Sequence[str] = (), port: int = 0) -> None:
-        """Start a far host's daemon, and its engine. That listens on all addresses of a namespace."""
+        """Start a far host's daemon, and its engine."""
         self.engine_ports.append(port or free_port())
-        address = "0.0.0.0" if enter else LOOPBACK  # noqa: S104
-        self.run("engines", [*enter, *module("engine", address, self.engine_ports[-1])])
+        self.run("engines", [*enter, *module("engine", LOOPBACK, self.engine_ports[-1])])
         name = f"host{len(self.hosts)}"
         self.hosts.append(self.add_node(name, "eu-west/b", STREAM, *options, enter=enter))
 

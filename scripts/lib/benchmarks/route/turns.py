@@ -15,7 +15,8 @@ from .fleet import Figures, Fleet, Meter
 
 ROUNDS: Final = 3
 AT_ONCE: Final = 32
-SHORT, TURN, RATE, WORST = "a short request, s", "one turn, s", "turns at once, MB/s", "worst short one beside them, s"
+SHORT, FIRST, TURN = "a short request, s", "the first turn, s", "one turn, s"
+RATE, WORST = "turns at once, MB/s", "worst short one beside them, s"
 _CPU_LIMIT, _WIRE = "the CPU's limit for them, MB/s", "bytes on the wire over the turns'"
 
 
@@ -24,7 +25,7 @@ async def measure(fleet: Fleet, port: int, *, tunnel: bool) -> Figures:
     (relay,), meter, rounds = fleet.pids["relay"], Meter(fleet.groups), range(ROUNDS)
     async with connected(port) as client:
         await client.short()
-        figures = {SHORT: median([await client.short() for _ in rounds]), "the first turn, s": await client.turn()}
+        figures = {SHORT: median([await client.short() for _ in rounds]), FIRST: await client.turn()}
         figures[TURN] = median([await client.turn() for _ in rounds])
         await client.burst(AT_ONCE)  # opens the connections
         wire_bytes, client.size_bytes = proc_bytes(relay, "io", "rchar"), 0
