@@ -61,7 +61,7 @@ from ..pki.issuers import ClusterView
 from ..pki.known_peers import locator_of, record_scopes, stored_peers
 from ..pki.renewal import CertificateRenewal
 from ..pki.term import Term
-from ..pki.tls import ALPN_PACKED_TUNNEL, ALPN_PUBLISH, ALPN_TUNNEL
+from ..pki.tls import ALPN_EXTRA_TUNNEL, ALPN_GROUP, ALPN_PACKED_TUNNEL, ALPN_PUBLISH, ALPN_TUNNEL
 from .control_connection import Handshaker
 from .copy_query import CopyQueries
 from .data.chunk_io import Kept
@@ -130,8 +130,10 @@ class SwarmDriver:
         self._local = local
         self._server_tls = identity.server_tls()
         client_tls = identity.client_tls()
-        self.tunnel_tls = identity.client_tls()
-        self.tunnel_tls.set_alpn_protocols([ALPN_PACKED_TUNNEL, ALPN_TUNNEL])
+        self.tunnel_tls, self.extra_tunnel_tls = identity.client_tls(), identity.client_tls()
+        group = ALPN_GROUP + secrets.token_hex(8)
+        self.tunnel_tls.set_alpn_protocols([ALPN_PACKED_TUNNEL, ALPN_TUNNEL, group])
+        self.extra_tunnel_tls.set_alpn_protocols([ALPN_EXTRA_TUNNEL, group])
         self.greet_tunnel: Greet | None = None
         """Takes the hosts' tunnels while this node has a router."""
         self.publish_tls = identity.client_tls()
@@ -146,7 +148,7 @@ class SwarmDriver:
             identity,
             self.swarm,
             self._record,
-            (self._server_tls, client_tls, self.tunnel_tls, self.publish_tls),
+            (self._server_tls, client_tls, self.tunnel_tls, self.extra_tunnel_tls, self.publish_tls),
             self.peers.tell,
             self._announce_record,
             dial=lambda address: self._run_effect(Dial(address)),

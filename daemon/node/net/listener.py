@@ -39,8 +39,8 @@ _MAX_RECORD_BYTES: Final = 5 + 2**14
 
 Control = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 Plain = Callable[[socket.socket, bytes], Awaitable[None]]
-Greet = Callable[[socket.socket], AbstractAsyncContextManager[Callable[[], Awaitable[None]]]]
-"""Authenticates a connection whose handshake has not begun, and yields a function that runs it."""
+Greet = Callable[[socket.socket, bytes], AbstractAsyncContextManager[Callable[[], Awaitable[None]]]]
+"""Authenticates a connection whose ClientHello is still unread, and yields a function that runs it."""
 
 
 class PendingHandshakes:
@@ -149,8 +149,8 @@ class Listener:
                     if await _peek(accepted) != _TLS_HANDSHAKE:
                         run: Callable[[], Awaitable[None]]
                         run = partial(self._data, accepted, await _read_exactly(accepted, PREAMBLE_BYTES))
-                    elif self._tunnels() and await _is_tunnel(accepted) and (greet := self._tunnels()):
-                        run = await stack.enter_async_context(greet(accepted))
+                    elif self._tunnels() and (hello := await _tunnel_hello(accepted)) and (greet := self._tunnels()):
+                        run = await stack.enter_async_context(greet(accepted, hello))
                     else:
                         run = partial(self._control, *await tls_setup.answer(accepted, self._tls))
                 await run()
@@ -167,13 +167,13 @@ class Listener:
             accepted.close()
 
 
-async def _is_tunnel(connection: socket.socket) -> bool:
-    """Return whether a TLS greeting offers the tunnel's protocol, without consuming it. The handshake confirms that."""
+async def _tunnel_hello(connection: socket.socket) -> bytes:
+    """Return a ClientHello that offers a tunnel, without consuming it, or else nothing. The handshake confirms that."""
     pause_s = 0.001
     while True:
         start = connection.recv(_MAX_RECORD_BYTES, socket.MSG_PEEK)
         if len(start) >= min(5 + int.from_bytes(start[3:5]), _MAX_RECORD_BYTES):  # RFC 8446, section 5.1
-            return tls_setup.ALPN_TUNNEL.encode() in start
+            return start if tls_setup.ALPN_TUNNELS.encode() in start else b""
         await asyncio.sleep(pause_s := min(2 * pause_s, 0.25))  # the socket is readable already, so no event comes
 
 

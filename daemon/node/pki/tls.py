@@ -28,6 +28,11 @@ ALPN: Final = "patchswarm/1"
 ALPN_JOIN: Final = "patchswarm-join/1"
 ALPN_TUNNEL: Final = "patchswarm-tunnel/1"
 ALPN_PACKED_TUNNEL: Final = "patchswarm-tunnel/2"
+ALPN_EXTRA_TUNNEL: Final = "patchswarm-tunnel/2-extra"
+ALPN_TUNNELS: Final = "patchswarm-tunnel/"
+"""The start of all three."""
+ALPN_GROUP: Final = "patchswarm-group/"
+"""Offered with a host's random mark, and never chosen. It leads an extra tunnel to the process that has the first."""
 ALPN_PUBLISH: Final = "patchswarm-publish/1"
 ALPN_COPIES: Final = "patchswarm-copies/1"
 
@@ -68,6 +73,7 @@ _ENDS: Final[dict[str, type[Member | TunnelEnd | PublishEnd | CopiesEnd]]] = {
     ALPN: Member,
     ALPN_TUNNEL: TunnelEnd,
     ALPN_PACKED_TUNNEL: TunnelEnd,
+    ALPN_EXTRA_TUNNEL: TunnelEnd,
     ALPN_PUBLISH: PublishEnd,
     ALPN_COPIES: CopiesEnd,
 }
@@ -90,7 +96,8 @@ def server_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SS
     context = _context(ssl.PROTOCOL_TLS_SERVER, authority_der)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(certificate, key)
-    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_PACKED_TUNNEL, ALPN_TUNNEL, ALPN_PUBLISH, ALPN_COPIES])
+    tunnels = ALPN_EXTRA_TUNNEL, ALPN_PACKED_TUNNEL, ALPN_TUNNEL
+    context.set_alpn_protocols([ALPN, ALPN_JOIN, *tunnels, ALPN_PUBLISH, ALPN_COPIES])
     context.num_tickets = 0  # no resumption: every connection proves its key afresh
     return context
 
@@ -128,10 +135,10 @@ def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | TunnelEnd | Publish
         return Refused(str(error))
 
 
-def is_packed(streams: Streams) -> bool:
-    """Return whether both ends of a tunnel can compress its frames."""
+def protocol_of(streams: Streams) -> str | None:
+    """Return the ALPN protocol of a connection, or None if it has closed."""
     session = streams[1].get_extra_info("ssl_object")
-    return bool(session and session.selected_alpn_protocol() == ALPN_PACKED_TUNNEL)
+    return session.selected_alpn_protocol() if session else None
 
 
 def peer_node_key(tls: ssl.SSLObject | ssl.SSLSocket) -> bytes:

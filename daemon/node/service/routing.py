@@ -49,7 +49,7 @@ class Routing:
         resources = Resources(Budget(limit_bytes), congestion)
         self._dialer = TunnelDialer(driver, gateways, self._rights, self._is_elsewhere, resources)
         self._pool = WorkerPool(Setup(limit_bytes, congestion, config.log.level, config.log.format))
-        self._acceptor = TunnelAcceptor(driver.view.records, driver.identity, self._is_elsewhere, self._pool)
+        self._acceptor = TunnelAcceptor(driver, self._is_elsewhere, self._pool)
         self._routers: dict[str, RouterRegistration] = {}
         self._expires_s: dict[str, float] = {}
         self._wanted: dict[str, dict[str, bytes]] = {}  # router -> gateway ID -> node

@@ -17,10 +17,10 @@ from typing import Final
 
 import structlog
 
-from ....protocol.gossip.records import Records
 from ....protocol.ids import digest, short
 from ...runtime.threads import within
-from ..pki.identity import NODE_CERTIFICATE, NODE_KEY, Identity
+from ..net.driver import SwarmDriver
+from ..pki.identity import NODE_CERTIFICATE, NODE_KEY
 from .channel import (
     BACKLOG,
     Admit,
@@ -116,12 +116,9 @@ class AcceptedTunnel:
 class TunnelAcceptor:
     """The router's ends of the tunnels, one per host. Closing a port does not cut the connections in a tunnel."""
 
-    def __init__(
-        self, gossip: Records, identity: Identity, is_elsewhere: Callable[[bytes], bool], pool: WorkerPool
-    ) -> None:
-        self._gossip = gossip
-        certificate, key = (os.fsencode(identity.keys / each) for each in (NODE_CERTIFICATE, NODE_KEY))
-        self._order = Adopt(identity.ca_der, certificate, key)
+    def __init__(self, driver: SwarmDriver, is_elsewhere: Callable[[bytes], bool], pool: WorkerPool) -> None:
+        self._driver = driver
+        self._gossip = driver.view.records
         self._is_elsewhere = is_elsewhere
         self._pool = pool
         self._ports: dict[str, _Port] = {}
@@ -147,16 +144,22 @@ class TunnelAcceptor:
 
     @contextlib.asynccontextmanager
     async def greet(
-        self, tasks: asyncio.TaskGroup, connection: socket.socket
+        self, tasks: asyncio.TaskGroup, connection: socket.socket, hello: bytes
     ) -> AsyncIterator[Callable[[], Awaitable[None]]]:
         """Have a worker authenticate a connection, and yield a function that runs its tunnel. Raises OSError."""
-        with self._pool.adopted(self._order, connection, tasks) as channel:
+        identity = self._driver.identity
+        certificate, key = (os.fsencode(identity.keys / each) for each in (NODE_CERTIFICATE, NODE_KEY))
+        order = Adopt(identity.ca_der, certificate, key, self._driver.renewal.ends_at)
+        with self._pool.adopted(order, connection, hello, tasks) as channel:
             greeting, _ = await channel.receive()
             assert isinstance(greeting, Greeting)
-            yield partial(self._accept, digest(greeting.node_key), AcceptedTunnel(channel))
+            yield partial(self._accept, greeting, AcceptedTunnel(channel))
 
-    async def _accept(self, node: bytes, tunnel: AcceptedTunnel) -> None:
+    async def _accept(self, greeting: Greeting, tunnel: AcceptedTunnel) -> None:
         """Run a member's tunnel until it closes. It replaces an earlier one only if that no longer answers."""
+        node = digest(greeting.node_key)
+        if greeting.is_extra:
+            return
         if self._gossip.is_member(node) and await self._make_room(node) and self._gossip.is_member(node):
             self._carrying.add(tunnel)
             try:

@@ -42,8 +42,10 @@ class Adopt(_Message, frozen=True):
 
     authority_der: bytes
     certificate: bytes
-    """The path of this node's certificate. It is read each time, because it is renewed."""
+    """The path of this node's certificate."""
     key: bytes
+    renewed_until: float
+    """The certificate is read again when this changes."""
 
 
 class Beat(_Message, frozen=True):
@@ -54,6 +56,8 @@ class Greeting(_Message, frozen=True):
     """The host has proved that it holds this key. Nothing is carried before `Admit`."""
 
     node_key: bytes
+    is_extra: bool
+    """Whether it joins a tunnel that has been admitted. The channel is then no longer needed."""
 
 
 class Admit(_Message, frozen=True):

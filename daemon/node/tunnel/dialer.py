@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
+import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 import structlog
 
 from ....protocol.backoff import doubled
 from ....protocol.ids import digest, short
 from ...ipc.router_answers import is_frozen
-from ...runtime.threads import cancellable
+from ...runtime.threads import cancellable, first
 from ..net.driver import SwarmDriver
 from ..pki import tls
+from .group import EXTRA_FROM_S, EXTRA_TUNNELS, TunnelGroup
 from .multiplexer import Tunnel
 from .stream import Resources
 
@@ -25,6 +28,8 @@ _log: Final = structlog.get_logger(__name__)
 MAX_ROUTERS: Final = 32
 _FIRST_RETRY_S: Final = 0.25
 _LAST_RETRY_S: Final = 8.0
+_FIRST_EXTRA_RETRY_S: Final = 2.0
+_LAST_EXTRA_RETRY_S: Final = 60.0
 _PROBE_S: Final = 2.0
 
 Rights = Mapping[bytes, Callable[[frozenset[str]], bool]]
@@ -70,7 +75,7 @@ class TunnelDialer:
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
         self._dialed: dict[bytes, tuple[bytes, tuple[str, ...]]] = {}
         """Each router's incarnation and addresses when its task began."""
-        self.tunnels: dict[bytes, Tunnel] = {}
+        self.tunnels: dict[bytes, TunnelGroup] = {}
         self.failures: dict[bytes, str] = {}
         """Why the last dial of a router failed."""
 
@@ -134,13 +139,13 @@ class TunnelDialer:
                 self.failures[node] = str(error)
             else:
                 self.failures.pop(node, None)
-                tunnel = self.tunnels[node] = self._open(node, streams)
+                group = self.tunnels[node] = TunnelGroup(self._open(node, streams))
                 try:
-                    reason = await cancellable(tunnel.run())
+                    reason = await cancellable(self._run(node, group))
                 except Exception:  # a bug that a member triggers must end this tunnel, not the node
                     _log.exception("tunnel failed", router=short(node))
                 else:
-                    if tunnel.was_answered:
+                    if group.first.was_answered:
                         failures = 0
                         _log.info("tunnel closed", router=short(node), reason=reason)
                 finally:
@@ -149,16 +154,31 @@ class TunnelDialer:
             await asyncio.sleep(doubled(_FIRST_RETRY_S, failures, _LAST_RETRY_S) * random.uniform(0.5, 1))  # noqa: S311
             failures += 1
 
-    def _open(self, node: bytes, streams: tls.Streams) -> Tunnel:
-        locate, crosses_sites = partial(self._locate, node), self._is_elsewhere(node)
-        return Tunnel(streams, self._resources, locate, is_packed=tls.is_packed(streams), crosses_sites=crosses_sites)
+    async def _run(self, node: bytes, group: TunnelGroup) -> str:
+        count = EXTRA_TUNNELS if group.first.is_packed else 0  # an earlier release takes no extra ones
+        return await first(group.run(), *(self._keep_extra(node, group) for _ in range(count)))
 
-    async def _dial(self, node: bytes) -> tls.Streams:
+    async def _keep_extra(self, node: bytes, group: TunnelGroup) -> NoReturn:
+        """Retry slowly, because all dials to one address share a limit that the first tunnel may need."""
+        failures = 0
+        while True:
+            await group.first.until_round_trip(EXTRA_FROM_S)
+            with contextlib.suppress(ConnectionError):
+                await group.run_extra(self._open(node, await self._dial(node, self._driver.extra_tunnel_tls)))
+            await asyncio.sleep(doubled(_FIRST_EXTRA_RETRY_S, failures, _LAST_EXTRA_RETRY_S))
+            failures += 1
+
+    def _open(self, node: bytes, streams: tls.Streams) -> Tunnel:
+        is_packed = tls.protocol_of(streams) != tls.ALPN_TUNNEL
+        locate, crosses_sites = partial(self._locate, node), self._is_elsewhere(node)
+        return Tunnel(streams, self._resources, locate, is_packed=is_packed, crosses_sites=crosses_sites)
+
+    async def _dial(self, node: bytes, context: ssl.SSLContext | None = None) -> tls.Streams:
         """Connect to a router's daemon and check its key. Raises ConnectionError with the cause for each address."""
-        reasons = []
+        reasons, context = [], context or self._driver.tunnel_tls
         for address in self._driver.addresses_of(node):
             try:
-                reader, writer = await self._driver.handshaker.dial_policy.dial(address, self._driver.tunnel_tls)
+                reader, writer = await self._driver.handshaker.dial_policy.dial(address, context)
             except (OSError, ValueError) as error:
                 reasons.append(f"{address}: {str(error) or 'no answer'}")
                 continue

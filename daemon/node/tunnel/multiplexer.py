@@ -96,7 +96,7 @@ class Tunnel:
         self._resources = resources
         self._locate = locate
         self._is_router = locate is None
-        self._is_packed = is_packed
+        self.is_packed = is_packed
         self._crosses_sites = crosses_sites
         self._is_far = False
         self._window_bytes = min(window_for(None), resources.budget.window_bytes)
@@ -127,6 +127,7 @@ class Tunnel:
         self._timed = b"", 0.0
         """The data and the time of the PING that measures the round trip."""
         self._round_trips_s: deque[float] = deque(maxlen=_ROUND_TRIPS)
+        self._measured = asyncio.Event()
         self._sent_bytes = self._received_bytes = self._wire_sent_bytes = self._wire_received_bytes = 0
         self._is_draining = False
         self.reason = ""
@@ -146,6 +147,11 @@ class Tunnel:
     def is_idle(self) -> bool:
         """Whether no connection is being carried."""
         return not self._streams
+
+    @property
+    def connections(self) -> int:
+        """How many connections are being carried."""
+        return len(self._streams)
 
     @property
     def is_ready(self) -> bool:
@@ -183,6 +189,12 @@ class Tunnel:
             self._wake.set()
             await within(within_s, self._heard.wait())
         return self._heard.is_set() and not self.reason
+
+    async def until_round_trip(self, least_s: float) -> None:
+        """Wait until the link is known to take at least this long."""
+        while min(self._round_trips_s, default=0) < least_s:
+            self._measured.clear()
+            await self._measured.wait()
 
     def close(self, reason: str) -> None:
         """Cut the tunnel and every connection in it."""
@@ -248,6 +260,7 @@ class Tunnel:
     def _follow(self, round_trip_s: float) -> None:
         """Adapt to a measured round trip. Only this lets the windows grow, so that they do not swing."""
         self._round_trips_s.append(round_trip_s)
+        self._measured.set()
         least_s = min(self._round_trips_s)
         if least_s >= _FAR_S and not self._is_far and self._resources.congestion == "auto":
             # CUBIC starts slowly after each pause between turns, and takes any loss for congestion.
@@ -326,7 +339,7 @@ class Tunnel:
 
     def _deliver(self, stream: Stream, event: events.DataReceived) -> None:
         data, is_compressed = event.data, False
-        if self._is_packed:
+        if self.is_packed:
             data, is_compressed = data[1:], data.startswith(COMPRESSED)
         self._received_bytes += declared_bytes(data) if is_compressed else len(data)
         stream.unacknowledged += event.flow_controlled_length - len(data)
@@ -423,9 +436,9 @@ class Tunnel:
             self._h2.increment_flow_control_window(stream.unacknowledged, stream.number)
             stream.unacknowledged = 0
         room = min(self._h2.local_flow_control_window(stream.number), self._h2.max_outbound_frame_size, FRAME_BYTES)
-        if (size := min(len(stream.outgoing), room - self._is_packed)) <= 0:
+        if (size := min(len(stream.outgoing), room - self.is_packed)) <= 0:
             return 0
-        if self._is_packed:
+        if self.is_packed:
             if stream.packer is None:
                 compresses = self._crosses_sites or self._is_far
                 stream.packer = Packer(self._resources.codec, stream.outgoing, compresses=compresses)

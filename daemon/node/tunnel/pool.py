@@ -1,7 +1,7 @@
 """Spread a router's tunnels over worker processes, so that they use its cores and leave the daemon's loop alone.
 
-HAProxy cannot carry them itself. Before version 3.1, its HTTP/2 has one fixed window, and a window beyond one buffer
-lets a slow client stall its whole connection.
+HAProxy cannot carry them itself. As an HTTP/2 client, version 2.6 lets one slow client stall the whole connection,
+whatever the sizes of its windows and buffers.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -22,6 +23,7 @@ import structlog
 
 from ...runtime.compiler import Budget
 from ...runtime.threads import finish, within
+from ..pki.tls import ALPN_EXTRA_TUNNEL, ALPN_GROUP
 from .channel import BEAT_S, Adopt, Channel, Setup
 
 _log: Final = structlog.get_logger(__name__)
@@ -32,6 +34,7 @@ FROZEN_BEATS: Final = 10
 _START_BEATS: Final = 60
 _LATE_BEATS: Final = 3
 _IDLE_BEATS: Final = 60
+_MARK: Final = re.compile(re.escape(ALPN_GROUP.encode()) + rb"([0-9a-f]{16})")
 
 
 @dataclass(slots=True, eq=False)
@@ -47,23 +50,38 @@ class WorkerPool:
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
         self._workers: list[_Worker] = []
+        self._places: list[tuple[bytes, _Worker]] = []
+        """The host's mark and the worker of each connection, oldest first."""
         self._size = 0
         self.problem = ""
         """Why the last worker did not start."""
 
     @contextlib.contextmanager
-    def adopted(self, order: Adopt, connection: socket.socket, tasks: asyncio.TaskGroup) -> Iterator[Channel]:
-        """Give a connection to a worker for as long as the context lasts, and yield its channel. Raises OSError."""
-        worker = self._choose(tasks)
+    def adopted(
+        self, order: Adopt, connection: socket.socket, hello: bytes, tasks: asyncio.TaskGroup
+    ) -> Iterator[Channel]:
+        """Give a connection to a worker for as long as the context lasts, and yield its channel. Raises OSError.
+
+        `hello` is its ClientHello. That proves nothing yet, so it only selects the worker.
+        """
+        mark = found[1] if (found := _MARK.search(hello)) else b""
+        if ALPN_EXTRA_TUNNEL.encode() not in hello:
+            worker = self._choose(tasks)
+        elif marked := [each for its_mark, each in self._places if its_mark == mark]:
+            worker = marked[-1]  # an earlier tunnel of that host may still be delivering
+        else:
+            raise ConnectionError("an extra tunnel without a first one")
         channel, theirs = Channel.pair()
         with contextlib.closing(channel):
             with connection, theirs:
                 worker.channel.post(order, connection, theirs)
             worker.connections += 1
+            self._places.append(place := (mark, worker))
             try:
                 yield channel
             finally:
                 worker.connections -= 1
+                self._places.remove(place)
 
     def _choose(self, tasks: asyncio.TaskGroup) -> _Worker:
         if not self._workers:

@@ -7,6 +7,7 @@ import contextlib
 import os
 import signal
 import socket
+import ssl
 import sys
 from functools import partial
 from pathlib import Path
@@ -36,6 +37,7 @@ from .channel import (
     Setup,
     Withdraw,
 )
+from .group import TunnelGroup
 from .multiplexer import Tunnel
 from .stream import Resources
 from .windows import Budget
@@ -47,30 +49,30 @@ _DRAIN_POLL_S: Final = 0.05
 
 
 class Carrier:
-    """Feeds one tunnel from its gateways' ports. While it accepts nothing, connections wait in the ports' queues."""
+    """Feeds a host's tunnels from its gateways' ports. While it accepts nothing, connections wait in the ports."""
 
-    def __init__(self, tunnel: Tunnel, channel: Channel) -> None:
-        self.tunnel = tunnel
+    def __init__(self, group: TunnelGroup, channel: Channel) -> None:
+        self._group = group
         self._channel = channel
         self._ports: dict[str, socket.socket] = {}
         self._servers: dict[str, asyncio.Server] = {}
         self._is_draining = self._is_probing = False
         self._changed = asyncio.Event()
-        tunnel.on_change = self._update
+        group.first.on_change = self._update
 
     async def run(self) -> None:
         """Return when the tunnel and its connections have ended. Raises OSError if the daemon hangs up first."""
         try:
             await first(self._carry(), self._obey(), self._serve(), self._report())
         finally:
-            self.tunnel.close("stopping")
-            for gateway in self.tunnel.carries():
-                self.tunnel.cut(gateway)
+            self._group.close("stopping")
+            for gateway in self._group.carries():
+                self._group.cut(gateway)
         await self._channel.send(self._state())
 
     async def _carry(self) -> None:
-        await self.tunnel.run()
-        await self.tunnel.linger()
+        await self._group.run()
+        await self._group.linger()
 
     async def _obey(self) -> None:
         while True:
@@ -79,7 +81,7 @@ class Carrier:
                     port.setblocking(False)  # or `dup` would make it block, in the daemon too
                     self._ports[gateway] = port
                 case Offer(), _:
-                    self.tunnel.close("its worker has too many open files")
+                    self._group.close("its worker has too many open files")
                 case Withdraw(gateway), _ if gateway in self._ports:
                     self._ports.pop(gateway).close()
                 case Drain(), _:
@@ -87,26 +89,26 @@ class Carrier:
                 case Probe(within_s), _:
                     await self._probe(within_s)
                 case Close(reason), _:
-                    self.tunnel.close(reason)
+                    self._group.close(reason)
             self._update()
 
     async def _probe(self, within_s: float) -> None:
         self._is_probing = True
         self._update()
-        if await self.tunnel.answers(within_s):
+        if await self._group.first.answers(within_s):
             await self._channel.send(Alive())
         else:
-            self.tunnel.close("the host dialed again")
+            self._group.close("the host dialed again")
         self._is_probing = False
 
     def _wanted(self) -> set[str]:
-        return set(self._ports) if self.tunnel.is_ready and not (self._is_draining or self._is_probing) else set()
+        return set(self._ports) if self._group.first.is_ready and not (self._is_draining or self._is_probing) else set()
 
     def _update(self) -> None:
         """Stop accepting at once where that is due. A tunnel that has closed would use up its requests' attempts."""
         for gateway in self._servers.keys() - self._wanted():
             self._servers.pop(gateway).close()
-        while self._ports and self.tunnel.reason:
+        while self._ports and self._group.first.reason:
             self._ports.popitem()[1].close()
         self._changed.set()
         self._changed = asyncio.Event()
@@ -116,7 +118,7 @@ class Carrier:
         while True:
             while missing := self._wanted() - self._servers.keys():
                 gateway = missing.pop()
-                connect, port = partial(self.tunnel.protocol, gateway), self._ports[gateway].dup()
+                connect, port = partial(self._group.protocol, gateway), self._ports[gateway].dup()
                 self._servers[gateway] = await loop.create_server(connect, sock=port, backlog=BACKLOG)
                 self._update()
             await self._changed.wait()
@@ -128,58 +130,89 @@ class Carrier:
             await within(_DRAIN_POLL_S if self._is_draining and not state.is_drained else REPORT_S, changed.wait())
 
     def _state(self) -> Report:
-        tunnel = self.tunnel
-        is_drained = self._is_draining and tunnel.is_idle
-        return Report(tunnel.is_ready, tunnel.was_answered, is_drained, tunnel.reason[:200], tunnel.traffic)
+        tunnel = self._group.first
+        is_drained = self._is_draining and self._group.is_idle
+        return Report(tunnel.is_ready, tunnel.was_answered, is_drained, tunnel.reason[:200], self._group.traffic)
 
 
-async def serve(channel: Channel, setup: Setup) -> None:
-    """Take connections from the daemon until it hangs up."""
-    resources = Resources(Budget(setup.memory_limit_bytes), setup.congestion)
+class Worker:
+    """Takes connections from the daemon."""
 
-    async def beat() -> None:
-        while True:
-            await channel.send(Beat())
-            await asyncio.sleep(BEAT_S)
+    def __init__(self, setup: Setup) -> None:
+        self._resources = Resources(Budget(setup.memory_limit_bytes), setup.congestion)
+        self._groups: dict[bytes, tuple[TunnelGroup, Admit]] = {}
+        """The admitted hosts, by key."""
+        self._tls: tuple[Adopt, ssl.SSLContext] | None = None
 
-    with contextlib.closing(channel):
+    async def serve(self, channel: Channel) -> None:
+        """Work until the daemon hangs up."""
+        with contextlib.closing(channel):
+            try:
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(_beat(channel))
+                    while True:
+                        match await channel.receive():
+                            case Adopt() as order, [connection, end]:
+                                tasks.create_task(self._adopt(order, connection, Channel(end)))
+                            case _, sockets:
+                                for each in sockets:
+                                    each.close()
+                        await asyncio.sleep(0)  # a task that is cancelled before its start would not close its sockets
+            except* OSError:
+                _log.debug("the daemon has gone")
+
+    async def _adopt(self, order: Adopt, connection: socket.socket, channel: Channel) -> None:
+        """Run one tunnel. The daemon limits the handshake's time, and hangs up on a host that it does not admit."""
+        with contextlib.closing(channel), connection, contextlib.ExitStack() as stack:
+
+            async def handshake() -> tls.Streams:
+                streams = await tls.answer(connection, self._context(order))
+                stack.callback(streams[1].transport.abort)
+                return streams
+
+            try:
+                streams = await first(handshake(), _hung_up(channel))
+                session = streams[1].get_extra_info("ssl_object")
+                if session and isinstance(host := tls.classify(session), tls.TunnelEnd):
+                    is_extra = tls.protocol_of(streams) == tls.ALPN_EXTRA_TUNNEL
+                    await channel.send(Greeting(host.node_key, is_extra))
+                    await (self._join if is_extra else self._lead)(host.node_key, streams, channel)
+            except OSError as error:
+                _log.debug("connection refused or given up", reason=str(error))
+            except Exception:  # a bug that one host triggers must not end the others' tunnels
+                _log.exception("tunnel failed")
+
+    async def _lead(self, key: bytes, streams: tls.Streams, channel: Channel) -> None:
+        admit, _ = await channel.receive()
+        assert isinstance(admit, Admit)
+        entry = self._groups[key] = TunnelGroup(self._open(streams, admit)), admit
         try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(beat())
-                while True:
-                    match await channel.receive():
-                        case Adopt() as order, [connection, end]:
-                            tasks.create_task(_adopt(order, connection, Channel(end), resources))
-                        case _, sockets:
-                            for each in sockets:
-                                each.close()
-                    await asyncio.sleep(0)  # a task that is cancelled before its start would not close its sockets
-        except* OSError:
-            pass  # the daemon has gone
+            await Carrier(entry[0], channel).run()
+        finally:
+            if self._groups.get(key) is entry:
+                del self._groups[key]
 
+    async def _join(self, key: bytes, streams: tls.Streams, channel: Channel) -> None:
+        channel.close()
+        if key in self._groups:
+            group, admit = self._groups[key]
+            await group.run_extra(self._open(streams, admit))
 
-async def _adopt(order: Adopt, connection: socket.socket, channel: Channel, resources: Resources) -> None:
-    """Run one tunnel. The daemon limits the handshake's time, and hangs up on a host that it does not admit."""
-    with contextlib.closing(channel), connection, contextlib.ExitStack() as stack:
+    def _open(self, streams: tls.Streams, admit: Admit) -> Tunnel:
+        is_packed = tls.protocol_of(streams) != tls.ALPN_TUNNEL
+        return Tunnel(streams, self._resources, is_packed=is_packed, crosses_sites=admit.crosses_sites)
 
-        async def handshake() -> tls.Streams:
+    def _context(self, order: Adopt) -> ssl.SSLContext:
+        if self._tls is None or self._tls[0] != order:
             certificate, key = Path(os.fsdecode(order.certificate)), Path(os.fsdecode(order.key))
-            streams = await tls.answer(connection, tls.server_context(order.authority_der, certificate, key))
-            stack.callback(streams[1].transport.abort)
-            return streams
+            self._tls = order, tls.server_context(order.authority_der, certificate, key)
+        return self._tls[1]
 
-        try:
-            streams = await first(handshake(), _hung_up(channel))
-            if isinstance(host := tls.classify(streams[1].get_extra_info("ssl_object")), tls.TunnelEnd):
-                await channel.send(Greeting(host.node_key))
-                admit, _ = await channel.receive()
-                assert isinstance(admit, Admit)
-                tunnel = Tunnel(streams, resources, is_packed=tls.is_packed(streams), crosses_sites=admit.crosses_sites)
-                await Carrier(tunnel, channel).run()
-        except OSError as error:
-            _log.debug("connection refused or given up", reason=str(error))
-        except Exception:  # a bug that one host triggers must not end the others' tunnels
-            _log.exception("tunnel failed")
+
+async def _beat(channel: Channel) -> NoReturn:
+    while True:
+        await channel.send(Beat())
+        await asyncio.sleep(BEAT_S)
 
 
 async def _hung_up(channel: Channel) -> NoReturn:
@@ -193,7 +226,7 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)
     setup = msgspec.json.decode(sys.argv[1], type=Setup)
     logs.configure(setup.log_level, setup.log_format)
-    uvloop.run(serve(Channel(socket.socket(fileno=os.dup(0))), setup))
+    uvloop.run(Worker(setup).serve(Channel(socket.socket(fileno=os.dup(0)))))
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ def inline_workers(monkeypatch):
 
     @contextlib.asynccontextmanager
     async def task(theirs, setup):
-        running = asyncio.create_task(worker.serve(Channel(theirs), setup))
+        running = asyncio.create_task(worker.Worker(setup).serve(Channel(theirs)))
         try:
             yield
         finally:

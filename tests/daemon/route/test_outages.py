@@ -235,7 +235,7 @@ async def test_a_second_tunnel_replaces_the_first_only_if_that_is_dead(fleet, ro
         assert list(tunnels_of(member).values()) == [first]
 
         monkeypatch.setattr(acceptor, "ANSWER_S", 200 * MS)
-        first._writer.transport.pause_reading()  # the NAT has forgotten it
+        first.first._writer.transport.pause_reading()  # the NAT has forgotten it
         third = own._open(router, await own._dial(router))
         running = asyncio.create_task(third.run())
         await until(lambda: third.was_answered)

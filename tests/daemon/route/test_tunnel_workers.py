@@ -14,9 +14,11 @@ from daemon.single import member_of
 from support.timing import MS, until
 
 from patchswarm.daemon.node.pki import tls
-from patchswarm.daemon.node.tunnel import pool
+from patchswarm.daemon.node.pki.revocation import revocation
+from patchswarm.daemon.node.tunnel import dialer, pool
 from patchswarm.daemon.node.tunnel.stream import REFUSAL
 from patchswarm.daemon.runtime.compiler import Budget
+from patchswarm.protocol.wire.messages import ObjectKind
 
 pytestmark = pytest.mark.extended
 
@@ -114,14 +116,14 @@ async def test_only_a_member_gets_a_tunnel_and_only_a_router_starts_a_worker(fle
 
 @contextlib.contextmanager
 def without_tunnel(member):
-    dialer, is_open = member.node._routing._dialer, asyncio.Event()
+    own, is_open = member.node._routing._dialer, asyncio.Event()
 
-    async def dial(node, dial=dialer._dial):
+    async def dial(*arguments, dial=own._dial):
         await is_open.wait()
-        return await dial(node)
+        return await dial(*arguments)
 
-    dialer._dial = dial
-    for tunnel in dialer.tunnels.values():
+    own._dial = dial
+    for tunnel in own.tunnels.values():
         tunnel.close("reset")
     yield
     is_open.set()
@@ -132,6 +134,7 @@ async def test_requests_wait_in_the_port_for_a_tunnel_unless_their_client_or_the
     acceptor = fleet.head.node._routing._acceptor
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
         await serving(fleet)
+        update, acceptor.update = acceptor.update, lambda *_: None  # as if the router had not heard of the losses
         (port,) = (each.listening.getsockname() for each in acceptor._ports.values())
         with without_tunnel(member):
             await until(lambda: not acceptor.tunnels)
@@ -147,5 +150,68 @@ async def test_requests_wait_in_the_port_for_a_tunnel_unless_their_client_or_the
             reader, writer = await asyncio.open_connection(*port)
             with contextlib.closing(writer):
                 writer.write(b"GET /health HTTP/1.0\r\n\r\n")
-                acceptor.update({}, fleet.head.node._routing._tasks)
+                update({}, fleet.head.node._routing._tasks)
                 assert await reader.read() == REFUSAL
+        acceptor.update = update
+
+
+@pytest.fixture
+def far(monkeypatch):
+    monkeypatch.setattr(dialer, "EXTRA_FROM_S", 1e-9)
+    monkeypatch.setattr(dialer, "_FIRST_EXTRA_RETRY_S", 50 * MS)
+
+
+async def four_tunnels(member):
+    """Return a host's tunnels, once the router has taken all of them."""
+
+    def answered():
+        tunnels = [each for group in member.node._routing._dialer.tunnels.values() for each in group._tunnels]
+        return all(each.traffic.round_trip_s and not each.reason for each in tunnels) and len(tunnels) == 4 and tunnels
+
+    return await until(answered)
+
+
+@pytest.mark.usefixtures("far")
+async def test_a_far_host_spreads_its_requests_over_four_tunnels_and_one_that_breaks_cuts_only_its_own(
+    fleet, root, children
+):
+    endpoint = await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        tunnels = await four_tunnels(member)
+        await fleet.engine.allow(0)
+        requests = [asyncio.create_task(complete(endpoint)) for _ in range(12)]
+        await fleet.engine.until(lambda: len(fleet.engine.running) == 12)
+        counts, running = [each.connections for each in tunnels], list(fleet.engine.running)
+        assert min(counts) >= 2  # a health check may have taken a turn
+        (before,) = member.node._routing.traffic().values()
+
+        tunnels[2].close("reset")
+        assert len(set(await four_tunnels(member)) & set(tunnels)) == 3
+        await fleet.engine.until(lambda: sum(each in fleet.engine.running for each in running) <= 10)
+        assert sum(each in fleet.engine.running for each in running) >= 12 - counts[2]
+        (after,) = member.node._routing.traffic().values()
+        assert after.received_bytes >= before.received_bytes
+        await fleet.engine.allow(None)
+        assert [each.status for each in await asyncio.gather(*requests)] == [200] * 12
+        assert len(children) == 1
+
+
+@pytest.mark.usefixtures("far")
+async def test_a_fifth_tunnel_is_refused_and_the_extra_ones_end_with_the_membership(fleet, root):
+    await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        tunnels, own, router = await four_tunnels(member), member.node._routing._dialer, fleet.head.identity.node_id
+
+        async def is_refused():
+            tunnel = own._open(router, await own._dial(router, member.driver.extra_tunnel_tls))
+            await tunnel.run()
+            return not tunnel.was_answered
+
+        assert await is_refused()
+        own.tunnels[router].close = lambda _: None  # a revoked host need not cooperate
+        tunnels[0]._writer.transport.pause_reading()
+        fleet.head.driver.publish(ObjectKind.REVOCATION, revocation(fleet.head.identity, member.identity.node_id, None))
+        await until(lambda: all(each.reason for each in tunnels[1:]))
+        await until(lambda: not fleet.head.node._routing.traffic())

@@ -91,7 +91,7 @@ async def test_a_tunnel_through_a_proxy_carries_the_gateways_own_tls_and_token(f
         assert (await served_by(endpoint, {"X-Api-Key": TOKEN})).endswith(".tunnel")
         assert (await complete(endpoint)).status == 401
         (tunnel,) = member.node._routing._dialer.tunnels.values()
-        assert "{}:{}".format(*tunnel._writer.get_extra_info("peername")) == tinyproxy[0]
+        assert "{}:{}".format(*tunnel.first._writer.get_extra_info("peername")) == tinyproxy[0]
 
 
 async def test_an_address_that_fails_its_check_gives_way_to_the_tunnel(fleet, root):
@@ -195,7 +195,7 @@ async def test_a_tunnel_that_breaks_while_it_is_stopped_is_not_dialed_again(flee
             finally:
                 raise ConnectionResetError
 
-        tunnel._tasks.create_task(break_at_the_end())
+        tunnel.first._tasks.create_task(break_at_the_end())
         await asyncio.sleep(0)
         keeping = dialer._tasks[node]
         keeping.cancel()

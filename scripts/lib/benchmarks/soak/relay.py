@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from patchswarm.daemon.node.pki.tls import ALPN_TUNNEL
+from patchswarm.daemon.node.pki.tls import ALPN_TUNNELS
 
 LOOPBACK: Final = "127.0.0.1"
 _CHUNK_BYTES: Final = 65536
@@ -140,7 +140,7 @@ async def serve_proxy(port: int, tunnel: Link, peers: Link) -> asyncio.Server:
             writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
             header = await reader.readexactly(5)
             greeting = header + await reader.readexactly(int.from_bytes(header[3:]))
-            link = tunnel if ALPN_TUNNEL.encode() in greeting else peers
+            link = tunnel if ALPN_TUNNELS.encode() in greeting else peers
             await link.carry(reader, writer, int(authority.rpartition(b":")[2]), greeting)
 
     return await serve(port, connect)
