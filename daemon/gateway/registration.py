@@ -17,6 +17,7 @@ from ..ipc.fleet import Registration, ServedVersion
 from ..runtime.threads import within
 from .admission import AdmissionGate
 from .status import Status
+from .traffic import TrafficMeter
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -60,6 +61,7 @@ async def _register(client: AsyncClient, name: str, current: Registration) -> No
     """Register with the daemon. If an older daemon rejects unknown fields, retry without them, newest first."""
     later: dict[str, Any]
     for later in (
+        {"traffic": None},
         {"held": {}, "settings": {}},
         {"calls": []},
         {"problems": {}, "check": None},
@@ -87,6 +89,7 @@ async def keep_registered(
     early: bool = False,
     identified: Callable[[str], None] | None = None,
     calls: Callable[[], list[UpdateCall]] = list,
+    meter: TrafficMeter | None = None,
 ) -> None:
     """Register after every change and once a second; deregister when cancelled.
 
@@ -106,7 +109,8 @@ async def keep_registered(
                     identified(gateway_id(bytes.fromhex((await client.node()).node), url).hex())
                     identified = None
             try:
-                await _register(client, name, msgspec.structs.replace(current, calls=calls()))
+                with meter.reporting() if meter else contextlib.nullcontext() as traffic:
+                    await _register(client, name, msgspec.structs.replace(current, calls=calls(), traffic=traffic))
                 failure = ""
             except LocalError as error:
                 if failure != error.slug:

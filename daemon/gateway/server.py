@@ -58,6 +58,7 @@ from .proxy.trainer_numbers import TrainerNumbers
 from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status, is_unpublished
+from .traffic import TrafficMeter
 from .update.follower import Follower, Target
 from .update.group_lease import (
     KEEP_PATH,
@@ -206,6 +207,7 @@ class _Role:
     finished: Callable[[], Awaitable[None]]
     updater: Updater | None = None
     calls: UpdateCalls | None = None
+    meter: TrafficMeter | None = None
 
 
 @contextlib.asynccontextmanager
@@ -253,6 +255,7 @@ async def serve_gateway(
                 early=config.early,
                 identified=identified,
                 calls=role.calls.unpublished if role.calls else list,
+                meter=role.meter,
             )
         )
 
@@ -387,8 +390,9 @@ async def _leader(
         calls.add_routes(app.router)
         if engine.name == "sglang" and config.stream:
             calls.add_checker(app.router, updater.verifier, tasks)
-    app.router.add_route("*", "/{path:.*}", control.forward)
-    return _Role(app, status, finished, updater, calls)
+    meter = TrafficMeter()
+    app.router.add_route("*", "/{path:.*}", meter.counted(control.forward))
+    return _Role(app, status, finished, updater, calls, meter)
 
 
 def _engine(config: GatewayConfig) -> Engine:

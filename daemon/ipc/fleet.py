@@ -8,7 +8,7 @@ import msgspec
 from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED, SettingsReport, UpdateCall
-from .public_paths import use_public_paths
+from .public_paths import by_field_names, use_public_paths
 
 Until = Literal["committed", "serving"]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -73,6 +73,18 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     """The `settings_note` of an engine that serves all the same."""
     held_at: int | None = None
     """The oldest of its engines' holds, if all of them are held. Barriers then leave it out."""
+    round_trip_s: float | None = None
+    """Between it and the router on the node that answers, or else the farthest of the stream's routers."""
+    rollout_received_bytes: int | None = None
+    """The POST requests that its gateways have taken for their engines, in all streams, since its daemon started."""
+    rollout_sent_bytes: int | None = None
+    """Their responses."""
+    tunnel_received_bytes: int | None = None
+    """What has reached it through tunnels in that time, as it crossed the link: after compression."""
+    tunnel_sent_bytes: int | None = None
+    """The same in the other direction."""
+
+    __reduce__ = by_field_names
 
 
 class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -180,6 +192,10 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """By stream, the engine's settings and whether they are the declared ones."""
     held: dict[str, _Number] = {}
     """By stream, the version at which the engine is held. It may still be on its way there."""
+    traffic: tuple[_Number, _Number] | None = None
+    """The bytes of rollouts that the gateway has received and sent since its last registration."""
+
+    __reduce__ = by_field_names
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):

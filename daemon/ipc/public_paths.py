@@ -6,6 +6,8 @@ has these classes in `patchswarm`, wherever it defines them.
 
 import sys
 
+import msgspec
+
 
 def use_public_paths(module: str) -> None:
     """Move a module's public classes to `patchswarm`. Call it at the module's end.
@@ -16,3 +18,16 @@ def use_public_paths(module: str) -> None:
     for name, each in vars(sys.modules[module]).items():
         if name in package.__all__ and each.__module__ == module:
             each.__module__ = package.__name__
+
+
+def by_field_names(value: msgspec.Struct) -> tuple[object, ...]:
+    """Pickle a value that has gained fields, so that a process of an earlier release skips those it does not know.
+
+    Fields with the default None are left out, for the classes that refuse unknown ones.
+    """
+    unset = {each.name for each in msgspec.structs.fields(value) if each.default is None}
+    fields = msgspec.structs.asdict(value).items()
+    return msgspec.convert, (
+        {name: each for name, each in fields if each is not None or name not in unset},
+        type(value),
+    )

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported from here too
-from .public_paths import use_public_paths
+from .public_paths import by_field_names, use_public_paths
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
@@ -193,11 +193,6 @@ class StreamState(StrEnum):
     """A trainer node of a sharded stream: it seeds its own part and holds no whole version."""
 
 
-def _by_field_names(value: msgspec.Struct) -> tuple[object, ...]:
-    """Pickle a result that has gained fields, so that a process of an earlier release skips those it does not know."""
-    return msgspec.convert, (msgspec.structs.asdict(value), type(value))
-
-
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """How far a version has come that is being fetched, built, or verified because somebody waits for it."""
 
@@ -213,7 +208,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     stalled_s: float | None = None
     """For how long nothing has been gained, if that is longer than usual."""
 
-    __reduce__ = _by_field_names
+    __reduce__ = by_field_names
 
 
 def position(progress: Progress | None) -> tuple[int, str, int, int] | None:
@@ -272,7 +267,7 @@ class Durability(msgspec.Struct, frozen=True, kw_only=True):
     awaited_bytes: int | None = None
     """What the head lacks of the latest version's patch. Null if that version is `available`, or nobody offers it."""
 
-    __reduce__ = _by_field_names
+    __reduce__ = by_field_names
 
 
 class HoldRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -426,7 +421,7 @@ class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
     engine_settings: str = ""
     """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
 
-    __reduce__ = _by_field_names
+    __reduce__ = by_field_names
 
 
 class PublishLine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,4 +1,4 @@
-"""Export the load of a stream's whole fleet for an autoscaler, from what the router knows already."""
+"""Export a fleet's load for an autoscaler, and each host's traffic, from what the router knows already."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from ..ipc.fleet import FleetHost, FleetStatus
+from ..telemetry.host_traffic import host_traffic
 from .haproxy import ServerStats, Stats
 
 
 def render_metrics(stream: str, stats: Stats, fleet: FleetStatus | None, serving: int) -> bytes:
     """Return the metrics in Prometheus's text format. `serving` is the number of gateways that get requests."""
-    return generate_latest(_FleetCollector(stream, stats, fleet.hosts if fleet else [], serving))
+    return generate_latest(_FleetCollector(stream, stats, fleet, serving))
 
 
 class _FleetCollector(Collector):
-    def __init__(self, stream: str, stats: Stats, hosts: list[FleetHost], serving: int) -> None:
-        self._stream, self._stats, self._hosts, self._serving = stream, stats, hosts, serving
+    def __init__(self, stream: str, stats: Stats, fleet: FleetStatus | None, serving: int) -> None:
+        self._stream, self._stats, self._serving = stream, stats, serving
+        self._fleets, self._hosts = ([fleet], fleet.hosts) if fleet else ([], [])
 
     def collect(self) -> Iterator[Metric]:
         stats, up = self._stats, [each for each in self._stats.servers if each.is_up]
@@ -47,6 +49,7 @@ class _FleetCollector(Collector):
         for state, count in ("serving", self._serving), ("loading", states["loading"]), ("unavailable", unavailable):
             hosts.add_metric([self._stream, state], count)
         yield hosts
+        yield from host_traffic("patchswarm_route", self._fleets)
 
 
 def _busy(server: ServerStats) -> float:

@@ -1,1 +1,1 @@
-"""Write the logs of every process."""
+"""Write the logs of every process, and the metrics that several export."""

@@ -10,7 +10,17 @@ from typing import Final
 
 from ..ids import matches_stream
 from ..wire.manifest import NodeRecord
-from ..wire.reports import REACHED_ID_BYTES, HostReport, Order, Role, StreamReport, UpdateCall, gateway_id
+from ..wire.reports import (
+    REACHED_ID_BYTES,
+    ROUTER_ID_BYTES,
+    HostReport,
+    Order,
+    Role,
+    StreamReport,
+    TrafficReport,
+    UpdateCall,
+    gateway_id,
+)
 from .membership import said_at_s
 from .state import Gossip
 
@@ -42,6 +52,13 @@ class HostState:
     release: str | None = None
     """As in `record`; None while that does not come from the daemon's latest start."""
     call: UpdateCall | None = None
+    traffic: TrafficReport | None = None
+
+    def round_trip_s(self, routers: Iterable[RouterState]) -> float | None:
+        """Return the longest of its known round trips to these routers; None if it is offline."""
+        known = dict(self.traffic.round_trips_us) if self.traffic and self.online else {}
+        ids = (each.node[:ROUTER_ID_BYTES] for each in routers)
+        return max((known[each] / 1e6 for each in ids if each in known), default=None)
 
     @property
     def held_at(self) -> int | None:
@@ -171,7 +188,8 @@ class FleetTable:
                 age_s = now_s - heard_s[node]
             release = None if (entry and restarted) or record.unlisted else record.release
             call = entry.calls.get(stream) if entry and online else None
-            hosts.append(HostState(node, name, record, report, source, online, age_s, release, call))
+            traffic = entry.latest.traffic if entry else None
+            hosts.append(HostState(node, name, record, report, source, online, age_s, release, call, traffic))
         return hosts
 
     def routers(

@@ -28,6 +28,7 @@ from ..wire.reports import (
     RouterReport,
     StreamReport,
     Subscription,
+    TrafficReport,
     UpdateCall,
 )
 from ..wire.serialization import pack
@@ -62,6 +63,8 @@ class LocalHost:
     reached: Callable[[str], bytes | None] = lambda _stream: None
     """Returns `RouterReport.reached` for a stream that is routed here."""
     call: Callable[[str], UpdateCall | None] = lambda _stream: None
+    traffic: Callable[[], TrafficReport | None] = lambda: None
+    """Goes with every report, and so with every round. It changes all the time, so a change causes no report."""
 
 
 @dataclass(slots=True)
@@ -278,7 +281,7 @@ class ReportTree:
             serial = self._next_serial()
             sent = [branch.sent[each.stream] for each in states]
             routers = tuple(RouterReport(state.stream, reached) for state, reached, _ in sent if reached is not None)
-            news = tuple(states), lost, routers, tuple(call for _, _, call in sent if call)
+            news = tuple(states), lost, routers, tuple(call for _, _, call in sent if call), local.traffic()
             report = HostReport(asked.observer, asked.round, self._me, own.incarnation, serial, local.name, *news)
             self._deliver(branch, report, Report(sign(report, local.key)), now_s)
 

@@ -22,6 +22,8 @@ RESTART: Final = "restart"
 RELOAD: Final = "reload"
 """The `method` of a gateway whose engine reloads in its turn."""
 MAX_AWAITED: Final = 64
+MAX_ROUND_TRIPS: Final = 32
+ROUTER_ID_BYTES: Final = 8
 
 Order = tuple[Counter, Counter]
 """(epoch, version)."""
@@ -117,6 +119,20 @@ class UpdateCall(msgspec.Struct, frozen=True, array_like=True):
     latest: Order
 
 
+class TrafficReport(msgspec.Struct, frozen=True, array_like=True):
+    """A host's rollout traffic in all streams. Each pair is the bytes received and sent since its daemon started."""
+
+    rollouts: tuple[Counter, Counter] | None = None
+    """At its gateways; None if none of them counts."""
+    tunnels: tuple[Counter, Counter] | None = None
+    """On the links of its tunnels, after compression; None until one has carried anything."""
+    round_trips_us: Annotated[
+        tuple[tuple[Annotated[bytes, msgspec.Meta(max_length=ROUTER_ID_BYTES)], Counter], ...],
+        msgspec.Meta(max_length=MAX_ROUND_TRIPS),
+    ] = ()
+    """To the nodes that route, each named by the first ROUTER_ID_BYTES of its ID."""
+
+
 class Subscription(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Asks every node to report these streams, now and whenever they change. Signed by the observer."""
 
@@ -147,3 +163,4 @@ class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """For those of `streams` that this node routes."""
     calls: Annotated[tuple[UpdateCall, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)] = ()
     """At most one for each of `streams`."""
+    traffic: TrafficReport | None = None

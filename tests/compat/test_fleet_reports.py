@@ -6,7 +6,7 @@ from support.released import FIFTH, FOURTH, RELEASES, SIXTH, THIRD, released_com
 from support.timing import PATIENCE_S, wait_until
 
 from patchswarm import __version__
-from patchswarm.daemon.ipc.errors import BarrierTimeoutError
+from patchswarm.daemon.ipc.errors import BarrierTimeoutError, InvalidRequestError
 from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 from patchswarm.daemon.trainer.outage import Patience
 
@@ -91,3 +91,26 @@ def test_a_released_head_neither_awaits_a_held_host_nor_lists_it_for_its_router(
     client.wait_fleet("qwen", 2, hosts=2, until="committed")
     assert client.wait_fleet("qwen", 2).total == 1
     assert [each.serving for host in client.fleet("qwen").hosts for each in host.gateways] == [2]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [THIRD, SIXTH])
+@pytest.mark.usefixtures("patient_peers")
+def test_a_released_head_reads_and_relays_the_reports_that_have_traffic(fleet, tmp_path, release):
+    """No host can be dialed, so their reports pass through the head."""
+    add(fleet, "head", released_command(release)).start()
+    for name, program in {"new": CURRENT, "observer": CURRENT, "old": released_command(release)}.items():
+        add(fleet, name, program, node={"listen": ""}).start()
+    fleet.head.publish(next(checkpoints(tmp_path)), "qwen")
+    served = {"qwen": ServedVersion(epoch=1, version=1)}
+    for name, traffic in ("new", (10, 200)), ("old", None), ("observer", None):
+        fleet.nodes[name].client.register_gateway("g", Registration(streams=served, traffic=traffic, ttl_s=600))
+    for name, sent in ("head", None), ("observer", 200):
+        client = fleet.nodes[name].client
+        client.wait_fleet("qwen", 1, hosts=3, timeout_s=PATIENCE_S)
+        found = {each.site: each.rollout_sent_bytes for each in client.fleet("qwen").hosts}
+        assert (found["region/new"], found["region/old"]) == (sent, None)
+    assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 3
+    with pytest.raises(InvalidRequestError, match="unknown field `traffic`"):  # a gateway then leaves it out
+        fleet.head.client.register_gateway("g", Registration(streams=served, traffic=(0, 0)))

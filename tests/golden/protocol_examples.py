@@ -91,7 +91,14 @@ from patchswarm.protocol.wire.messages import (
     decode_message,
     encode_message,
 )
-from patchswarm.protocol.wire.reports import GatewayReport, HostReport, StreamReport, Subscription, UpdateCall
+from patchswarm.protocol.wire.reports import (
+    GatewayReport,
+    HostReport,
+    StreamReport,
+    Subscription,
+    TrafficReport,
+    UpdateCall,
+)
 from patchswarm.protocol.wire.reports import Role as HostRole
 from patchswarm.protocol.wire.signatures import sign, verify
 
@@ -292,6 +299,9 @@ EXAMPLES: dict[str, Example] = {
         replace(RECORD, term=1_800_000_000_000_001, locator=LOCATOR, unconfirmed=True, survived=(named("head"),)), NODE
     ),
     "signed-report-calls": signed(replace(REPORT, calls=(UpdateCall("qwen", "step_2", (1, 4)),)), NODE),
+    "signed-report-traffic": signed(
+        replace(REPORT, traffic=TrafficReport((600_000, 4_000_000), (250_000, 1_500_000), ((bytes(8), 150_000),))), NODE
+    ),
     "signed-router-key": signed(ROUTER_KEY, NODE),
     "signed-control-call": signed(
         ControlCall(sign(ROUTER_KEY, NODE), named("host"), request_digest("POST", "/pause", b"{}"), ATTEMPT), PUBLISHER

@@ -31,7 +31,7 @@ async def head(root):
 async def test_rules_and_panels_ask_for_what_the_daemon_says(head):
     text = head.node.service.metrics().decode()
     said = {sample.name for family in text_string_to_metric_families(text) for sample in family.samples}
-    said |= {family.name for family in text_string_to_metric_families(text)}
+    said |= set(re.findall(r"(?m)^# TYPE (\w+)", text))  # also those without a sample yet
     asked = {
         name
         for file in ("alerts.yml", "dashboard.json")

@@ -9,13 +9,17 @@ from typing import TYPE_CHECKING
 import click
 
 from ...config.home import Home
-from ...config.units import format_duration, format_names
+from ...config.units import format_duration, format_names, format_size
 from .. import console, options
 from ..connect import client_of
 
 if TYPE_CHECKING:
     from ...ipc.fleet import FleetHost, Until
 
+_HEADERS = (
+    *("HOST", "NODE", "SITE", "RELEASE", "COMMITTED", "SERVING", "GATEWAY"),
+    *("RTT", "IN", "OUT", "TUNNEL", "CONTACT", "STATE"),
+)
 _SHOW_S = 2.0
 """On a terminal, `wait` asks in turns of this length, because each timeout names the stragglers."""
 
@@ -31,14 +35,16 @@ def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> Non
     COMMITTED is the newest version that a host can make without the network. RELEASE is the version of patchswarm
     that it runs. Nodes that need no gateway are listed only while they have a problem, or with --json: the other nodes
     of a multi-node engine, a router's node, and hosts that serve other streams.
+
+    RTT is the round trip between a host and the router. IN and OUT are the bytes of its rollouts since its daemon
+    started. TUNNEL is what has crossed the link in its tunnels, in both directions and after compression.
     """
     status = client_of(home, socket).fleet(stream)
     if as_json:
         console.print_json(status)
     else:
-        headers = ("HOST", "NODE", "SITE", "RELEASE", "COMMITTED", "SERVING", "GATEWAY", "CONTACT", "STATE")
         shown = [host for host in status.hosts if host.role != "worker" or (host.online and host.problem)]
-        console.print_columns(headers, [_row(host) for host in shown])
+        console.print_columns(_HEADERS, [_row(host) for host in shown])
 
 
 def _row(host: FleetHost) -> list[str]:
@@ -51,9 +57,17 @@ def _row(host: FleetHost) -> list[str]:
         "-" if host.committed is None else str(host.committed),
         unknown if host.serving is None else str(host.serving),
         ",".join(each.url for each in host.gateways) or unknown,
+        "-" if host.round_trip_s is None else f"{host.round_trip_s * 1000:.1f} ms",
+        _size(host.rollout_received_bytes),
+        _size(host.rollout_sent_bytes),
+        _size(host.tunnel_received_bytes, host.tunnel_sent_bytes),
         f"{format_duration(host.last_contact_s)} ago",
         ", ".join(filter(None, [*_holds(host), _state(host), host.warning if host.online else ""])),
     ]
+
+
+def _size(*counts: int | None) -> str:
+    return "-" if None in counts else format_size(sum(filter(None, counts)))
 
 
 def _holds(host: FleetHost) -> list[str]:

@@ -15,7 +15,17 @@ from ....protocol.gossip.barrier import Arrivals, AwaitedRouters, Quorum, rechec
 from ....protocol.gossip.fleet_table import HostState, RouterState, Source
 from ....protocol.gossip.report_tree import LocalHost
 from ....protocol.ids import check_stream_name
-from ....protocol.wire.reports import MAX_GATEWAYS, GatewayReport, Order, Role, StreamReport, gateway_id
+from ....protocol.wire.reports import (
+    MAX_GATEWAYS,
+    MAX_ROUND_TRIPS,
+    ROUTER_ID_BYTES,
+    GatewayReport,
+    Order,
+    Role,
+    StreamReport,
+    TrafficReport,
+    gateway_id,
+)
 from ...config.schema import Config
 from ...ipc.errors import BarrierTimeoutError, InvalidRequestError, SettingsRefusedError, UnknownStreamError
 from ...ipc.fleet import (
@@ -94,7 +104,13 @@ class FleetService:
         self.routing = Routing(driver, config, self._tunneled if node.tunnel else dict, self.changed)
         name = node.name or socket.gethostname()
         self._tree.local = LocalHost(
-            identity.node_key, name, self._describe, self._wake, self.routing.reached, self._gateways.call
+            identity.node_key,
+            name,
+            self._describe,
+            self._wake,
+            self.routing.reached,
+            self._gateways.call,
+            self._traffic,
         )
 
     # -- this host ------------------------------------------------------------------------------------------
@@ -195,6 +211,18 @@ class FleetService:
         # A version is announced when its publish ends, so the stages add up although the download starts earlier.
         download_ms = _ms(moments["complete"] - moments.get("announced", min(moments.values())))
         return StreamReport(stream, role, committed, gateways, problem, None, download_ms, _ms(rebuild_s), aside)
+
+    def _traffic(self) -> TrafficReport | None:
+        if self._gateways.is_unused:
+            return None
+        # A host that routers dial directly keeps its tunnels too. One without them may still be a router's peer.
+        known_s = {each.node: each.path.srtt_s for each in self._driver.view.connected()} | {self._driver.node: 0.0}
+        round_trips_us = tuple(
+            (node[:ROUTER_ID_BYTES], round(seconds * 1e6))
+            for node, seconds in known_s.items()
+            if seconds is not None and (record := self._gossip.nodes.get(node)) and record.routing
+        )
+        return TrafficReport(self._gateways.traffic, None, round_trips_us[:MAX_ROUND_TRIPS])
 
     def _expects_gateway(self, stream: str) -> bool:
         """Return whether a gateway for the stream is missing here, or else this host has another job."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from ....protocol.gossip.fleet_table import HostState, RouterState, Source
 from ....protocol.ids import short
-from ....protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role
+from ....protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role, TrafficReport
 from ...config.units import format_names
 from ...ipc.fleet import BarrierResult, FleetGateway, FleetHost, Until, printable
 from .fleet_settings import FleetSettings, summary
@@ -61,6 +61,8 @@ def _host(
     problems += [_unreachable(router) for each in report.gateways if is_ready(each) and (router := missed_by(each))]
     verdicts = [settings.of(each) for each in gateways]
     unreported = [settings.of(None)] if host.source is Source.RECORD and report.role is Role.ROLLOUT else []
+    traffic = host.traffic or TrafficReport()
+    rollouts, tunnels = traffic.rollouts or (None, None), traffic.tunnels or (None, None)
     return FleetHost(
         name=host.name or next(iter(host.record.addresses), short(host.node)),
         node=host.node.hex(),
@@ -96,6 +98,11 @@ def _host(
         held_at=host.held_at,
         warning=next((note for verdict, note in verdicts + unreported if note and verdict != "refused"), ""),
         awaited_folder=host.call.folder if host.call and not lag(host.call.latest) else "",
+        round_trip_s=host.round_trip_s(routers),
+        rollout_received_bytes=rollouts[0],
+        rollout_sent_bytes=rollouts[1],
+        tunnel_received_bytes=tunnels[0],
+        tunnel_sent_bytes=tunnels[1],
     )
 
 

@@ -22,6 +22,8 @@ from .fleet_views import shortened
 
 RETURN_S: Final = 3.0
 """A running gateway registers within this time, also with a daemon that has just started."""
+_MAX_COUNT: Final = 2**63 - 1
+"""A peer would refuse a report with a larger number."""
 
 
 @dataclass(frozen=True)
@@ -53,6 +55,13 @@ class GatewayRegistry:
         self._since_commit_ms = since_commit_ms
         self._clock = clock
         self._gateways: dict[str, _Gateway] = {}
+        self.traffic: tuple[int, int] | None = None
+        """The bytes of rollouts that all gateways have received and sent, including those that have gone."""
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no gateway runs here, and none has counted rollouts."""
+        return self.traffic is None and not self._live()
 
     def put(self, name: str, registration: Registration | None) -> set[str]:
         """Store a registration, or remove it with None. Returns the affected streams; raises InvalidRequestError."""
@@ -88,6 +97,9 @@ class GatewayRegistry:
             registration.check,
             {each.stream: each for each in registration.calls},
         )
+        if registration.traffic:
+            (received, sent), (more_received, more_sent) = self.traffic or (0, 0), registration.traffic
+            self.traffic = min(received + more_received, _MAX_COUNT), min(sent + more_sent, _MAX_COUNT)
         return {*before, *streams}
 
     async def is_running(self, name: str) -> bool:

@@ -1,4 +1,4 @@
-"""Export each host's committed and served version to Prometheus."""
+"""Export each host's committed and served version, and its traffic, to Prometheus."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from ...ipc.fleet import FleetStatus
+from ...telemetry.host_traffic import host_traffic
 
 
 class FleetCollector(Collector):
@@ -26,7 +27,8 @@ class FleetCollector(Collector):
         contact = _gauge("last_contact_seconds", "Time since the last contact with a host", *labels)
         ready = _gauge("gateway_ready", "1 if a gateway is ready", *labels, "url")
         held = _gauge("held_version", "Version at which a host is held", *labels)
-        for fleet in self._fleets():
+        fleets = list(self._fleets())
+        for fleet in fleets:
             hosts = [host for host in fleet.hosts if host.role != "publisher" or host.gateways]
             online = [host for host in hosts if host.online]
             if online and all(host.source == "pending" for host in online):
@@ -53,7 +55,7 @@ class FleetCollector(Collector):
                         gauge.add_metric(values, value)
                 for url, is_ready in {each.url: each.ready for each in host.gateways}.items():
                     ready.add_metric([*values, url], is_ready)
-        return counts, committed, serving, contact, ready, held
+        return counts, committed, serving, contact, ready, held, *host_traffic("patchswarm_fleet", fleets)
 
 
 def _gauge(name: str, help_text: str, *labels: str) -> GaugeMetricFamily:

@@ -147,7 +147,7 @@ class _Connection:
 
     ssl_context = length = None
     peername = sockname = ADDRESS
-    output_size = 0
+    output_size = total_bytes = 0
 
     def __init__(self, call: Call) -> None:
         self._call, self._unread = call, call.data
@@ -187,6 +187,7 @@ async def handle(app: web.Application, call: Call) -> None:
         url=yarl.URL(call.target),
         version=aiohttp.HttpVersion11,
         headers=CIMultiDictProxy(CIMultiDict(call.request_headers)),
+        raw_headers=(),
         should_close=False,
     )
     task, body = asyncio.current_task(), connection if call.data else aiohttp.EMPTY_PAYLOAD

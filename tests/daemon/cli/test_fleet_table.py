@@ -1,5 +1,6 @@
 """Which hosts `patchswarm fleet` lists."""
 
+import re
 from types import SimpleNamespace
 
 from click.testing import CliRunner
@@ -44,3 +45,20 @@ def test_an_earlier_trainer_node_does_not_look_like_a_lost_rollout_host(monkeypa
     monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
     lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()[1:]
     assert [line.partition(" ago")[2].strip() for line in lines] == ["publisher, offline", "offline"]
+
+
+def test_traffic_is_shown_where_it_is_known(monkeypatch):
+    facts = {"name": "h", "node": "n", "site": "b", "role": "rollout", "online": True, "source": "report"}
+    far = {"round_trip_s": 0.1503, "rollout_received_bytes": 600 * 1024, "rollout_sent_bytes": 4 * 2**20}
+    far |= {"tunnel_received_bytes": 2**19, "tunnel_sent_bytes": 2**20}
+    idle = {"round_trip_s": 0.0, "rollout_received_bytes": 0, "rollout_sent_bytes": 0}
+    hosts = [FleetHost(**facts, last_contact_s=1, **each) for each in (far, idle, {})]
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
+    lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()
+    assert [re.split("  +", line)[7:11] for line in lines] == [
+        ["RTT", "IN", "OUT", "TUNNEL"],
+        ["150.3 ms", "600 KiB", "4 MiB", "1.5 MiB"],
+        ["0.0 ms", "0 B", "0 B", "-"],
+        ["-", "-", "-", "-"],
+    ]

@@ -128,7 +128,7 @@ def example_of(kind):
         return next(iter(kind))
     if kind is Declaration:
         return Declaration(EngineSettings(fp32_head=True, rope_factor=2.0), binding=True, unknown=("later",))
-    values = {int: 1, float: 0.5, str: "text", dict[str, float]: {"encode": 0.5}}
+    values = {bool: True, int: 1, float: 0.5, str: "text", dict[str, float]: {"encode": 0.5}}
     return kind(**{field.name: values.get(field.type) for field in msgspec.structs.fields(kind) if field.required})
 
 
@@ -149,6 +149,17 @@ def test_every_public_error_and_result_that_ray_pickles_reaches_a_process_of_0_5
     copies = pickle.loads(back), map(copy.copy, sent), copy.deepcopy(sent), pickling.loads(pickling.dumps(sent))
     for each in copies:
         assert described(each) == described(sent)
+
+
+@pytest.mark.extended
+def test_a_process_of_0_5_0_skips_a_hosts_traffic():
+    gateways = [patchswarm.FleetGateway(url="http://gpu-1", ready=True, serving=1, lag=0)]
+    known = msgspec.structs.replace(example_of(patchswarm.FleetHost), gateways=gateways)
+    host = msgspec.structs.replace(known, round_trip_s=0.15, rollout_sent_bytes=7)
+    echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    line = [*released_python(SIXTH), "-c", echo]
+    back = subprocess.run(line, input=(data := pickle.dumps(host)), capture_output=True, check=True).stdout
+    assert (pickle.loads(data), pickle.loads(back)) == (host, known)
 
 
 @pytest.mark.slow

@@ -1,5 +1,8 @@
 """Host reports in simulated fleets, including ones too large for a full mesh."""
 
+import dataclasses
+import itertools
+
 import pytest
 from msgspec.structs import replace
 from simulator.places import GBIT, Patch, map_of_sites
@@ -10,9 +13,9 @@ from support.protocol.reporting_world import ReportingWorld
 
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.gossip import report_tree
-from patchswarm.protocol.gossip.fleet_table import Source
+from patchswarm.protocol.gossip.fleet_table import HostState, RouterState, Source
 from patchswarm.protocol.wire.messages import Report
-from patchswarm.protocol.wire.reports import HostReport
+from patchswarm.protocol.wire.reports import HostReport, TrafficReport
 from patchswarm.protocol.wire.signatures import peek, sign
 
 
@@ -147,3 +150,34 @@ def test_a_late_copy_is_ignored_and_a_report_under_another_key_is_refused():
     with pytest.raises(SignatureError):
         head.swarm.receive(link, wrong, world.clock.now_s)
     assert world.tally(2, "1").met
+
+
+def with_traffic(world, counts):
+    """Give a host the next of `counts` whenever it is asked. Returns a list with an item per wake-up of a barrier."""
+    arrived = []
+    for node in world.nodes:
+        changes = {"traffic": lambda: TrafficReport((next(counts), 0)), "updated": lambda: arrived.append(None)}
+        node.swarm.reports.local = dataclasses.replace(node.swarm.reports.local, **changes)
+    return arrived
+
+
+@pytest.mark.parametrize("sites", [(3,), pytest.param((10, 22, 22), marks=pytest.mark.extended)])
+def test_traffic_goes_with_each_round_and_causes_no_report(sites):
+    world = start(*sites)
+    world.advance(report_tree.ROUND_S / 2)
+    arrived, seen = with_traffic(world, itertools.count()), []
+    for _ in range(2):
+        for node in world.nodes[1:]:
+            world.serve(node, 1)  # as when its gateway registers again
+        world.advance(report_tree.ROUND_S)
+        seen.append([host.traffic.rollouts for host in world.hosts()])
+    assert len(arrived) == 2 * sum(sites)
+    assert all(earlier < later for earlier, later in zip(*seen, strict=True))
+
+
+def test_a_hosts_round_trip_is_the_longest_to_the_given_routers():
+    near, far, unknown = (RouterState(bytes([number]) * 32, "", None, frozenset()) for number in range(3))
+    traffic = TrafficReport(round_trips_us=((near.node[:8], 0), (far.node[:8], 150_000)))
+    host = HostState(b"host", "", None, None, Source.REPORT, online=True, age_s=0, traffic=traffic)
+    found = [host.round_trip_s(routers) for routers in ([near], [near, far, unknown], [unknown], [])]
+    assert found == [0, 0.15, None, None]

@@ -104,6 +104,18 @@ async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypa
         assert re.search(r"serving.* 1 of 1 ", (await command(head, "wait")).stdout)
 
 
+def test_rollout_bytes_add_up_over_gateways_that_come_and_go_and_always_fit_into_a_report():
+    registry = GatewayRegistry("gpu-7", lambda *_: None)
+    registry.put("earlier release", serving(1))
+    assert registry.traffic is None
+    for name in "aab":
+        registry.put(name, serving(1, traffic=(10, 200)))
+        registry.put(name, None)
+    assert registry.traffic == (30, 600)
+    registry.put("wrong", serving(1, traffic=(2**63 - 1, 0)))
+    assert registry.traffic == (2**63 - 1, 600)
+
+
 def test_a_registration_expires_and_a_wildcard_becomes_the_hosts_address():
     now_s = 0.0
     registry = GatewayRegistry("gpu-7", lambda *_: 250, lambda: now_s)
