@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -54,11 +54,11 @@ class HostState:
     call: UpdateCall | None = None
     traffic: TrafficReport | None = None
 
-    def round_trip_s(self, routers: Iterable[RouterState]) -> float | None:
+    def round_trip_s(self, routers: Sequence[RouterState]) -> float | None:
         """Return the longest of its known round trips to these routers; None if it is offline."""
-        known = dict(self.traffic.round_trips_us) if self.traffic and self.online else {}
-        ids = (each.node[:ROUTER_ID_BYTES] for each in routers)
-        return max((known[each] / 1e6 for each in ids if each in known), default=None)
+        known = self.traffic.round_trips_us if self.traffic and self.online else ()
+        found = [us for node, us in known for each in routers if each.node[:ROUTER_ID_BYTES] == node]
+        return max(found) / 1e6 if found else None
 
     @property
     def held_at(self) -> int | None:

@@ -217,12 +217,15 @@ class FleetService:
             return None
         # A host that routers dial directly keeps its tunnels too. One without them may still be a router's peer.
         known_s = {each.node: each.path.srtt_s for each in self._driver.view.connected()} | {self._driver.node: 0.0}
+        known_s |= {node: each.round_trip_s for node, each in self.routing.traffic().items() if each.round_trip_s}
         round_trips_us = tuple(
             (node[:ROUTER_ID_BYTES], round(seconds * 1e6))
             for node, seconds in known_s.items()
             if seconds is not None and (record := self._gossip.nodes.get(node)) and record.routing
         )
-        return TrafficReport(self._gateways.traffic, None, round_trips_us[:MAX_ROUND_TRIPS])
+        dialed = self.routing.dialed_traffic()
+        tunnels = (dialed.wire_received_bytes, dialed.wire_sent_bytes) if dialed.received_bytes else None
+        return TrafficReport(self._gateways.traffic, tunnels, round_trips_us[:MAX_ROUND_TRIPS])
 
     def _expects_gateway(self, stream: str) -> bool:
         """Return whether a gateway for the stream is missing here, or else this host has another job."""

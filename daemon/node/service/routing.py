@@ -20,6 +20,7 @@ from ..net.driver import SwarmDriver
 from ..tunnel.acceptor import TunnelAcceptor
 from ..tunnel.channel import Setup
 from ..tunnel.dialer import LocalGateway, Rights, TunnelDialer
+from ..tunnel.multiplexer import Tunnel
 from ..tunnel.pool import WorkerPool
 from ..tunnel.stream import Resources
 from ..tunnel.traffic import Traffic
@@ -56,6 +57,9 @@ class Routing:
         self._wake = asyncio.Event()
         self._is_stopping = False
         self._tasks: asyncio.TaskGroup | None = None
+        self._dialed: set[Tunnel] = set()
+        self._closed = Traffic()
+        """What this host's earlier tunnels have carried."""
 
     async def run(self) -> None:
         """Keep the tunnels until cancelled."""
@@ -67,6 +71,7 @@ class Routing:
                     for name in [name for name, at_s in self._expires_s.items() if at_s < time.monotonic()]:
                         self.remove(name)
                     self._take_tunnels()
+                    self._count_closed()
                     wanted = {key: node for each in self._wanted.values() for key, node in each.items()}
                     self._acceptor.update(wanted, tasks)
                     self._dialer.is_draining = self._is_stopping or self._driver.renewal.copies.stands_by
@@ -80,6 +85,15 @@ class Routing:
         """Return what each open tunnel has carried, by the node at its other end. A router's figures lag by 2 s."""
         accepted = {node: each.state.traffic for node, each in self._acceptor.tunnels.items()}
         return {node: each.traffic for node, each in self._dialer.tunnels.items()} | accepted
+
+    def dialed_traffic(self) -> Traffic:
+        """Return what all of this host's tunnels to routers have carried, including the closed ones."""
+        self._count_closed()
+        return _total([self._closed, *(each.traffic for each in self._dialed)])
+
+    def _count_closed(self) -> None:
+        earlier, self._dialed = self._dialed, set(self._dialer.tunnels.values())
+        self._closed = _total([self._closed, *(each.traffic for each in earlier - self._dialed)])
 
     def wake(self) -> None:
         """Look for routers now, because a gateway has registered."""
@@ -175,3 +189,12 @@ class Routing:
         self._driver.set_routing(tuple(sorted({each.stream for each in self._routers.values()})))
         for stream in streams:
             self._changed(stream)
+
+
+def _total(parts: list[Traffic]) -> Traffic:
+    return Traffic(
+        sent_bytes=sum(each.sent_bytes for each in parts),
+        received_bytes=sum(each.received_bytes for each in parts),
+        wire_sent_bytes=sum(each.wire_sent_bytes for each in parts),
+        wire_received_bytes=sum(each.wire_received_bytes for each in parts),
+    )
