@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import partial, reduce
 from typing import Final
 
 from ....protocol.ids import short
@@ -20,7 +20,7 @@ from ..net.driver import SwarmDriver
 from ..tunnel.acceptor import TunnelAcceptor
 from ..tunnel.channel import Setup
 from ..tunnel.dialer import LocalGateway, Rights, TunnelDialer
-from ..tunnel.multiplexer import Tunnel
+from ..tunnel.group import TunnelGroup
 from ..tunnel.pool import WorkerPool
 from ..tunnel.stream import Resources
 from ..tunnel.traffic import Traffic
@@ -57,7 +57,7 @@ class Routing:
         self._wake = asyncio.Event()
         self._is_stopping = False
         self._tasks: asyncio.TaskGroup | None = None
-        self._dialed: set[Tunnel] = set()
+        self._dialed: set[TunnelGroup] = set()
         self._closed = Traffic()
         """What this host's earlier tunnels have carried."""
 
@@ -89,11 +89,11 @@ class Routing:
     def dialed_traffic(self) -> Traffic:
         """Return what all of this host's tunnels to routers have carried, including the closed ones."""
         self._count_closed()
-        return _total([self._closed, *(each.traffic for each in self._dialed)])
+        return reduce(Traffic.plus, (each.traffic for each in self._dialed), self._closed)
 
     def _count_closed(self) -> None:
         earlier, self._dialed = self._dialed, set(self._dialer.tunnels.values())
-        self._closed = _total([self._closed, *(each.traffic for each in earlier - self._dialed)])
+        self._closed = reduce(Traffic.plus, (each.traffic for each in earlier - self._dialed), self._closed)
 
     def wake(self) -> None:
         """Look for routers now, because a gateway has registered."""
@@ -189,12 +189,3 @@ class Routing:
         self._driver.set_routing(tuple(sorted({each.stream for each in self._routers.values()})))
         for stream in streams:
             self._changed(stream)
-
-
-def _total(parts: list[Traffic]) -> Traffic:
-    return Traffic(
-        sent_bytes=sum(each.sent_bytes for each in parts),
-        received_bytes=sum(each.received_bytes for each in parts),
-        wire_sent_bytes=sum(each.wire_sent_bytes for each in parts),
-        wire_received_bytes=sum(each.wire_received_bytes for each in parts),
-    )
