@@ -5,7 +5,7 @@ token apply end to end. A stream's window reopens only as its local socket takes
 reopens at once, so a slow reader stalls only its own stream. SETTINGS_INITIAL_WINDOW_SIZE resizes the windows of all
 streams, open ones included. There is no half-close: RST_STREAM follows the last byte.
 
-Each end carries a response until the next one has it, so an idle tunnel can be cut without loss. The host follows
+Each end carries a response until the next one has it, so an idle tunnel can be cut without loss. The host soon follows
 RST_STREAM with a PING, and waits for the answer. The router waits until its client closes, even if the tunnel is gone.
 
 A connection that does not reach its gateway gets a 503, by which the router knows that the request has not run. A TLS
@@ -47,6 +47,7 @@ SILENCE_S: Final = 20.0
 
 _FAR_S: Final = 0.005
 """A link with a longer round trip leaves the site, whatever the sites of its ends are called."""
+_CONFIRM_S: Final = 0.1
 _ROUND_TRIPS: Final = 12
 _CONNECTION_WINDOW_BYTES: Final = 64 * 1024 * 1024
 """Limits what can still arrive after the streams' windows have shrunk."""
@@ -101,7 +102,11 @@ class Tunnel:
         self._is_far = False
         self._window_bytes = min(window_for(None), resources.budget.window_bytes)
         """The window that this end wants. The settings have the one that the other end has acknowledged."""
-        self._h2 = _Connection(H2Configuration(client_side=self._is_router, header_encoding=None))
+        # Of the other end's headers, only a gateway's ID is read, so checking them would be wasted.
+        configuration = H2Configuration(client_side=self._is_router, header_encoding=None)
+        configuration.validate_inbound_headers = configuration.normalize_inbound_headers = False
+        configuration.validate_outbound_headers = configuration.normalize_outbound_headers = False
+        self._h2 = _Connection(configuration)
         self._h2.local_settings = Settings(
             self._is_router,
             {
@@ -112,12 +117,17 @@ class Tunnel:
             },
         )
         self._h2.max_inbound_frame_size = FRAME_BYTES
+        self._owed_bytes = self._window_bytes // 4
+        """How much of a window is given back at a time."""
         self._is_settling = True
         """Whether settings await their acknowledgment. h2 would take that for later ones too."""
         self._streams: set[Stream] = set()
         self._by_number: dict[int, Stream] = {}
-        self._unconfirmed: dict[bytes, Stream] = {}
-        """The streams that the host has sent to their end, by the data of the PING that followed."""
+        self._finished: list[Stream] = []
+        """The streams that the host has sent to their end, and that no PING has followed yet."""
+        self._has_finished = asyncio.Event()
+        self._unconfirmed: dict[bytes, list[Stream]] = {}
+        """The same by the data of that PING, until its answer."""
         self._due: deque[Stream] = deque()
         self._due_in_bulk: deque[Stream] = deque()
         self._wake = asyncio.Event()
@@ -219,6 +229,7 @@ class Tunnel:
                 self._flush()
                 self._tasks.create_task(self._send())
                 self._tasks.create_task(self._ping())
+                self._tasks.create_task(self._confirm())
                 await self._receive()
         except* (OSError, H2Error) as errors:
             self.close(str(errors.exceptions[0]) or type(errors.exceptions[0]).__name__)
@@ -242,6 +253,15 @@ class Tunnel:
             self._time_round_trip()
             self._flush()
         raise TimeoutError(f"nothing received for {SILENCE_S:g} s")
+
+    async def _confirm(self) -> None:
+        """Ask whether the finished responses have arrived, for many at once."""
+        while await self._has_finished.wait():
+            await asyncio.sleep(_CONFIRM_S)
+            self._has_finished.clear()
+            self._h2.ping(mark := self._finished[0].number.to_bytes(8))
+            self._unconfirmed[mark], self._finished = self._finished, []
+            self._flush()
 
     def _flush(self) -> None:
         if (data := self._h2.data_to_send()) and not self._writer.is_closing():
@@ -324,7 +344,8 @@ class Tunnel:
             case events.StreamReset() if stream:
                 self._end(stream)
             case events.PingAckReceived() if event.ping_data in self._unconfirmed:
-                self._end(self._unconfirmed.pop(event.ping_data))
+                for each in self._unconfirmed.pop(event.ping_data):
+                    self._end(each)
             case events.PingAckReceived() if event.ping_data == self._timed[0]:
                 self._follow(time.monotonic() - self._timed[1])
             case events.WindowUpdated() if stream:
@@ -344,16 +365,13 @@ class Tunnel:
         self._received_bytes += declared_bytes(data) if is_compressed else len(data)
         stream.unacknowledged += event.flow_controlled_length - len(data)
         stream.deliver(data, is_compressed=is_compressed)
-        if self._owes_window(stream):
+        if stream.unacknowledged >= self._owed_bytes:
             self._notify(stream)
-
-    def _owes_window(self, stream: Stream) -> bool:
-        return stream.unacknowledged >= self._h2.local_settings.initial_window_size // 4
 
     def _on_limits(self, event: events.Event) -> None:
         """Look at every stream again, after a window or the limit on streams has changed at either end."""
         if isinstance(event, events.SettingsAcknowledged):
-            self._is_settling = False
+            self._is_settling, self._owed_bytes = False, self._h2.local_settings.initial_window_size // 4
             self._configure()
         for stream in self._by_number.values():
             self._notify(stream)
@@ -364,7 +382,6 @@ class Tunnel:
         if address is None:
             self._h2.reset_stream(number)
             return
-        self._h2.send_headers(number, [(b":status", b"200")])
         stream = self._by_number[number] = Stream(self._notify, self._resources, gateway, number)
         self._streams.add(stream)
         self._tasks.create_task(_connect(stream, *address))
@@ -423,16 +440,22 @@ class Tunnel:
                 self._h2.reset_stream(stream.number)
             self._end(stream)
             return 0
-        if stream.is_lost and not stream.outgoing:
-            self._h2.reset_stream(stream.number)
-            self._h2.ping(mark := stream.number.to_bytes(8))
-            self._unconfirmed[mark] = self._by_number.pop(stream.number)
-            return 0
+        # Headers wait for the first data, which saves each end a packet and a turn of its loop.
         if not stream.number:
+            if not stream.outgoing:
+                return 0
             number = self._h2.get_next_available_stream_id()
             self._h2.send_headers(number, [(b":method", b"CONNECT"), (b":authority", stream.gateway.encode())])
             stream.number, self._by_number[number] = number, stream
-        if self._owes_window(stream):
+        elif not (self._is_router or stream.is_accepted) and (stream.outgoing or stream.is_lost):
+            self._h2.send_headers(stream.number, [(b":status", b"200")])
+            stream.is_accepted = True
+        if stream.is_lost and not stream.outgoing:
+            self._h2.reset_stream(stream.number)
+            self._finished.append(self._by_number.pop(stream.number))
+            self._has_finished.set()
+            return 0
+        if stream.unacknowledged >= self._owed_bytes:
             self._h2.increment_flow_control_window(stream.unacknowledged, stream.number)
             stream.unacknowledged = 0
         room = min(self._h2.local_flow_control_window(stream.number), self._h2.max_outbound_frame_size, FRAME_BYTES)
@@ -457,7 +480,8 @@ class Tunnel:
 
 async def _connect(stream: Stream, host: str, port: int) -> None:
     try:
-        await asyncio.get_running_loop().create_connection(lambda: stream, host, port)
+        if not stream.is_reset:  # as it may be by a later frame of the same read
+            await asyncio.get_running_loop().create_connection(lambda: stream, host, port)
     except OSError as error:
         stream.outgoing += REFUSAL
         stream.connection_lost(error)

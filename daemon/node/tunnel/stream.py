@@ -48,7 +48,7 @@ class Stream(asyncio.Protocol):
         """The part of the window that the socket has taken, and that the other end has not got back."""
         self.is_due = self.is_lost = self.is_reset = False
         self.is_accepted = False
-        """Whether the host has taken the stream. Only the router's end knows."""
+        """Whether the host has said that it has taken the stream."""
         self._resources = resources
         self._is_full = True
         self._backlog = bytearray()

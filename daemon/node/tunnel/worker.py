@@ -17,6 +17,7 @@ import msgspec
 import structlog
 import uvloop
 
+from ...runtime import allocator
 from ...runtime.threads import first, within
 from ...telemetry import logs
 from ..pki import tls
@@ -46,6 +47,7 @@ _log: Final = structlog.get_logger(__name__)
 
 REPORT_S: Final = 2.0
 _DRAIN_POLL_S: Final = 0.05
+_NICENESS: Final = 5
 
 
 class Carrier:
@@ -226,7 +228,14 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)
     setup = msgspec.json.decode(sys.argv[1], type=Setup)
     logs.configure(setup.log_level, setup.log_format)
-    uvloop.run(Worker(setup).serve(Channel(socket.socket(fileno=os.dup(0)))))
+    # The daemon goes first on a full machine. Without the right to preempt, each turn here also finds more to do.
+    with contextlib.suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+        os.nice(_NICENESS)
+    allocator.keep_freed()
+    allocator.keep_loaded()
+    with allocator.trimming():
+        uvloop.run(Worker(setup).serve(Channel(socket.socket(fileno=os.dup(0)))))
 
 
 if __name__ == "__main__":

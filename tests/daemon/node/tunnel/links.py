@@ -60,7 +60,11 @@ async def linked(*, round_trip_s=None, limit_bytes=2**29, congestion="auto", **o
             return closing(await asyncio.open_connection(*server.sockets[0].getsockname()))
 
         async def connect():
-            return await dial(), await requests.get()
+            client = await dial()
+            client[1].write(b"?")  # a stream begins with its first byte
+            gateway = await requests.get()
+            assert await gateway[0].readexactly(1) == b"?"
+            return client, gateway
 
         ends = {"host": host, "router": router, "runs": runs, "raw": host_streams[1]}
         yield SimpleNamespace(**ends, dial=dial, connect=connect, requests=requests, wire=wire, budget=budget)

@@ -87,11 +87,13 @@ def test_a_damaged_frame_raises_only_value_error(at, damage):
 async def test_a_tunnel_compresses_between_sites(is_packed, crosses_sites, round_trip_s, compresses):
     async with linked(is_packed=is_packed, crosses_sites=crosses_sites, round_trip_s=round_trip_s) as link:
         await asyncio.sleep(1)
-        (client_in, client_out), (gateway_in, gateway_out) = await link.connect()
+        client_in, client_out = await link.dial()
+        client_out.write(HEAD + BODY)
+        gateway_in, gateway_out = await link.requests.get()
+        assert await gateway_in.readexactly(len(HEAD + BODY)) == HEAD + BODY
         answer, token = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + BODY, b"data: " + 200 * b"a"
-        for writer, reader, data in (client_out, gateway_in, HEAD + BODY), (gateway_out, client_in, answer):
-            writer.write(data)
-            assert await reader.readexactly(len(data)) == data
+        gateway_out.write(answer)
+        assert await client_in.readexactly(len(answer)) == answer
         gateway_out.write(token)
         assert await client_in.readexactly(len(token)) == token
         assert HEAD in link.wire

@@ -118,7 +118,8 @@ async def test_a_client_that_leaves_closes_only_its_connection_to_the_gateway(li
 
 @pytest.mark.parametrize("name", ["unknown", "dead"])
 async def test_a_gateway_that_is_not_offered_or_does_not_listen_ends_only_that_connection(link, name):
-    reader, _ = await link.dial(name)
+    reader, writer = await link.dial(name)
+    writer.write(b"?")
     assert await reader.read() == REFUSAL
     await link.connect()
 
