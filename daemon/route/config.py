@@ -545,7 +545,7 @@ backend {BACKEND}-ca
     def render_retry_buffer(self, socket: Path, folder: Path) -> str:
         """Return the second process's configuration."""
         return f"""\
-{self._preamble(socket, self.retry_buffer_bytes, "nbthread 2")}
+{self._preamble(socket, self.retry_buffer_bytes)}
 listen retry-buffer
     bind {_address(folder / "large.sock")} mode 600
     option http-buffer-request

@@ -335,6 +335,7 @@ def test_each_version_gets_a_configuration_that_it_accepts(root, version):
     is_old = version in {(2, 6), (3, 2)}
     assert ["http-send-name-header Host" in text for text in texts] == [is_old, is_old, False]
     assert [f"listen {RELAY}" in text for text in texts] == [not is_old, not is_old, False]
+    assert not any("nbthread" in text for text in texts), "HAProxy starts a thread for each core"
     is_refused_here = subprocess.run([find_haproxy(), "-cc", "version_atleast(3.3)"], check=False).returncode == 0
     for text in texts[2:] if is_old and is_refused_here else texts:
         (root / "cfg").write_text(text)
