@@ -60,11 +60,10 @@ def _split(data: bytes | msgspec.Raw) -> Iterable[tuple[str, msgspec.Raw]]:
     If msgspec would refuse what Python's reader takes, it reads a masked copy. The lengths of the values in that copy
     then locate them in `data`.
     """
-    is_object, masked = _starts(data, b"{"), _masked(data, _MASKS)
-    if masked is data:
-        with contextlib.suppress(msgspec.DecodeError):
-            return _decode(data, Members).items() if is_object else [("", each) for each in _decode(data, _Elements)]
-    masked = _masked(masked, _SURROGATE_MASKS)
+    is_object = _starts(data, b"{")
+    with contextlib.suppress(msgspec.DecodeError):  # a search for the masked words would take longer than this
+        return _decode(data, Members).items() if is_object else [("", each) for each in _decode(data, _Elements)]
+    masked = _masked(data, _MASKS + _SURROGATE_MASKS)
     values = _decode(masked, dict[_Name, msgspec.Raw]).values() if is_object else _decode(masked, _Elements)
     parts, position, view = [], 0, memoryview(data)
     for value in values:

@@ -244,3 +244,9 @@ def test_an_incomplete_event_is_buffered_up_to_the_limit_and_no_further(monkeypa
     assert [stamper.feed(each) for each in (b"data: 1\n\ndata", b": 23")] == [b"data: 1\n\n", b""]
     with pytest.raises(EngineGarbageError, match="more than 8 bytes"):
         stamper.feed(b"4")
+
+
+def test_a_valid_answer_is_not_searched_for_words_that_need_a_mask(monkeypatch):
+    monkeypatch.delattr(response_stamp, "_masked")
+    meta = {"routed_experts": "AANaNAInfinityAA"}
+    assert stamped({"text": "NaN", "meta_info": meta}) == {"text": "NaN", "meta_info": meta | MARKS}
