@@ -6,6 +6,11 @@ The frames and most messages are those of the tensor socket. Closing the connect
     a publish    Begin -> Granted  [Start -> Announced]  Commit -> Done
     other        Describe -> Described, or HandOff -> Stranded
 
+One TCP connection carries about 3 MB per round trip, and the reports in a `Commit` can have hundreds. So a far trainer
+node sends them ahead on further connections, and leaves out of its `Commit` those that the head has received:
+
+    reports      Enter with `report_bytes`, Commit -> Received
+
 During a publish, the trainer node may also send `Frozen` to a head that has named its incarnation.
 """
 
@@ -31,6 +36,7 @@ from ..pki.tls import Streams
 from .connection import read_body
 
 M = TypeVar("M", bound=messages.Message)
+T = TypeVar("T")
 
 NO_CHUNKS: Final = Numbering(bytes(32), 0, 0)
 """Stands for the head's part, of which the ranks do not know."""
@@ -48,6 +54,8 @@ class Enter(messages.Message, frozen=True, omit_defaults=True):
     """The number that the head gave this job before, or 0."""
     attempt: str = ""
     """The job's attempt, which a head of 0.4.0 or earlier ignores."""
+    report_bytes: Counter = 0
+    """The size of the message that follows at once, if this connection only brings reports."""
 
 
 class Entered(messages.Message, frozen=True, omit_defaults=True):
@@ -58,9 +66,11 @@ class Entered(messages.Message, frozen=True, omit_defaults=True):
     number: Counter
     """The job's number, or 0 if it has no name."""
     incarnation: bytes = b""
-    """That of the head's daemon. Heads up to 0.5.0 send neither this nor the next field."""
+    """That of the head's daemon. Heads up to 0.5.0 send none of the fields from here on."""
     is_publishing: bool = False
     """Whether a publish in which the caller takes part has yet to end."""
+    takes_reports: bool = False
+    """Whether reports may come ahead of their `Commit`."""
 
 
 class Frozen(messages.Message, frozen=True):
@@ -73,7 +83,13 @@ class Announced(messages.Message, frozen=True):
     """The head has announced the patch."""
 
 
-_DECODER: Final = msgspec.msgpack.Decoder(Enter | Entered | Frozen | Announced | messages.Request | messages.Answer)
+class Received(messages.Message, frozen=True):
+    """The head keeps these reports for the running publish."""
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(
+    Enter | Entered | Frozen | Announced | Received | messages.Request | messages.Answer
+)
 
 
 class HeadLink:
@@ -121,7 +137,11 @@ class HeadLink:
     async def call(self, message: messages.Message, kind: type[M]) -> M:
         """Send a message and return its answer."""
         self.send(message)
-        return await (first(self.receive(kind), self.watch()) if self.watch else self.receive(kind))
+        return await self.watching(self.receive(kind))
+
+    async def watching(self, work: Awaitable[T]) -> T:
+        """Await `work` beside `watch`."""
+        return await (first(work, self.watch()) if self.watch else work)
 
     def suspect(self) -> None:
         """Shorten the time after which the connection breaks if the other machine is silent."""

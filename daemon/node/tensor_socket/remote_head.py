@@ -13,19 +13,20 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from ....protocol.errors import MessageError
 from ....protocol.ids import digest, short
-from ....protocol.sharding.records import Mode, Numbering
+from ....protocol.sharding.records import Mode, Numbering, SignedPart
 from ...ipc import messages
 from ...ipc.errors import ConnectionLostError, LocalError, NotPublisherError, PublishBusyError, UnavailableError
 from ...ipc.job import ATTEMPT, PROCESS, SILENT_S, retrying_for, silence_limit_s
-from ...runtime.threads import first, within
+from ...runtime.threads import first, together, within
 from ..net.driver import SwarmDriver
 from ..pki import tls
 from ..pki.publish_right import PublishRight
 from ..publish.stalls import Holders
 from ..sharded.hand_off import stranded_version
 from .connection import Connection
-from .head_link import Announced, Enter, Entered, Frozen, HeadLink, until
+from .head_link import Announced, Enter, Entered, Frozen, HeadLink, Received, until
 
 _GOSSIP_S: Final = 10.0
 """The longest wait for gossip to bring the head's address, or a version that the head has named."""
@@ -34,6 +35,9 @@ _PROBE_S: Final = 4.0
 _LEAST_SILENT_S: Final = 8.0
 _RECORD_POLL_S: Final = 1.0
 _REMEMBERED_JOBS: Final = 1000
+_REPORT_LINKS: Final = 16
+_AHEAD_BYTES: Final = 4 << 20
+"""Smaller reports gain less from further connections than their handshakes cost."""
 
 
 @dataclass(frozen=True)
@@ -42,6 +46,7 @@ class RemoteAssembly:
 
     link: HeadLink
     granted: messages.Granted
+    takes_reports: bool = False
 
     async def announce(self, mode: Mode, numberings: Sequence[Numbering]) -> None:
         """Have the head announce a streamed patch."""
@@ -167,7 +172,28 @@ class RemoteHead:
                     begin = msgspec.structs.replace(begin, layout=b"")
                 granted = await link.call(begin, messages.Granted)
                 self._remember("", granted.job)
-                yield RemoteAssembly(link, granted)
+                yield RemoteAssembly(link, granted, entered.takes_reports)
+
+    async def commit(self, assembly: RemoteAssembly, parts: Sequence[SignedPart]) -> messages.Done:
+        """Have the head sign the version. Large reports go to a far head on several connections."""
+        left = list(parts)
+
+        async def send_ahead(own: slice) -> None:
+            message = messages.Commit(parts[own])
+            with contextlib.suppress(LocalError, MessageError):  # then they go with the commit
+                link = await self._dial(0)
+                try:
+                    link.send(Enter(self.stream, "", 0, report_bytes=sum(map(len, messages.frame_pieces(message)))))
+                    await link.call(message, Received)
+                finally:
+                    link.abort()
+                left[own] = [(receipt, b"") for receipt, _ in parts[own]]
+
+        is_far = any(peer.node == self._right.head and not peer.path.is_near for peer in self._driver.view.connected())
+        links = min(len(parts), _REPORT_LINKS)
+        if assembly.takes_reports and is_far and links > 1 and sum(len(report) for _, report in parts) > _AHEAD_BYTES:
+            await assembly.link.watching(together(send_ahead(slice(at, None, links)) for at in range(links)))
+        return await assembly.link.call(messages.Commit(left), messages.Done)
 
     def _identify(self, job: str) -> tuple[str, str]:
         """Return the name and the attempt by which the head knows a caller."""

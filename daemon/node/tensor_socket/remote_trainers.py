@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from ....protocol.errors import MessageError
 from ....protocol.ids import digest, short
-from ....protocol.sharding.records import Mode, Numbering, PartReport
+from ....protocol.sharding.records import Mode, Numbering, PartReport, View
 from ....protocol.wire.manifest import MAX_CONTROLLERS
 from ...errors import DaemonError
 from ...ipc import messages
@@ -35,7 +35,7 @@ from ..publish.restore_guard import wait_for_evidence
 from ..publish.stalls import GiveWay
 from ..sharded.hand_off import stranded_version
 from ..sharded.job_order import JobOrder
-from .head_link import Announced, Enter, Entered, HeadLink, until
+from .head_link import Announced, Enter, Entered, HeadLink, Received, until
 from .sharded_session import ShardedSessions, failure_of
 
 _log: Final = structlog.get_logger(__name__)
@@ -48,7 +48,7 @@ _RIGHTS_S: Final = 1.0
 _DISK_S: Final = 5.0
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Publish:
     """A stream's running publish. Its `deadline` is there for a later job to end it."""
 
@@ -58,6 +58,9 @@ class _Publish:
     deadline: asyncio.Timeout
     give_way: GiveWay
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+    reports: dict[bytes, View] = field(default_factory=dict)
+    """Those that came ahead of the commit, by their signed receipts."""
+    report_bytes: int = 0
 
 
 class RemoteTrainers:
@@ -120,6 +123,8 @@ class RemoteTrainers:
     async def _answer(self, link: HeadLink, node: bytes) -> messages.Message:
         async with asyncio.timeout(_ENTER_S):
             enter = await link.receive(Enter, _ENTER_BYTES)
+        if enter.report_bytes:
+            return await self._take_reports(link, node, enter)
         stream = enter.stream
         await self._barrier.read_for_publish()
         entitled = await self._require_right(stream, [node])
@@ -129,7 +134,7 @@ class RemoteTrainers:
         root, layout = self._layouts.get(stream, (b"", b""))
         is_publishing = stream in self._running and node in self._running[stream].nodes
         latest, incarnation = self._gossip.head_digest(stream) or b"", self._driver.renewal.incarnation
-        entered = Entered(latest, root, number, incarnation, is_publishing)
+        entered = Entered(latest, root, number, incarnation, is_publishing, True)
         match request := await link.call(entered, messages.Message):
             case messages.Describe():
                 return await self._sessions.describe(stream, with_rule=request.with_rule)
@@ -150,6 +155,20 @@ class RemoteTrainers:
             case _:
                 raise MessageError(f"unexpected {type(request).__name__}")
 
+    async def _take_reports(self, link: HeadLink, node: bytes, enter: Enter) -> Received:
+        """Keep reports for the publish that this node leads. The commit verifies them."""
+        publish = self._running.get(enter.stream)
+        if publish is None or publish.nodes[0] != node:
+            raise MessageError("reports came from a node that leads no publish")
+        if publish.report_bytes + enter.report_bytes > messages.MAX_MESSAGE_BYTES:
+            raise MessageError("the reports are too large")
+        publish.report_bytes += enter.report_bytes
+        message = await first(link.receive(messages.Commit, enter.report_bytes), publish.ended.wait())
+        if not isinstance(message, messages.Commit):
+            raise MessageError("the publish ended before its reports had come")
+        publish.reports.update(message.parts)
+        return Received()
+
     async def _publish(self, link: HeadLink, stream: str, begin: messages.Begin, job: int) -> messages.Done:
         began, sessions = time.perf_counter(), self._sessions
         with_head = replace(begin, nodes=[self._driver.node, *begin.nodes])
@@ -166,12 +185,14 @@ class RemoteTrainers:
                 request = await link.call(Announced(), messages.Message)
             if not isinstance(request, messages.Commit) or not request.parts:
                 raise MessageError("expected the parts to commit")
-            committing, (_, data) = time.perf_counter(), request.parts[0]
+            ahead = self._running[stream].reports
+            parts = [(receipt, report or ahead.get(receipt, b"")) for receipt, report in request.parts]
+            committing, (_, data) = time.perf_counter(), parts[0]
             other = PartReport.decode(data)
             await part.start(other.mode, numberings)
             own = await part.seal([0] * (1 + (other.mode is Mode.BOTH)), sessions.node_key, streamed=other.streamed)
             await self._require_right(stream, begin.nodes)
-            made = await assembly.commit([own, *request.parts], job)
+            made = await assembly.commit([own, *parts], job)
         return sessions.done(assembly, made, began, committing)
 
     # -- jobs -----------------------------------------------------------------------------------------------

@@ -143,7 +143,7 @@ class ShardedSessions:
         connection.needs_trainer = True
         if head := self.remote_head(stream):
             async with head.assembling(job, begin, connection) as remote:
-                done = await remote.link.call(await parts(remote, remote.granted), messages.Done)
+                done = await head.commit(remote, (await parts(remote, remote.granted)).parts)
             await head.heard_of(bytes.fromhex(done.result.manifest))
             connection.send(done)
             return
