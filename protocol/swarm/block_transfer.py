@@ -261,7 +261,13 @@ class BlockTransfer:
         if load < least:
             return True
         pace = self._paces.get(peer.number)
-        return pace is not None and load < min(pace.window(peer.path.min_rtt_s or 0.0), _most_served(peer) * 3 // 4)
+        most = self.most_served(peer.number) * 3 // 4
+        return pace is not None and load < min(pace.window(peer.path.min_rtt_s or 0.0), most)
+
+    def most_served(self, number: int) -> int:
+        """Return how many requests either end of a connection accepts at a time."""
+        peer = self._peers.get(number)
+        return SERVED_PER_TRADER if peer and peer.speaks(TRADING_REVISION) else SERVED_PER_PEER
 
     def _rank(self, peer: PeerState) -> tuple[bool, int, float, int]:
         return peer.site != self.site, self._load[peer.number], peer.path.min_rtt_s or 1.0, peer.number
@@ -342,7 +348,7 @@ class BlockTransfer:
         """Handle a message about blocks."""
         match message:
             case BlockRequest(number, manifest, block, pin, key):
-                if self._serving.get(peer.number, 0) >= _most_served(peer):
+                if self._serving.get(peer.number, 0) >= self.most_served(peer.number):
                     self._emit(Send(peer.number, BlockReject(number, Reason.BUSY)))
                     return
                 self._serving[peer.number] = self._serving.get(peer.number, 0) + 1
@@ -497,7 +503,3 @@ class BlockTransfer:
 
 def _offers(peer: PeerState, wanted: _Wanted, block: int) -> bool:
     return wanted.trade is None or wanted.trade.offers(peer.number, wanted.manifest, block)
-
-
-def _most_served(peer: PeerState) -> int:
-    return SERVED_PER_TRADER if peer.speaks(TRADING_REVISION) else SERVED_PER_PEER

@@ -391,14 +391,17 @@ class Bucket:
             return (await self._call(path, lambda store: self._head(store, path, expects_denial=True)))["size"]
         return None
 
-    async def sizes(self, folder: str) -> dict[str, int]:
-        """Return the size of every object below a prefix, by the last part of its path. Raises BucketError."""
+    async def sizes(self, folder: str, enough: float = math.inf) -> dict[str, int]:
+        """Return the size of every object below a prefix, by the last part of its path. Raises BucketError.
+
+        The listing ends early once it has `enough` objects.
+        """
 
         async def listed(store: ObjectStore) -> dict[str, int]:
             if self._scheme == "file":
                 await self._in_thread(self._require_directory)
             found, batches = dict[str, int](), aiter(obstore.list(store, f"{folder}/"))
-            while (batch := await _within(REQUEST_TIMEOUT_S, anext(batches, None))) is not None:
+            while len(found) < enough and (batch := await _within(REQUEST_TIMEOUT_S, anext(batches, None))) is not None:
                 found |= {meta["path"].rpartition("/")[2]: meta["size"] for meta in batch}
             return found
 

@@ -18,6 +18,7 @@ from ....protocol.wire.encryption import index_entries, open_blob
 from ....protocol.wire.manifest import MirrorRecord, Transition
 from ....protocol.wire.mirror_index import chunk_path
 from ....storage.errors import StorageError
+from ...runtime.request_limit import RequestLimit
 from ..publish.context import PublishContext
 from . import audit
 from .bucket import Bucket, NotThereError, TooLongError
@@ -47,7 +48,9 @@ class Table:
 class StreamContents:
     """The chunks under one record's prefix. The coroutines raise BucketError, and may run beside each other."""
 
-    def __init__(self, bucket: Bucket, context: PublishContext, record: MirrorRecord) -> None:
+    def __init__(self, bucket: Bucket, context: PublishContext, record: MirrorRecord, least_requests: int) -> None:
+        self.requests = RequestLimit(least_requests, context.memory_limit // 8)
+        """The coroutines measure their requests for chunks, and their callers take the turns."""
         self._bucket = bucket
         self._context = context
         self._record = record
@@ -67,8 +70,11 @@ class StreamContents:
     async def probe(self, entry: Entry) -> bool:
         """Ask the store whether it holds a chunk."""
         name, size = entry
-        if name in self._deleting or await self._bucket.size(chunk_path(self._record, name)) != size:
+        if name in self._deleting:
             return False
+        with self.requests.measuring(0):
+            if await self._bucket.size(chunk_path(self._record, name)) != size:
+                return False
         self.sizes[name] = size
         return True
 
@@ -77,7 +83,8 @@ class StreamContents:
         if name in self._deleting:
             return False
         self.unnamed.pop(name, None)
-        await self._bucket.put(chunk_path(self._record, name), data, immutable=True)
+        with self.requests.measuring(len(data)):
+            await self._bucket.put(chunk_path(self._record, name), data, immutable=True)
         self.sizes[name] = len(data)
         return True
 
@@ -113,7 +120,7 @@ class StreamContents:
     async def compare(self) -> tuple[int, int | None]:
         """List the mirror and correct what is known. Returns how many needed chunks vanished, and the index's size."""
         expected, stale = dict(self.sizes), {*self.unnamed, *self._deleting}
-        found = await audit.list_contents(self._bucket, self._record)
+        found = await audit.list_contents(self._bucket, self._record, is_urgent=not self.listed_s)
         self.listed_s = time.monotonic()
         changed = [name for name, size in expected.items() if found.chunks.get(name) != size and name in self.sizes]
         for name in changed:
@@ -167,7 +174,7 @@ class StreamContents:
             with contextlib.suppress(StorageError, OSError):
                 return await asyncio.to_thread(store.get, name)
         if self.has(entry):
-            with contextlib.suppress(NotThereError, TooLongError):
+            with contextlib.suppress(NotThereError, TooLongError), self.requests.measuring(size):
                 got = await self._bucket.get(chunk_path(self._record, name), size)
                 if got is not None and digest(got.data) == name:
                     return got.data

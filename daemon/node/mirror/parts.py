@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Final
 
 from ....protocol.chain.bootstrap_chain import bootstrap_chain
 from ....protocol.wire.manifest import MirrorRecord, Transition, TransitionPart
 from ....protocol.wire.mirror_index import chunk_path
 from ....storage.errors import StorageError
+from ...runtime.request_limit import RequestLimit
 from ..net.driver import SwarmDriver
 from ..net.view import View
 from . import audit
@@ -59,7 +61,9 @@ class PartUploader:
         selects: Callable[[str], bool] = lambda _: True,
         *,
         is_inherited: bool = False,
+        memory_limit: int = 0,
     ) -> None:
+        self._requests = RequestLimit(_REQUESTS, memory_limit // 8)
         self._selects = selects
         self._is_inherited = is_inherited
         self._bucket = bucket
@@ -95,7 +99,8 @@ class PartUploader:
             if self._is_inherited and not await self._bucket.size(marker):
                 raise BucketError(f"{self._bucket.url} does not show the head's objects")
             with contextlib.suppress(AccessDeniedError):  # then each chunk is looked up by itself
-                present = (await audit.list_contents(self._bucket, record)).chunks
+                is_first = not self._audit_at_s[record.place]
+                present = (await audit.list_contents(self._bucket, record, is_urgent=is_first)).chunks
             patches = list(sharded_patches(driver.view, record.stream))
             self._done -= {(record.place, patch.attempt) for patch in _current(driver.view, record.stream, patches)}
             count = sum(part.count for patch in patches for part in patch.parts)
@@ -109,8 +114,7 @@ class PartUploader:
             if (record.place, patch.attempt) not in self._done
         ]
         for attempt, chunks in due:
-            for at in range(0, len(chunks), _REQUESTS):
-                await asyncio.gather(*(self._upload(record, *chunk) for chunk in chunks[at : at + _REQUESTS]))
+            await self._requests.run((size, partial(self._upload, record, name, size)) for name, size in chunks)
             self._done.add((record.place, attempt))
 
     def _own_parts(self, stream: str) -> list[tuple[Transition, TransitionPart]]:
@@ -119,5 +123,8 @@ class PartUploader:
 
     async def _upload(self, record: MirrorRecord, name: bytes, size: int) -> None:
         path = chunk_path(record, name)
-        if await self._bucket.size(path) != size and (data := await self._driver.peers.load(name)) is not None:
-            await self._bucket.put(path, data, immutable=True)
+        with self._requests.measuring(0):
+            is_there = await self._bucket.size(path) == size
+        if not is_there and (data := await self._driver.peers.load(name)) is not None:
+            with self._requests.measuring(size):
+                await self._bucket.put(path, data, immutable=True)

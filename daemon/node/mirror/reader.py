@@ -31,6 +31,7 @@ from ....protocol.wire.mirror_index import (
 )
 from ....protocol.wire.signatures import object_digest
 from ...errors.bucket import BusyError, DownError
+from ...runtime.request_limit import RequestLimit
 from ...runtime.threads import within
 from ..net.data.chunk_io import Kept
 from ..net.driver import SwarmDriver
@@ -46,7 +47,7 @@ MAX_WAIT_S: Final = 60.0
 """Longest time between two tries at a mirror that fails."""
 
 FETCHES: Final = 8
-"""Chunks asked for at a time."""
+"""Chunks asked for at a time, until the round trip calls for more."""
 
 _MAX_HEARTBEAT_BYTES: Final = 4096
 
@@ -77,6 +78,7 @@ class Reader:
         self._report = report
         self._poll_s = poll_s
         self._limit_bytes = memory_limit // 8
+        self._requests = RequestLimit(FETCHES, self._limit_bytes)
         self._looked_s: dict[str, float] = {}
         self._failures: dict[str, int] = {}  # in a row
         self._problems: dict[str, str] = {}  # by stream, while looking at its list fails
@@ -197,7 +199,7 @@ class Reader:
     def _order(self, tasks: asyncio.TaskGroup) -> None:
         """Start the chunk downloads that are due, within the limits on their number and bytes."""
         room = self._limit_bytes - sum(self._fetching.values())
-        while len(self._fetching) < FETCHES and room > 0:
+        while len(self._fetching) < self._requests.count and room > 0:
             orders = self._driver.mirror_fallback.orders(1, time.monotonic(), self._follows)
             if not orders:
                 return
@@ -231,7 +233,8 @@ class Reader:
         record = self._driver.view.records.mirrors.get(order.stream)
         if record is None:
             raise BucketError(f"stream {order.stream} was deleted", remedy="")
-        got = await self._bucket.get(chunk_path(record, order.name), order.size)
+        with self._requests.measuring(order.size):
+            got = await self._bucket.get(chunk_path(record, order.name), order.size)
         assert got is not None  # no tag was given
         kept = await self._driver.keep(order.name, bytearray(got.data))
         if kept is Kept.DAMAGED:

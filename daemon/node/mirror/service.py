@@ -188,7 +188,9 @@ class _Session:
         self._keep_addresses = partial(keep_addresses, bucket, context.driver, self._state, self._knows_rights)
         self._parts = None
         if bucket.is_writable and (is_own or urlsplit(url).scheme != "file"):  # no other machine names files to write
-            self._parts = PartUploader(bucket, context.driver, is_here, is_inherited=not is_own)
+            self._parts = PartUploader(
+                bucket, context.driver, is_here, is_inherited=not is_own, memory_limit=context.memory_limit
+            )
         self._owned: Callable[[], list[str]] = lambda: list(filter(owns, context.driver.view.records.streams))
         self._failures: dict[str, str] = {}
 

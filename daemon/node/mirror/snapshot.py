@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from functools import partial
 from typing import Final
 
 import structlog
@@ -16,7 +17,6 @@ from msgspec.structs import replace
 from ....protocol.ids import digest
 from ....protocol.wire.encryption import INDEX_ENTRY, seal_blob
 from ....protocol.wire.manifest import BlobRef, Opening, OpeningPart, Route, TransitionPart
-from ...runtime.threads import together
 from ..publish.announcement import Announcer
 from ..publish.context import PublishContext
 from ..publish.window_encoder import WindowEncoder
@@ -27,7 +27,6 @@ from .contents import StreamContents, Table
 
 _log: Final = structlog.get_logger(__name__)
 
-_UPLOADS: Final = 4
 _RETRIES_S: Final = (0.5, 5.0, 30.0)
 """The pauses before a chunk is sent again. A terabyte takes 250,000 requests, and a failure would repeat them all."""
 
@@ -50,11 +49,12 @@ async def upload_snapshot(
         waiting.update(zip(dict(ref.chunks), pieces, strict=True))
         return ref
 
+    async def send(name: bytes) -> None:
+        await driver.peers.chunk_io.throttle_upload(len(data := waiting.pop(name)))
+        await _put(contents, name, data)
+
     async def upload() -> None:
-        while waiting:
-            name, data = waiting.popitem()
-            await driver.peers.chunk_io.throttle_upload(len(data))
-            await _put(contents, name, data)
+        await contents.requests.run([(len(data), partial(send, name)) for name, data in waiting.items()])
 
     async with reader.reading(target) as version:
         original = await reader.patches.patch_to(target)
@@ -64,7 +64,7 @@ async def upload_snapshot(
         opening = Opening(original.stream, *original.order, b"", attempt, version.layout.size, (own,), ())
         encoder = WindowEncoder(context, reader.window_blocks, keep)
         try:
-            await encoder.encode(opening, None, version, drain=lambda: together(upload() for _ in range(_UPLOADS)))
+            await encoder.encode(opening, None, version, drain=upload)
         except Exception:  # a mirror without a chain deletes nothing by itself, and each retry would add to it
             await contents.delete([name for name, _ in (*layout.chunks, *digests.chunks, *encoder.chunks)])
             raise

@@ -11,6 +11,7 @@ import contextlib
 import secrets
 import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 import structlog
@@ -56,8 +57,8 @@ class StreamMirror:
         self._stream = record.stream
         self.record = record
         """The record under whose key the stored index is encrypted."""
-        self.contents = StreamContents(bucket, context, record)
-        self._transfer = Transfer(context, self.contents, uploads)
+        self.contents = StreamContents(bucket, context, record, uploads)
+        self._transfer = Transfer(context, self.contents)
         self._objects: list[tuple[ObjectKind, bytes]] = []  # of the stored index
         self._index_bytes: int | None = None  # its size, or None if it must be written again
         self._index_lock = asyncio.Lock()
@@ -89,9 +90,11 @@ class StreamMirror:
         _, index_bytes = await self.contents.compare()
         if index_bytes is not None and (got := await self._bucket.get(list_path(self.record), MAX_LIST_BYTES)):
             await self._read_index(got.data, [self.record, *earlier])
-        for patch in self._gossip.routes(self._stream):
-            if patch.attempt in self._listed or all(map(self.contents.has, metadata_of(patch))):
-                await self.contents.track(patch)
+        await self.contents.requests.run(
+            (sum(part.index.size for part in patch.parts), partial(self.contents.track, patch))
+            for patch in list(self._gossip.routes(self._stream))
+            if patch.attempt in self._listed or all(map(self.contents.has, metadata_of(patch)))
+        )
         self._report()
 
     async def _read_index(self, sealed: bytes, records: list[MirrorRecord]) -> None:

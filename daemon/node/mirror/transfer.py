@@ -1,6 +1,6 @@
 """Copy patches to the mirror, from the head's own store or from any peer that offers their chunks.
 
-A peer's chunks pass through memory, a few at a time, so a head without a rank needs no disk for them. Trainer nodes
+A peer's chunks pass through memory, within its limit, so a head without a rank needs no disk for them. Trainer nodes
 upload their parts from the first chunk on, and the head works from the last one, so they seldom send the same chunk.
 """
 
@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from ....protocol.bitmap import iterate
 from ....protocol.swarm.patch_state import ChunkSet
 from ....protocol.wire.manifest import Transition
 from ....protocol.wire.messages import META_ORDINAL
-from ...runtime.threads import together
 from ..publish.context import PublishContext
 from .contents import Entry, StreamContents, metadata_of
 
@@ -29,13 +29,12 @@ _POLL_S: Final = 0.1
 
 
 class Transfer:
-    """Fills one stream's `contents`, with up to `uploads` chunks in memory."""
+    """Fills one stream's `contents`."""
 
-    def __init__(self, context: PublishContext, contents: StreamContents, uploads: int) -> None:
+    def __init__(self, context: PublishContext, contents: StreamContents) -> None:
         self._driver = context.driver
         self._store = context.store
         self._contents = contents
-        self._uploads = uploads
         self._states = context.driver.view.patches
         self._ask_at_s: dict[bytes, float] = {}  # by publish ID: from when on peers are asked
         self._copied = 0
@@ -79,20 +78,15 @@ class Transfer:
         """Copy chunks until one cannot be had. The first goes alone, so a hopeless patch costs one request."""
         waiting = (each for each in chunks if not self._contents.has(each[1]))
 
-        async def copy_next() -> bool:
-            each = next(waiting, None)
-            if each is None or time.monotonic() >= until_s or not await self._copy_chunk(patch, *each):
+        async def copy(ordinal: int, entry: Entry) -> None:
+            if time.monotonic() < until_s and await self._copy_chunk(patch, ordinal, entry):
+                self._copied += 1
+            else:
                 waiting.close()
-                return False
-            self._copied += 1
-            return True
 
-        async def work() -> None:
-            while await copy_next():
-                pass
-
-        if await copy_next():
-            await together(work() for _ in range(self._uploads))
+        if first := next(waiting, None):
+            await copy(*first)
+        await self._contents.requests.run((entry[1], partial(copy, ordinal, entry)) for ordinal, entry in waiting)
 
     async def _copy_chunk(self, patch: Transition, ordinal: int, entry: Entry) -> bool:
         name = entry[0]

@@ -105,7 +105,7 @@ class Peers:
         self.blocks = BlockTransferDriver(swarm, self.chunk_io, priority, run_effects, time.monotonic)
         self.blocks.count_received, self.blocks.uploader.count_sent = self._count_block, self.count_sent
         self.ranges = RangeTransfer(self.by_number, self.chunk_io, priority, spawn)
-        self.ranges.can_spare = swarm.blocks.can_spare
+        self.ranges.can_spare, self.ranges.most_served = swarm.blocks.can_spare, swarm.blocks.most_served
         self.ranges.count_received, self.ranges.count_sent = self._count_block, self.count_sent
         self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray, setting=config.limits.congestion)
         self.monitor = ConnectionMonitor(self.data_connections, priority)

@@ -22,6 +22,7 @@ from ....protocol.wire.layout import BLOCK_BYTES
 from ....protocol.wire.messages import MAX_BLOCK_RANGES, PIECE_BYTES, RangePiece, RangeRequest
 from ....storage.errors import StorageError
 from ....storage.patch.spans import Spans, coarse, merged, overlaps, size_of, without
+from ...runtime.request_limit import RequestLimit
 from ...runtime.threads import within
 from .block_transfer import Body
 from .block_uploader import SENT_AT_ONCE, SENT_EACH
@@ -84,8 +85,8 @@ class _Answer:
 class _Link:
     """The open requests of one connection, in both directions."""
 
+    asking: RequestLimit
     answers: dict[int, _Answer] = field(default_factory=dict)
-    asking: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(BLOCKS_PER_PEER))
     sending: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SENT_EACH))
     served: int = 0
     slow_until_s: float = 0.0
@@ -111,6 +112,8 @@ class RangeTransfer:
         """Returns the pieces of a block that this trainer node's share has. It blocks. Set by the node."""
         self.can_spare: Callable[[int, bytes], bool] = lambda _connection, _manifest: False
         """Whether another peer than this one could supply a version."""
+        self.most_served: Callable[[int], int] = lambda _connection: SERVED_PER_PEER
+        """How many requests either end of a connection accepts at a time."""
         self.count_received: Callable[[int, int], None] = lambda _connection, _size_bytes: None
         self.count_sent: Callable[[Peer, int], None] = lambda _peer, _size_bytes: None
         self._peers = peers
@@ -128,12 +131,18 @@ class RangeTransfer:
         while queue:
             number, is_put_off = queue.popleft()
             if len(part.missing) and number in self._peers:
-                link = self._links.setdefault(number, _Link())
-                async with link.asking:
+                link = self._link(number)
+                async with link.asking.turn(size_of(part.missing)):
                     if is_put_off or asyncio.get_running_loop().time() >= link.slow_until_s:
                         await self._ask(number, link, part)
                     else:
                         queue.append((number, True))
+
+    def _link(self, number: int) -> _Link:
+        if number not in self._links:
+            most = self.most_served(number) // 2  # the peer may still count as many that were given up here
+            self._links[number] = _Link(RequestLimit(BLOCKS_PER_PEER, self._chunk_io.upload_bytes, most))
+        return self._links[number]
 
     async def _ask(self, number: int, link: _Link, part: BlockPart) -> None:
         clock = asyncio.get_running_loop().time
@@ -147,12 +156,13 @@ class RangeTransfer:
             is_spare = self.can_spare(number, part.manifest)
             silence_s = STALL_S if is_spare and not link.is_patient else SILENCE_S
             longest_s = SILENCE_S if is_spare else LONGEST_S  # unlike a slow block, a slow part is not asked twice
-            while not answer.ended.is_set():
-                ends_s = min(max(asked_s, link.heard_s) + silence_s, asked_s + longest_s)
-                if clock() >= ends_s:
-                    link.skipped_until_s = clock() + LONGEST_S
-                    break
-                await within(ends_s - clock(), answer.ended.wait())
+            with link.asking.measuring(size_of(spans)):
+                while not answer.ended.is_set():
+                    ends_s = min(max(asked_s, link.heard_s) + silence_s, asked_s + longest_s)
+                    if clock() >= ends_s:
+                        link.skipped_until_s = clock() + LONGEST_S
+                        break
+                    await within(ends_s - clock(), answer.ended.wait())
         finally:
             del link.answers[request]
         if clock() > asked_s + SLOW_S:
@@ -181,8 +191,8 @@ class RangeTransfer:
 
     def serve(self, peer: Peer, request: RangeRequest) -> None:
         """Answer a request in the background. A peer with too many open requests gets an empty answer."""
-        link = self._links.setdefault(peer.number, _Link())
-        if link.served >= SERVED_PER_PEER:
+        link = self._link(peer.number)
+        if link.served >= self.most_served(peer.number):
             peer.send(RangePiece(request.request))
         else:
             link.served += 1
@@ -211,5 +221,6 @@ class RangeTransfer:
 
     def peer_lost(self, number: int) -> None:
         """End the requests of a closed connection."""
-        for answer in self._links.pop(number, _Link()).answers.values():
-            answer.ended.set()
+        if link := self._links.pop(number, None):
+            for answer in link.answers.values():
+                answer.ended.set()

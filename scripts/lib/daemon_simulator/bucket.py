@@ -92,7 +92,7 @@ class Store:
         await self._travel()
         return len(self.objects[path]) if path in self.objects else None
 
-    async def sizes(self, folder: str) -> dict[str, int]:
+    async def sizes(self, folder: str, _enough: float = math.inf) -> dict[str, int]:
         """Return the sizes of the objects below a prefix."""
         await self._travel()
         below = sorted(path for path in self.objects if path.startswith(f"{folder}/"))

@@ -510,10 +510,10 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
         before = (await audit.list_contents(store, record)).chunks
         assert not all(map(head.store.has, before))
 
-        async def denied_to_the_trainer(self, folder):
+        async def denied_to_the_trainer(self, folder, *enough):
             if self is session(trainer).bucket:
                 raise bucket.AccessDeniedError(folder)
-            return await listing(self, folder)
+            return await listing(self, folder, *enough)
 
         for sizes in (listing, denied_to_the_trainer):
             monkeypatch.setattr(bucket.Bucket, "sizes", sizes)

@@ -176,6 +176,27 @@ async def test_a_peer_is_not_passed_over_for_the_time_that_its_block_waits_here(
     assert (len(checked), driver.swarm.blocks._stalled) == (1, {})
 
 
+@pytest.mark.extended
+@pytest.mark.virtual_clock
+@pytest.mark.parametrize(("is_release", "round_trips"), [(False, 7), (True, 17)], ids=["this release", "0.5.0"])
+async def test_a_far_peer_is_asked_for_many_ranges_in_each_round_trip(fleet, is_release, round_trips):
+    ranges, far = fleet.head.driver.peers.ranges, fleet.host.driver.peers.ranges
+    (holder,), send = fleet.head.driver.swarm.blocks.holders(fleet.names[1]), far._send
+    if is_release:
+        ranges.most_served = far.most_served = lambda _: 16
+
+    async def delayed(*request):
+        await asyncio.sleep(0.15)
+        await send(*request)
+
+    far._send, far.fill = delayed, lambda part: asyncio.sleep(0, part.add([(0, DATA[1])]))
+    parts = [BlockPart(fleet.names[1], 0, [(at, at + 10)]) for at in range(128)]
+    ranges.from_share = lambda *_: ()
+    with takes(0.15 * round_trips, 0.15 * (round_trips + 1)):
+        await asyncio.gather(*(ranges.gather(part, [holder.number]) for part in parts))
+    assert [part.read(at, 10) for at, part in enumerate(parts)] == [DATA[1][at : at + 10] for at in range(128)]
+
+
 async def test_a_range_costs_only_its_own_bytes(fleet):
     await fleet.trainer.stop()
     reader, got, before = fleet.head.node.replicas["s"].reader, {}, received(fleet.head, "wan")
