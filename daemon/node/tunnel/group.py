@@ -8,22 +8,24 @@ first tunnel stands for the group: it alone is admitted, and the others close wi
 from __future__ import annotations
 
 import asyncio
+import time
 from functools import reduce
 from typing import Final
 
-from .multiplexer import Tunnel
+from .multiplexer import BULK_BYTES, Tunnel
 from .traffic import Traffic
 
 EXTRA_TUNNELS: Final = 3
 EXTRA_FROM_S: Final = 0.02
 """The round trip from which a host opens them."""
+_BULK_S: Final = 30.0
 
 
 class TunnelGroup:
     """One end of a host's tunnels to one router."""
 
     def __init__(self, first: Tunnel) -> None:
-        self.first = first
+        self.first, first.choose = first, self._choose
         self._tunnels = [first]
         """The open ones, and the closed ones that still have connections."""
         self._former = Traffic()
@@ -40,9 +42,17 @@ class TunnelGroup:
         return reduce(Traffic.plus, [*(each.traffic for each in self._tunnels), self._former])
 
     def protocol(self, gateway: str) -> asyncio.Protocol:
-        """Return the protocol for a local connection. Ties go to the first tunnel, which TCP has sped up the most."""
-        ready = (each for each in self._tunnels if each.is_ready)
-        return min(ready, key=lambda each: each.connections, default=self.first).protocol(gateway)
+        """Return the protocol for a local connection that is to reach the gateway with this ID."""
+        return self.first.protocol(gateway)
+
+    def _choose(self, size_bytes: int) -> Tunnel:
+        """Keep small requests together, and away from large ones, unless their responses turn out to be large."""
+        ready = [each for each in self._tunnels if each.is_ready]
+        if size_bytes >= BULK_BYTES:
+            ready = [each for each in ready if each is not self.first]
+        elif time.monotonic() > self.first.bulk_s + _BULK_S:
+            return self.first
+        return min(ready, key=lambda each: each.connections, default=self.first)
 
     def set_draining(self, is_draining: bool) -> None:
         """Tell the router whether this host wants no more connections. Open ones go on."""

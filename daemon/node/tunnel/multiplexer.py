@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 import time
 from collections import deque
@@ -40,6 +41,7 @@ from .windows import window_for
 _log: Final = structlog.get_logger(__name__)
 
 MAX_STREAMS: Final = 8192
+BULK_BYTES: Final = 16 * 1024
 PING_S: Final = 5.0
 """Pings also keep the connection's entry in NAT tables and proxies."""
 SILENCE_S: Final = 20.0
@@ -144,6 +146,10 @@ class Tunnel:
         """Why the tunnel has closed; empty while it is open."""
         self.on_change: Callable[[], None] = lambda: None
         """Called when `is_ready` may have changed."""
+        self.choose: Callable[[int], Tunnel] = lambda _size_bytes: self
+        """Returns the tunnel for a new connection, given how much of its request has come."""
+        self.bulk_s = -math.inf
+        """When a frame of BULK_BYTES last passed."""
         self.was_answered = False
         """Whether the other end has sent anything, and so has accepted the tunnel."""
 
@@ -171,10 +177,14 @@ class Tunnel:
     def protocol(self, gateway: str) -> asyncio.Protocol:
         """Return the protocol for a local connection that is to reach the gateway with this ID."""
         stream = Stream(self._notify, self._resources, gateway)
+        self._carry(stream)
+        return stream
+
+    def _carry(self, stream: Stream) -> None:
         if self.reason or len(self._streams) >= MAX_STREAMS:
             stream.refuse()
         self._streams.add(stream)
-        return stream
+        stream.notify = self._notify
 
     def set_draining(self, is_draining: bool) -> None:
         """Tell the router whether this host wants no more connections. Open ones go on."""
@@ -362,7 +372,9 @@ class Tunnel:
         data, is_compressed = event.data, False
         if self.is_packed:
             data, is_compressed = data[1:], data.startswith(COMPRESSED)
-        self._received_bytes += declared_bytes(data) if is_compressed else len(data)
+        self._received_bytes += (size := declared_bytes(data) if is_compressed else len(data))
+        if size >= BULK_BYTES:
+            self.bulk_s = self._heard_s
         stream.unacknowledged += event.flow_controlled_length - len(data)
         stream.deliver(data, is_compressed=is_compressed)
         if stream.unacknowledged >= self._owed_bytes:
@@ -444,6 +456,11 @@ class Tunnel:
         if not stream.number:
             if not stream.outgoing:
                 return 0
+            if (other := self.choose(len(stream.outgoing))) is not self:
+                self._streams.remove(stream)
+                other._carry(stream)  # noqa: SLF001
+                stream.notify(stream)
+                return 0
             number = self._h2.get_next_available_stream_id()
             self._h2.send_headers(number, [(b":method", b"CONNECT"), (b":authority", stream.gateway.encode())])
             stream.number, self._by_number[number] = number, stream
@@ -470,6 +487,8 @@ class Tunnel:
             frame = bytes(stream.outgoing[:size])
         self._h2.send_data(stream.number, frame)
         self._sent_bytes += size
+        if size >= BULK_BYTES:
+            self.bulk_s = time.monotonic()
         del stream.outgoing[:size]
         if stream.outgoing or stream.is_lost:
             self._notify(stream)

@@ -172,7 +172,7 @@ async def four_tunnels(member):
 
 
 @pytest.mark.usefixtures("far")
-async def test_a_far_host_spreads_its_requests_over_four_tunnels_and_one_that_breaks_cuts_only_its_own(
+async def test_a_far_host_spreads_large_requests_over_extra_tunnels_and_one_that_breaks_cuts_only_its_own(
     fleet, root, children
 ):
     endpoint = await fleet.router()
@@ -180,16 +180,15 @@ async def test_a_far_host_spreads_its_requests_over_four_tunnels_and_one_that_br
         await serving(fleet)
         tunnels = await four_tunnels(member)
         await fleet.engine.allow(0)
-        requests = [asyncio.create_task(complete(endpoint)) for _ in range(12)]
+        requests = [asyncio.create_task(complete(endpoint, prompt="long " * 9000)) for _ in range(12)]
         await fleet.engine.until(lambda: len(fleet.engine.running) == 12)
         counts, running = [each.connections for each in tunnels], list(fleet.engine.running)
-        assert min(counts) >= 2  # a health check may have taken a turn
+        assert counts[1:] == [4, 4, 4]
         (before,) = member.node._routing.traffic().values()
 
         tunnels[2].close("reset")
         assert len(set(await four_tunnels(member)) & set(tunnels)) == 3
-        await fleet.engine.until(lambda: sum(each in fleet.engine.running for each in running) <= 10)
-        assert sum(each in fleet.engine.running for each in running) >= 12 - counts[2]
+        await fleet.engine.until(lambda: sum(each in fleet.engine.running for each in running) == 8)
         (after,) = member.node._routing.traffic().values()
         assert after.received_bytes >= before.received_bytes
         await fleet.engine.allow(None)
