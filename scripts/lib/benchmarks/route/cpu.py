@@ -24,7 +24,7 @@ from .turns import AT_ONCE
 SECONDS: Final = 5.0
 REQUESTS: Final = 3000
 BURSTS: Final = 3
-PUBLISHES: Final = 9
+PUBLISHES: Final = 21
 UNITS: Final = ("µs per token", "µs per request", "µs per MB")
 _TOTAL: Final = "the router in all"
 _SIDE_STREAM: Final = "side"
@@ -92,7 +92,7 @@ def _publishes(fleet: Fleet, first: int) -> Figures:
         publish_s.append(time.monotonic() - start_s)
         client.wait_fleet(_SIDE_STREAM, version, hosts=1, until="committed")
         barrier_s.append(time.monotonic() - start_s)
-        time.sleep(SECONDS / 25)
+        time.sleep(SECONDS / 50)
     return {"publish": 1e3 * median(publish_s), "publish and barrier": 1e3 * median(barrier_s)}
 
 
