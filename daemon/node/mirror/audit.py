@@ -42,9 +42,10 @@ async def list_contents(bucket: Bucket, record: MirrorRecord, *, is_urgent: bool
             found.update(await bucket.sizes(f"{chunks_path(record)}/{folder:02x}"))
 
     if len(found := await bucket.sizes(prefix, enough)) >= enough:
+        if (index_bytes := await bucket.size(list_path(record))) is None:
+            return await list_contents(bucket, record)  # it may only be denied, and a missing index gets replaced
         await together(list_folders() for _ in range(_LISTINGS))
-        if (index_bytes := await bucket.size(list_path(record))) is not None:
-            found[index] = index_bytes
+        found[index] = index_bytes
     chunks = {bytes.fromhex(name): size for name, size in found.items() if _CHUNK_NAME.fullmatch(name)}
     return Contents(chunks, found.get(index))
 

@@ -13,7 +13,7 @@ from support.streams import model, write_tree
 from support.timing import takes, until
 
 from patchswarm.daemon.node.mirror import audit, parts
-from patchswarm.daemon.node.mirror.bucket import Bucket
+from patchswarm.daemon.node.mirror.bucket import AccessDeniedError, Bucket
 from patchswarm.daemon.node.publish.context import PublishContext
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.mirror_index import chunk_path, list_path
@@ -102,3 +102,19 @@ async def test_an_urgent_listing_of_a_large_mirror_takes_many_folders_at_a_time(
     monkeypatch.setattr(audit, "_MANY_OBJECTS", 10)
     with takes(round_trips * RTT_S, (round_trips + 1.5) * RTT_S):
         assert await audit.list_contents(Bucket(place.write), record, is_urgent=is_urgent) == (chunks, 5)
+
+
+async def test_an_urgent_listing_does_not_take_a_denied_index_for_a_missing_one(place, monkeypatch):
+    record, name = SimpleNamespace(place=b"place"), digest(b"chunk")
+
+    async def pages(_store, folder):
+        for path in chunk_path(record, name), list_path(record):
+            yield [{"path": path, "size": 5}] if path.startswith(folder) else []
+
+    async def denied(*_, **__):
+        raise AccessDeniedError("403")
+
+    monkeypatch.setattr(obstore, "list", pages)
+    monkeypatch.setattr(Bucket, "_head", denied)
+    monkeypatch.setattr(audit, "_MANY_OBJECTS", 1)
+    assert await audit.list_contents(Bucket(place.write), record, is_urgent=True) == ({name: 5}, 5)
