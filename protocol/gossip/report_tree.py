@@ -16,9 +16,10 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ..errors import MessageError
 from ..swarm.effects import Effect, Send
 from ..swarm.peer import PeerState
-from ..wire.manifest import NodeRecord, Reload
+from ..wire.manifest import REVISION, NodeRecord, Reload
 from ..wire.messages import Report, Subscribe
 from ..wire.reports import (
     MAX_AWAITED,
@@ -245,7 +246,12 @@ class ReportTree:
             self._emit(Send(peer.number, branch.message))
 
     def _reported(self, peer: PeerState, message: Report, now_s: float) -> None:
-        report = peek(message.data, HostReport)
+        try:
+            report = peek(message.data, HostReport)
+        except MessageError:
+            if peer.speaks(REVISION):
+                raise
+            return  # an earlier release relays the fields that it does not know without checking them
         branch, record = self._branches.get(report.observer), self._gossip.nodes.get(report.node)
         if branch is None or record is None or report.round > branch.subscription.round:
             return

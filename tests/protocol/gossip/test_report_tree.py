@@ -11,9 +11,10 @@ from simulator.trust import remembered_signatures
 from simulator.world import Options
 from support.protocol.reporting_world import ReportingWorld
 
-from patchswarm.protocol.errors import SignatureError
+from patchswarm.protocol.errors import MessageError, SignatureError
 from patchswarm.protocol.gossip import report_tree
 from patchswarm.protocol.gossip.fleet_table import HostState, RouterState, Source
+from patchswarm.protocol.wire.manifest import COUNTING_REVISION
 from patchswarm.protocol.wire.messages import Report
 from patchswarm.protocol.wire.reports import HostReport, TrafficReport
 from patchswarm.protocol.wire.signatures import peek, sign
@@ -150,6 +151,19 @@ def test_a_late_copy_is_ignored_and_a_report_under_another_key_is_refused():
     with pytest.raises(SignatureError):
         head.swarm.receive(link, wrong, world.clock.now_s)
     assert world.tally(2, "1").met
+
+
+def test_a_relay_of_0_5_0_is_not_blamed_for_a_field_that_it_cannot_check():
+    world = start(3)
+    head, relay, liar = world.nodes
+    report = HostReport(head.id, 1, liar.id, bytes(16), 10**6, "liar", (), traffic=TrafficReport((-1, 0)))
+    message = Report(sign(report, liar.identity.key))
+    peer = next(each for each in head.swarm.connected() if each.node == relay.id)
+    with pytest.raises(MessageError, match=">= 0"):
+        head.swarm.receive(peer.number, message, world.clock.now_s)
+    peer.record = replace(peer.record, revision=COUNTING_REVISION)
+    head.swarm.receive(peer.number, message, world.clock.now_s)
+    assert [host.traffic for host in world.hosts()] == [None] * 3
 
 
 def with_traffic(world, counts):
