@@ -33,6 +33,7 @@ _FALLBACK_S: Final = 0.6
 """How long a gateway's own address may fail its check before the tunnel is tried as well."""
 _SUSPECT_S: Final = 0.5
 """How often an address is identified while another server may be taking it over."""
+_FAR_S: Final = 0.05
 _WARN_S: Final = 5.0
 _VANISHED_S: Final = 60.0
 """How long a gateway whose daemon is gone may fail its check before it is forgotten."""
@@ -182,6 +183,7 @@ class WorkerSelector:
         self._max_lag = max_lag
         self._require_tls = require_tls
         self._gateways: dict[tuple[str, str], Gateway] = {}  # by (node, URL)
+        self._has_warned_of_distance = False
         self.leaving: Counter[str] = Counter()
         """By gateway, the running calls that hold it. It counts as held meanwhile."""
 
@@ -282,6 +284,7 @@ class WorkerSelector:
                     gateway.reloading, gateway.held_at = each.reloading, each.held_at
                     gateway.serving = None if each.serving is None else (host.epoch or 0, each.serving)
                     self._gateways[key] = gateway
+                    self._note_distance(gateway, host.round_trip_s or 0)
         members = {host.node for host in fleet.hosts}
         for key, gateway in earlier.items():
             if gateway.node in absent:
@@ -312,6 +315,17 @@ class WorkerSelector:
         gateway.wants_tunnel &= port is not None
         gateway.paths = [each for each in (direct, tunnel if gateway.wants_tunnel else None) if each]
         gateway.working &= set(gateway.paths)
+
+    def _note_distance(self, gateway: Gateway, round_trip_s: float) -> None:
+        """Warn of the first far gateway that is dialed directly. TCP starts slowly on each request's connection."""
+        if round_trip_s >= _FAR_S and gateway.direct in gateway.working and not self._has_warned_of_distance:
+            self._has_warned_of_distance = True
+            _log.warning(
+                "a far gateway is dialed directly, so large requests take many round trips",
+                url=ascii(gateway.url),
+                round_trip_s=round_trip_s,
+                remedy="let far gateways listen on loopback, so that their tunnels are used",
+            )
 
     def _watch(self, gateway: Gateway, now_s: float) -> None:
         is_needed = gateway.listed or gateway.held_at is not None

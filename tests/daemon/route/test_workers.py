@@ -4,6 +4,7 @@ from types import SimpleNamespace
 import pytest
 from daemon.route.reported import host, selector
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from patchswarm.daemon.ipc.fleet import FleetStatus, Tunnels
 from patchswarm.daemon.route import workers
@@ -55,6 +56,16 @@ async def settle(chooser, clock, *hosts, works=lambda _: True, tunnels=(), round
         await asyncio.sleep(0)  # lookups run in the background
         clock.s += 1
     return {each.port for each in chosen if works(each)}
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "is_direct", "warnings"), [(0.15, True, 1), (0.15, False, 0), (0.002, True, 0), (None, True, 0)]
+)
+async def test_far_gateways_that_are_dialed_directly_cause_one_warning(clock, round_trip_s, is_direct, warnings):
+    hosts = [replace(host(each), round_trip_s=round_trip_s) for each in (2, 3)]
+    with capture_logs() as logged:
+        assert len(await settle(selector(allowed=is_direct), clock, *hosts, tunnels=[2, 3])) == 2
+    assert sum("a far gateway is dialed directly" in each["event"] for each in logged) == warnings
 
 
 async def test_a_tunnel_is_used_only_while_the_gateways_own_address_fails(clock):
