@@ -25,12 +25,16 @@ _SLOW_S: Final = 2.0
 
 
 class RequestLimit:
-    """Allows `least` requests at a time, and up to `most` while they hold less than `memory_bytes`."""
+    """Allows `least` requests at a time, and up to `most` while they hold less than `memory_bytes`.
 
-    def __init__(self, least: int, memory_bytes: int, most: int = _MOST) -> None:
+    `failures` returns a count of the errors that requests have hidden by trying again.
+    """
+
+    def __init__(self, least: int, memory_bytes: int, most: int = _MOST, failures: Callable[[], int] = int) -> None:
         self.count = least
         """How many requests are allowed now."""
         self._least, self._most, self._memory_bytes = least, most, memory_bytes
+        self._failures = failures
         self._turns = self._held_bytes = self._open = 0
         self._quickest_s: dict[int, float] = {}  # by the size's bit length
         self._next, self._freed = asyncio.Lock(), asyncio.Event()
@@ -72,12 +76,16 @@ class RequestLimit:
         """Time one request. The limit doubles with each round of quick ones, and begins anew after an error."""
         self._open += 1
         began_s, were_open, allowed, size = time.monotonic(), self._open, self.count, size_bytes.bit_length()
+        failures = self._failures()
         try:
             yield
         except Exception:
             self.count = self._least
             raise
         else:
+            if self._failures() != failures:  # a refusal is quick, so the time would not show it
+                self.count = self._least
+                return
             took_s = time.monotonic() - began_s
             quickest_s = self._quickest_s.get(size, took_s)
             is_new_path = allowed == self._least and took_s > _QUEUED * allowed * quickest_s  # no queue explains it

@@ -85,6 +85,8 @@ class Bucket:
         self.url = url
         self.answers = 0
         """How many requests have been answered, other than by an error."""
+        self.repeats = 0
+        """How often a request was repeated because the store was busy or away."""
         self.trouble = ""
         """Why a request is being repeated."""
         self._scheme = urlsplit(url).scheme
@@ -134,7 +136,7 @@ class Bucket:
                 if waited_s >= PATIENCE_S or not (self._is_up or isinstance(error, BusyError)):
                     self._is_up, self.trouble = False, ""
                     raise
-                self.trouble = str(error)
+                self.trouble, self.repeats = str(error), self.repeats + 1
                 await asyncio.sleep(pause_s)
         self._note_answer(profile)
         return result

@@ -49,7 +49,7 @@ class StreamContents:
     """The chunks under one record's prefix. The coroutines raise BucketError, and may run beside each other."""
 
     def __init__(self, bucket: Bucket, context: PublishContext, record: MirrorRecord, least_requests: int) -> None:
-        self.requests = RequestLimit(least_requests, context.memory_limit // 8)
+        self.requests = RequestLimit(least_requests, context.memory_limit // 8, failures=lambda: bucket.repeats)
         """The coroutines measure their requests for chunks, and their callers take the turns."""
         self._bucket = bucket
         self._context = context

@@ -63,7 +63,7 @@ class PartUploader:
         is_inherited: bool = False,
         memory_limit: int = 0,
     ) -> None:
-        self._requests = RequestLimit(_REQUESTS, memory_limit // 8)
+        self._requests = RequestLimit(_REQUESTS, memory_limit // 8, failures=lambda: bucket.repeats)
         self._selects = selects
         self._is_inherited = is_inherited
         self._bucket = bucket

@@ -78,7 +78,7 @@ class Reader:
         self._report = report
         self._poll_s = poll_s
         self._limit_bytes = memory_limit // 8
-        self._requests = RequestLimit(FETCHES, self._limit_bytes)
+        self._requests = RequestLimit(FETCHES, self._limit_bytes, failures=lambda: bucket.repeats)
         self._looked_s: dict[str, float] = {}
         self._failures: dict[str, int] = {}  # in a row
         self._problems: dict[str, str] = {}  # by stream, while looking at its list fails

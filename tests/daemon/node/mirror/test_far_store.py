@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import obstore
@@ -12,8 +13,10 @@ from support.ranks.socket_ranks import Ranks, steps
 from support.streams import model, write_tree
 from support.timing import takes, until
 
+from patchswarm.daemon.errors.bucket import BusyError
 from patchswarm.daemon.node.mirror import audit, parts
 from patchswarm.daemon.node.mirror.bucket import AccessDeniedError, Bucket
+from patchswarm.daemon.node.mirror.contents import StreamContents
 from patchswarm.daemon.node.publish.context import PublishContext
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.mirror_index import chunk_path, list_path
@@ -56,6 +59,28 @@ async def test_a_patch_is_written_and_read_many_chunks_at_a_time(root, place, mo
     async with Single(*home).running() as member:
         await member.committed(STREAM, 2)
     assert min(puts.most_at_once, gets.most_at_once) > 50
+
+
+async def test_a_store_that_throttles_gets_fewer_requests_at_a_time(monkeypatch):
+    running = refused = 0
+
+    async def upload(*_):
+        nonlocal running, refused
+        await asyncio.sleep(RTT_S)
+        if running >= 6:
+            refused += 1
+            raise BusyError("slow down")
+        running += 1
+        await asyncio.sleep(6 * RTT_S)
+        running -= 1
+
+    monkeypatch.setattr(Bucket, "_upload", upload)
+    monkeypatch.setattr("random.uniform", max)
+    context, record = SimpleNamespace(memory_limit=1 << 30), SimpleNamespace(place=b"place")
+    contents = StreamContents(Bucket("memory:///"), context, record, 4)
+    await contents.requests.run((5, partial(contents.put, digest(b"%d" % at), b"chunk")) for at in range(200))
+    assert len(contents.sizes) == 200
+    assert 0 < refused < 200
 
 
 async def test_a_restored_head_reads_the_chunk_indexes_of_many_patches_at_a_time(heads, root, monkeypatch):
