@@ -33,7 +33,8 @@ class RequestLimit:
     def __init__(self, least: int, memory_bytes: int, most: int = _MOST, failures: Callable[[], int] = int) -> None:
         self.count = least
         """How many requests are allowed now."""
-        self._least, self._most, self._memory_bytes = least, most, memory_bytes
+        self.memory_bytes = memory_bytes
+        self._least, self._most = least, most
         self._failures = failures
         self._turns = self._held_bytes = self._open = 0
         self._quickest_s: dict[int, float] = {}  # by the size's bit length
@@ -62,7 +63,7 @@ class RequestLimit:
 
     async def _take(self, size_bytes: int) -> None:
         async with self._next:
-            while self._turns >= (self.count if self._held_bytes + size_bytes <= self._memory_bytes else self._least):
+            while self._turns >= (self.count if self._held_bytes + size_bytes <= self.memory_bytes else self._least):
                 self._freed.clear()
                 await self._freed.wait()
         self._turns, self._held_bytes = self._turns + 1, self._held_bytes + size_bytes

@@ -38,6 +38,10 @@ _log: Final = structlog.get_logger(__name__)
 _MAX_PIECES: Final = 1 << 14
 """An answer ends after this many pieces, which bounds the memory that tiny ones take."""
 
+_AHEAD_S: Final = SILENCE_S / 3
+"""Further requests ask for no more than a peer has been sending in this time. Empty and small answers are quick on a
+slow link too, and the large ones after them would run out of time."""
+
 
 class BlockPart:
     """The ranges `wanted` of one block of a version, and their bytes as far as they have come."""
@@ -89,6 +93,7 @@ class _Link:
     answers: dict[int, _Answer] = field(default_factory=dict)
     sending: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SENT_EACH))
     served: int = 0
+    received_bytes: int = 0
     slow_until_s: float = 0.0
     skipped_until_s: float = 0.0
     heard_s: float = 0.0
@@ -141,7 +146,7 @@ class RangeTransfer:
     def _link(self, number: int) -> _Link:
         if number not in self._links:
             most = self.most_served(number) // 2  # the peer may still count as many that were given up here
-            self._links[number] = _Link(RequestLimit(BLOCKS_PER_PEER, self._chunk_io.upload_bytes, most))
+            self._links[number] = _Link(RequestLimit(BLOCKS_PER_PEER, 0, most))
         return self._links[number]
 
     async def _ask(self, number: int, link: _Link, part: BlockPart) -> None:
@@ -150,7 +155,7 @@ class RangeTransfer:
             return
         request, spans = next(self._requests) % 2**31, coarse(part.missing, MAX_BLOCK_RANGES)
         answer = link.answers[request] = _Answer(size_of(spans))
-        asked_s = clock()
+        asked_s, before_bytes = clock(), link.received_bytes
         try:
             self._peers[number].send(RangeRequest(request, part.manifest, part.number, tuple(spans.tolist())))
             is_spare = self.can_spare(number, part.manifest)
@@ -165,6 +170,9 @@ class RangeTransfer:
                     await within(ends_s - clock(), answer.ended.wait())
         finally:
             del link.answers[request]
+        if came_bytes := link.received_bytes - before_bytes:
+            ahead_bytes = came_bytes * _AHEAD_S / max(clock() - asked_s, 1e-6)
+            link.asking.memory_bytes = min(int(ahead_bytes), self._chunk_io.upload_bytes)
         if clock() > asked_s + SLOW_S:
             link.slow_until_s = clock() + LONGEST_S
         part.add(answer.pieces)
@@ -183,6 +191,7 @@ class RangeTransfer:
         if len(piece.data) > min(answer.left_bytes, BLOCK_BYTES - piece.offset):
             raise ProtocolError("the pieces of a block exceed the ranges that were requested")
         answer.left_bytes -= len(piece.data)
+        link.received_bytes += len(piece.data)
         answer.pieces.append((piece.offset, piece.data))
         self.count_received(number, len(piece.data))
         if not piece.data or len(answer.pieces) >= _MAX_PIECES:

@@ -197,6 +197,30 @@ async def test_a_far_peer_is_asked_for_many_ranges_in_each_round_trip(fleet, is_
     assert [part.read(at, 10) for at, part in enumerate(parts)] == [DATA[1][at : at + 10] for at in range(128)]
 
 
+@pytest.mark.virtual_clock
+@pytest.mark.parametrize("first_bytes", [0, 10], ids=["empty", "small"])
+async def test_quick_answers_do_not_make_large_ranges_run_out_of_time_on_a_slow_link(first_bytes):
+    line, data = asyncio.Lock(), bytes(100_000)
+
+    async def answer(request):
+        await asyncio.sleep(0.15)
+        async with line:
+            piece = RangePiece(request.request, 0, data if request.block else data[:first_bytes])
+            await asyncio.sleep(4 * len(piece.data) / len(data))
+            ranges.take(1, piece)
+            ranges.take(1, RangePiece(request.request))
+
+    async with asyncio.TaskGroup() as tasks:
+        peer = SimpleNamespace(send=lambda request: tasks.create_task(answer(request)))
+        chunk_io = SimpleNamespace(upload_bytes=1 << 30, book_download=lambda _: 0)
+        ranges = range_transfer.RangeTransfer({1: peer}, chunk_io, None, None)
+        ranges.most_served, ranges.can_spare = lambda _: 64, lambda *_: True
+        for block, size in (0, 10), (1, len(data)):
+            parts = [BlockPart(bytes(32), block, [(0, size)]) for _ in range(64)]
+            await asyncio.gather(*(ranges.gather(part, [1]) for part in parts))
+    assert sum(len(part.missing) for part in parts) == 0
+
+
 async def test_a_range_costs_only_its_own_bytes(fleet):
     await fleet.trainer.stop()
     reader, got, before = fleet.head.node.replicas["s"].reader, {}, received(fleet.head, "wan")
