@@ -165,13 +165,18 @@ def test_router_with_waiting_requests(run, monkeypatch):
 @needs_haproxy
 def test_router_with_far_hosts(run, monkeypatch):
     small = {"turns.ROUNDS": 1, "turns.AT_ONCE": 2, "cpu.AT_ONCE": 2, "cpu.SECONDS": 0.5, "cpu.REQUESTS": 200}
-    for constant, value in (small | {"cpu.PUBLISHES": 1}).items():
+    for constant, value in (small | {"cpu.ROUNDS": 1, "cpu.PUBLISHES": 1}).items():
         monkeypatch.setattr(f"benchmarks.route.{constant}", value)
-    found = run("benchmarks.route.command", f"--only turns,cpu --round-trip-ms 20 --hosts 2 --against {ROOT}")
+    found = run(
+        "benchmarks.route.command", f"--only turns,cpu --round-trip-ms 20 --hosts 2 --streams 4 --against {ROOT}"
+    )
     assert list(found["turns"]) == ["relay alone", "HAProxy alone", "tunnel"]
     assert all(path["a short request, s"] > 0.018 for path in found["turns"].values())
     assert found["turns"]["relay alone"]["bytes on the wire over the turns'"] == pytest.approx(1, abs=0.01)
-    assert found["against"]["cpu"]["µs per MB"]["HAProxy"] > 0
+    assert found["turns"]["tunnel"]["bytes on the wire over the turns'"] < 0.4
+    assert [{"daemon", "worker 0", "HAProxy"} <= each["µs per MB"].keys() for each in found["cpu"].values()] == [
+        True
+    ] * 2
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ import argparse
 import asyncio
 import contextlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import uvloop
@@ -33,6 +33,7 @@ from . import cpu, turns, waiting, wan
 from .fleet import LOOPBACK, Figures, Fleet, module
 
 CASES: Final = ("turns", "cpu", "waiting", "wan", "balance")
+OURS: Final = "this"
 RELEASE: Final = "94a9ab88"
 """0.5.0, whose tunnels all run on the daemon's event loop."""
 
@@ -45,31 +46,42 @@ def table(title: str, columns: Mapping[str, Figures]) -> None:
         print(f"  {row:38}" + "".join(f"{cell:>20}" for cell in cells), flush=True)
 
 
-def far_fleet(options: argparse.Namespace, python: Sequence[str] = ()) -> dict[str, Any]:
-    """Run the cases turns and cpu with this checkout, or only cpu with another build."""
-    found: dict[str, Any] = {}
-    proxy, engine, to_engine, gateway, to_gateway = (free_port() for _ in range(5))
+def far_hosts(fleet: Fleet, options: argparse.Namespace, engines: Iterable[int], *routes: str) -> None:
+    """Start a relay with these further routes, the head, and a host behind the relay for each engine's port."""
+    fleet.run("relay", module("relay", options.round_trip_ms / 1e3, f"{(proxy := free_port())}:", *routes))
+    fleet.add_head()
+    for port in engines:
+        fleet.add_host(port, "--proxy", f"http://{LOOPBACK}:{proxy}")
+
+
+def run_turns(options: argparse.Namespace, found: dict[str, Any]) -> list[Target]:
+    """Run the case turns, and add its figures to `found`."""
+    engine, to_engine, gateway, to_gateway = (free_port() for _ in range(4))
     with contextlib.ExitStack() as stack:
-        fleet, routes = Fleet(stack, python), (f"{proxy}:", f"{to_engine}:{engine}", f"{to_gateway}:{gateway}")
-        fleet.run("relay", module("relay", options.round_trip_ms / 1e3, *routes))
-        fleet.add_head()
-        fleet.add_host("--proxy", f"http://{LOOPBACK}:{proxy}", port=engine)
-        if "turns" in options.only and not python:
-            found["turns"] = paths = {"relay alone": uvloop.run(turns.measure(fleet, to_engine, tunnel=False))}
-            with fleet.routing(1, (gateway, to_gateway)) as port:
-                paths["HAProxy alone"] = uvloop.run(turns.measure(fleet, port, tunnel=False))
-            with fleet.routing(1) as port:
-                paths["tunnel"] = uvloop.run(turns.measure(fleet, port, tunnel=True))
-            table("turns", paths)
-        if "cpu" in options.only:
-            for _ in range(options.hosts - 1):
-                fleet.add_host("--proxy", f"http://{LOOPBACK}:{proxy}")
-            with fleet.routing(options.hosts) as port:
-                found["cpu"] = cpu.costs(fleet, port, options.streams)
-                table(f"cpu, {options.hosts} hosts", found["cpu"])
-                found["delays"] = cpu.delays(fleet, port)
-                table("a flooded router", {"": found["delays"]})
-    return found
+        far_hosts(fleet := Fleet(stack), options, [engine], f"{to_engine}:{engine}", f"{to_gateway}:{gateway}")
+        paths = found["turns"] = {"relay alone": uvloop.run(turns.measure(fleet, to_engine, tunnel=False))}
+        for name, direct in ("HAProxy alone", (gateway, to_gateway)), ("tunnel", None):
+            with fleet.routing(direct) as port:
+                paths[name] = uvloop.run(turns.measure(fleet, port, tunnel=not direct))
+    table("turns", paths)
+    return turns.targets(paths["tunnel"], paths["relay alone"])
+
+
+def run_cpu(options: argparse.Namespace, found: dict[str, Any]) -> list[Target]:
+    """Run the case cpu, and add its figures to `found`."""
+    with contextlib.ExitStack() as stack:
+        builds, routers = dict[str, Sequence[str]]({OURS: ()}), []
+        if options.against:
+            builds["the other"] = stack.enter_context(other_build(options.against))
+        for python in builds.values():
+            far_hosts(fleet := Fleet(stack, python), options, (free_port() for _ in range(options.hosts)))
+            routers.append((fleet, stack.enter_context(fleet.routing())))
+        costs = found["cpu"] = dict(zip(builds, uvloop.run(cpu.costs(routers, options.streams)), strict=True))
+        for name in builds:
+            table(f"cpu of {name} build", costs[name])
+        delays = found["delays"] = {name: cpu.delays(*each) for name, each in zip(builds, routers, strict=True)}
+    table("a flooded router, by build", delays)
+    return (cpu.cost_targets(*costs.values()) if options.against else []) + cpu.delay_targets(delays[OURS])
 
 
 def balance_targets(figures: Figures) -> list[Target]:
@@ -110,17 +122,10 @@ def main() -> int:
     print(f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
     found: dict[str, Any] = {}
     targets: list[Target] = []
-    if options.only & {"turns", "cpu"}:
-        found |= far_fleet(options)
-    if "cpu" in options.only and options.against:
-        print(f"\nthe same with {options.against}", flush=True)
-        with other_build(options.against) as python:
-            found["against"] = far_fleet(options, python)
     if "turns" in options.only:
-        targets += turns.targets(found["turns"]["tunnel"], found["turns"]["relay alone"])
+        targets += run_turns(options, found)
     if "cpu" in options.only:
-        targets += cpu.cost_targets(found["cpu"], found["against"]["cpu"]) if options.against else []
-        targets += cpu.delay_targets(found["delays"])
+        targets += run_cpu(options, found)
     if "waiting" in options.only:
         found["waiting"] = waiting.measure(options.requests)
         table("waiting requests", {"HAProxy": found["waiting"]})

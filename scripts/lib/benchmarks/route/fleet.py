@@ -44,11 +44,10 @@ class Meter:
             for name, each in self._totals().items()
         }
 
-    def calibrate(self, seconds: float) -> Figures:
-        """Measure and return the share of a core that each idle group uses."""
-        self.reset()
-        time.sleep(seconds)
-        self._idle = {name: each / seconds for name, each in self.read().items()}
+    def calibrate(self) -> Figures:
+        """Take the use since the reset for idle use, and return it in cores."""
+        elapsed_s = time.monotonic() - self._since_s
+        self._idle = {name: each / elapsed_s for name, each in self.read().items()}
         return self._idle
 
     def _totals(self) -> Figures:
@@ -61,7 +60,7 @@ class Fleet:
     def __init__(self, stack: contextlib.ExitStack, python: Sequence[str] = (), **limits: object) -> None:
         self.root = stack.enter_context(scratch())
         self.hosts: list[Node] = []
-        self.engine_ports: list[int] = []
+        self._engine_ports: list[int] = []
         self.pids: dict[str, list[int]] = {}
         """The processes other than daemons, by their role."""
         self._stack, self._python, self._limits = stack, python, limits
@@ -84,10 +83,10 @@ class Fleet:
         self._start(node, *options, follow=[stream])
         return node
 
-    def add_host(self, *options: str, enter: Sequence[str] = (), port: int = 0) -> None:
-        """Start a far host's daemon, and its engine."""
-        self.engine_ports.append(port or free_port())
-        self.run("engines", [*enter, *module("engine", LOOPBACK, self.engine_ports[-1])])
+    def add_host(self, port: int, *options: str, enter: Sequence[str] = ()) -> None:
+        """Start a far host's daemon, and its engine at this port."""
+        self._engine_ports.append(port)
+        self.run("engines", [*enter, *module("engine", LOOPBACK, port)])
         name = f"host{len(self.hosts)}"
         self.hosts.append(self.add_node(name, "eu-west/b", STREAM, *options, enter=enter))
 
@@ -115,19 +114,19 @@ class Fleet:
             raise CommandError(f"{log.stem} has ended:\n{log.read_text()[-4000:]}")
 
     @contextlib.contextmanager
-    def routing(self, hosts: int, direct: tuple[int, int] | None = None) -> Iterator[int]:
-        """Run `route` and the first hosts' gateways, and yield the router's port once it reaches them all.
+    def routing(self, direct: tuple[int, int] | None = None) -> Iterator[int]:
+        """Run `route` and the hosts' gateways, and yield the router's port once it reaches them all.
 
         They advertise an address that refuses connections, so requests take tunnels. For one host, `direct` gives
         the port that its gateway listens at and a port that leads there.
         """
         with contextlib.ExitStack() as stack:
-            for host, engine in zip(self.hosts[:hosts], self.engine_ports, strict=False):
+            for host, engine in zip(self.hosts, self._engine_ports, strict=True):
                 listen, advertised = direct or (free_port(), free_port())
                 options = ["--engine-url", f"http://{LOOPBACK}:{engine}", "--advertise", f"{LOOPBACK}:{advertised}"]
                 self.run("gateways", [*_command(host, "gateway", listen), *options], "", stack)
             self.run("route", [*_command(self.head, "route", port := free_port())], "router ready", stack)
-            until(lambda: self._reached() == hosts, "the router reaches all gateways")
+            until(lambda: self._reached() == len(self.hosts), "the router reaches all gateways")
             yield port
 
     def _reached(self) -> int:

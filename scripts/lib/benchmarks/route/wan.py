@@ -108,7 +108,7 @@ def measure(round_trip_s: float, loss: float, congestion: str) -> dict[str, Figu
         for count in CONNECTIONS:
             found[f"{count} x {algorithm}"] = head.call(uvloop.run, _plain((host.address, port), algorithm, count))
         fleet.add_head(f"{head.address}:{free_port()}", head.enter)
-        fleet.add_host(enter=host.enter)
-        with fleet.routing(1) as port:
+        fleet.add_host(free_port(), enter=host.enter)
+        with fleet.routing() as port:
             found["tunnel"] = head.call(uvloop.run, _tunnel(port))
     return found
