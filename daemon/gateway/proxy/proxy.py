@@ -57,6 +57,9 @@ _KEEP_ALIVE_S: Final = 4.0
 Both engines use uvicorn, which closes one after 5 s. A request that is sent at that moment would fail.
 """
 _CONNECT_S: Final = 5.0
+_LARGE_BYTES: Final = 1 << 20
+_BETWEEN_LARGE_S: Final = 0.002
+"""How long the loop serves others before it labels a large answer, which takes it a few milliseconds."""
 _SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _RUNS_MODEL: Final = frozenset({RouteKind.SALTED, RouteKind.UNSALTED})
 _STORING: Final = {"/v1/responses": ("request_id", "resp_"), "/open_session": ("session_id", "")}
@@ -118,6 +121,7 @@ class Proxy:
         self._patience_s = patience_s
         self._read_timeout_s = read_timeout_s
         self._session: aiohttp.ClientSession | None = None
+        self._large_answers = asyncio.Lock()
         self._handlers: dict[asyncio.Task[Any], dict[str, str]] = {}
         """For each request, its caller's IDs by the longer ones that the engine got."""
 
@@ -473,6 +477,9 @@ class Proxy:
         renumbered = stamped or (self._numbers is not None and exchange.request.path in REPORTING_ROUTES)
         if (renumbered or exchange.renamed) and upstream.status == 200 and kind == "application/json":
             body = exchange.restore_name(await upstream.read())
+            if len(body) >= _LARGE_BYTES:
+                async with self._large_answers:  # dozens that end together would hold up tokens and short requests
+                    await asyncio.sleep(_BETWEEN_LARGE_S)
             await self._gate.until_cleared(exchange.admission)
             if stamped:
                 body = stamp(body, lambda label: self._judge(exchange, label))
