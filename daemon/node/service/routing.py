@@ -115,8 +115,9 @@ class Routing:
         while time.monotonic() < began_s + grace_s:
             if time.monotonic() > began_s + _LET_GO_S:
                 self._wanted.clear()
+                self.wake()
             is_idle = self._acceptor.is_idle and all(each.is_idle for each in self._dialer.tunnels.values())
-            if is_idle and not any(self._wanted.values()):
+            if is_idle and not (any(self._wanted.values()) or self._acceptor.has_ports):
                 return
             await asyncio.sleep(0.05)
 

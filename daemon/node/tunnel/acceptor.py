@@ -43,7 +43,7 @@ _log: Final = structlog.get_logger(__name__)
 
 ANSWER_S: Final = 2.0
 """How long a host's tunnel has to answer a ping, before a second one of that host replaces it."""
-_REFUSE_S: Final = 10.0
+_REFUSE_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +128,7 @@ class TunnelAcceptor:
         """The hosts whose current tunnel has outlived a second one."""
         self._carrying: set[AcceptedTunnel] = set()
         """The open tunnels, and the closed ones whose responses are still being read."""
+        self._refusing: set[asyncio.Task[None]] = set()
         self._is_draining = False
         self.tunnels: dict[bytes, AcceptedTunnel] = {}
 
@@ -135,6 +136,11 @@ class TunnelAcceptor:
     def is_idle(self) -> bool:
         """After `drain`, whether no connection is being carried."""
         return all(each.state.is_drained for each in self._carrying)
+
+    @property
+    def has_ports(self) -> bool:
+        """Whether requests may still wait in a port, or for their refusal."""
+        return bool(self._ports or self._refusing)
 
     def drain(self) -> None:
         """Let new connections wait, although their tunnels work."""
@@ -218,7 +224,8 @@ class TunnelAcceptor:
                 tunnel.tell(Withdraw(gateway))
             with port.listening, contextlib.suppress(OSError):
                 for _ in range(BACKLOG + 1):
-                    tasks.create_task(_refuse(port.listening.accept()[0]))
+                    self._refusing.add(task := tasks.create_task(_refuse(port.listening.accept()[0])))
+                    task.add_done_callback(self._refusing.discard)
         for node, tunnel in self.tunnels.items():
             if not self._gossip.is_member(node):
                 tunnel.close("its membership ended")

@@ -12,6 +12,7 @@ import time
 from functools import reduce
 from typing import Final
 
+from ...runtime.threads import cancellable
 from .multiplexer import BULK_BYTES, Tunnel
 from .traffic import Traffic
 
@@ -76,9 +77,9 @@ class TunnelGroup:
     async def run(self) -> str:
         """Run the first tunnel until it closes, and return why it did."""
         try:
-            return await self.first.run()
+            return await cancellable(self.first.run())
         finally:
-            self.close(self.first.reason)
+            self.close(self.first.reason or "stopping")
 
     async def run_extra(self, tunnel: Tunnel) -> None:
         """Run an extra tunnel until it and its connections have ended. Returns at once if the group has no room."""
@@ -87,9 +88,10 @@ class TunnelGroup:
             return
         self._tunnels.append(tunnel)
         try:
-            await tunnel.run()
+            await cancellable(tunnel.run())
             await tunnel.linger()
         finally:
+            tunnel.close("stopping")
             for gateway in tunnel.carries():
                 tunnel.cut(gateway)
             self._tunnels.remove(tunnel)

@@ -51,8 +51,8 @@ _FAR_S: Final = 0.005
 """A link with a longer round trip leaves the site, whatever the sites of its ends are called."""
 _CONFIRM_S: Final = 0.1
 _ROUND_TRIPS: Final = 12
-_CONNECTION_WINDOW_BYTES: Final = 64 * 1024 * 1024
-"""Limits what can still arrive after the streams' windows have shrunk."""
+_SURE_ROUND_TRIPS: Final = 3
+"""A link counts as far after this many measurements, because a busy end may delay one."""
 _MAX_UNSENT_BYTES: Final = 8 * 1024 * 1024
 """Only replies to a peer that sends without reading can pile up this far."""
 
@@ -96,12 +96,12 @@ class Tunnel:
         crosses_sites: bool = False,
     ) -> None:
         self._reader, self._writer = streams
-        self._resources = resources
+        self.resources = resources
         self._locate = locate
         self._is_router = locate is None
         self.is_packed = is_packed
         self._crosses_sites = crosses_sites
-        self._is_far = False
+        self._is_far = self._has_bbr = False
         self._window_bytes = min(window_for(None), resources.budget.window_bytes)
         """The window that this end wants. The settings have the one that the other end has acknowledged."""
         # Of the other end's headers, only a gateway's ID is read, so checking them would be wasted.
@@ -176,7 +176,7 @@ class Tunnel:
 
     def protocol(self, gateway: str) -> asyncio.Protocol:
         """Return the protocol for a local connection that is to reach the gateway with this ID."""
-        stream = Stream(self._notify, self._resources, gateway)
+        stream = Stream(self._notify, self.resources, gateway)
         self._carry(stream)
         return stream
 
@@ -212,7 +212,7 @@ class Tunnel:
 
     async def until_round_trip(self, least_s: float) -> None:
         """Wait until the link is known to take at least this long."""
-        while min(self._round_trips_s, default=0) < least_s:
+        while len(self._round_trips_s) < _SURE_ROUND_TRIPS or min(self._round_trips_s) < least_s:
             self._measured.clear()
             await self._measured.wait()
 
@@ -225,7 +225,7 @@ class Tunnel:
 
     async def run(self) -> str:
         """Carry connections until the tunnel closes, and return why it did."""
-        self._resources.budget.watchers.add(self._configure)
+        self.resources.budget.watchers.add(self._configure)
         try:
             async with self._tasks:
                 self._set_option(socket.TCP_NODELAY, 1)
@@ -233,8 +233,8 @@ class Tunnel:
                 self._set_option(socket.TCP_NOTSENT_LOWAT, 2 * FRAME_BYTES)
                 if not self._writer.is_closing():
                     self._writer.transport.set_write_buffer_limits(FRAME_BYTES)
-                if self._resources.congestion not in {"auto", "system"}:
-                    self._select(self._resources.congestion)
+                if self.resources.congestion not in {"auto", "system"}:
+                    self._select(self.resources.congestion)
                 self._h2.initiate_connection()
                 self._flush()
                 self._tasks.create_task(self._send())
@@ -244,7 +244,7 @@ class Tunnel:
         except* (OSError, H2Error) as errors:
             self.close(str(errors.exceptions[0]) or type(errors.exceptions[0]).__name__)
         finally:
-            self._resources.budget.watchers.remove(self._configure)
+            self.resources.budget.watchers.remove(self._configure)
             self.close("stopping")
             for stream in list(self._streams):
                 stream.is_accepted = bool(stream.number)  # its request may have run
@@ -292,16 +292,19 @@ class Tunnel:
         self._round_trips_s.append(round_trip_s)
         self._measured.set()
         least_s = min(self._round_trips_s)
-        if least_s >= _FAR_S and not self._is_far and self._resources.congestion == "auto":
+        if len(self._round_trips_s) < _SURE_ROUND_TRIPS:
+            self._time_round_trip()
+        elif least_s >= _FAR_S and not self._has_bbr and self.resources.congestion == "auto":
             # CUBIC starts slowly after each pause between turns, and takes any loss for congestion.
             self._select("bbr")
+            self._has_bbr = True
         self._is_far = least_s >= _FAR_S
         self._window_bytes = window_for(least_s)
         self._configure()
 
     def _configure(self) -> None:
         """Send the settings that have changed."""
-        self._window_bytes = min(self._window_bytes, self._resources.budget.window_bytes)
+        self._window_bytes = min(self._window_bytes, self.resources.budget.window_bytes)
         wanted = {
             SettingCodes.INITIAL_WINDOW_SIZE: self._window_bytes,
             SettingCodes.MAX_CONCURRENT_STREAMS: 0 if self._is_draining else MAX_STREAMS,
@@ -313,7 +316,7 @@ class Tunnel:
             self._wake.set()
 
     def _select(self, algorithm: str) -> None:
-        refused = self._resources.refused_algorithms
+        refused = self.resources.refused_algorithms
         if self._set_option(socket.TCP_CONGESTION, algorithm.encode()) in {ENOENT, EPERM} and algorithm not in refused:
             refused.add(algorithm)
             remedy = f"run 'modprobe tcp_{algorithm}', and list it in net.ipv4.tcp_allowed_congestion_control"
@@ -331,6 +334,7 @@ class Tunnel:
     # -- from the tunnel to local sockets -------------------------------------------------------------------
 
     async def _receive(self) -> None:
+        whole_bytes = self.resources.budget.connection_window_bytes
         while data := await self._reader.read(4 * FRAME_BYTES):
             if not self.was_answered:  # an earlier ping would also measure the wait for admission
                 self._time_round_trip()
@@ -339,8 +343,8 @@ class Tunnel:
             self._heard.set()
             for event in self._h2.receive_data(data):
                 self._handle(event)
-            if (window := self._h2.inbound_flow_control_window) < _CONNECTION_WINDOW_BYTES * 3 // 4:
-                self._h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES - window)
+            if (window := self._h2.inbound_flow_control_window) < whole_bytes * 3 // 4:
+                self._h2.increment_flow_control_window(whole_bytes - window)
             self._flush()
         raise ConnectionError("closed by the other end")
 
@@ -394,7 +398,7 @@ class Tunnel:
         if address is None:
             self._h2.reset_stream(number)
             return
-        stream = self._by_number[number] = Stream(self._notify, self._resources, gateway, number)
+        stream = self._by_number[number] = Stream(self._notify, self.resources, gateway, number)
         self._streams.add(stream)
         self._tasks.create_task(_connect(stream, *address))
 
@@ -481,7 +485,7 @@ class Tunnel:
         if self.is_packed:
             if stream.packer is None:
                 compresses = self._crosses_sites or self._is_far
-                stream.packer = Packer(self._resources.codec, stream.outgoing, compresses=compresses)
+                stream.packer = Packer(self.resources.codec, stream.outgoing, compresses=compresses)
             frame, size = stream.packer.pack(stream.outgoing, size)
         else:
             frame = bytes(stream.outgoing[:size])

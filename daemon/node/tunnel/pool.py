@@ -14,6 +14,7 @@ import re
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -34,6 +35,7 @@ FROZEN_BEATS: Final = 10
 _START_BEATS: Final = 60
 _LATE_BEATS: Final = 3
 _IDLE_BEATS: Final = 60
+_RETRY_S: Final = 1.0
 _MARK: Final = re.compile(re.escape(ALPN_GROUP.encode()) + rb"([0-9a-f]{16})")
 
 
@@ -53,6 +55,7 @@ class WorkerPool:
         self._places: list[tuple[bytes, _Worker]] = []
         """The host's mark and the worker of each connection, oldest first."""
         self._size = 0
+        self._started_s = -math.inf
         self.problem = ""
         """Why the last worker did not start."""
 
@@ -88,10 +91,14 @@ class WorkerPool:
             may_use = Budget.of_this_process()
             cores = math.ceil(may_use.quota or may_use.cores)
             self._size = max(min(cores, may_use.memory_bytes // self._setup.memory_limit_bytes, MAX_WORKERS), 1)
-        if len(self._workers) < self._size and all(each.connections for each in self._workers):
+        is_failing = self.problem and time.monotonic() < self._started_s + _RETRY_S
+        if not is_failing and len(self._workers) < self._size and all(each.connections for each in self._workers):
+            self._started_s = time.monotonic()
             channel, theirs = Channel.pair()
             self._workers.append(worker := _Worker(channel))
             tasks.create_task(self._run(worker, theirs))
+        if not self._workers:
+            raise ConnectionError(self.problem)
         return min(self._workers, key=lambda each: (each.missed_beats >= _LATE_BEATS, each.connections))
 
     async def _run(self, worker: _Worker, theirs: socket.socket) -> None:
@@ -109,7 +116,7 @@ class WorkerPool:
                             raise TimeoutError("it does not answer")
                 finally:
                     self._workers.remove(worker)
-        except OSError as error:
+        except Exception as error:
             why = "it has exited" if isinstance(error, ConnectionError) else str(error)
             if has_started:
                 _log.warning("tunnel worker lost, so its hosts dial again", reason=why)

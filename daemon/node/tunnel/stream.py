@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 import select
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, cast
 
 import structlog
 
 from ...ipc.router_answers import no_gateway
 from .compression import FRAME_BYTES, Codec, Packer
-from .windows import LEAST_BYTES, Budget
+from .windows import Budget
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -31,6 +31,10 @@ class Resources:
     codec: Codec = field(default_factory=Codec)
     refused_algorithms: set[str] = field(default_factory=set)
     """The congestion controls whose refusal has been logged."""
+
+    def share(self) -> Resources:
+        """Return those for the tunnels to one more node."""
+        return replace(self, budget=self.budget.share())
 
 
 class Stream(asyncio.Protocol):
@@ -88,7 +92,7 @@ class Stream(asyncio.Protocol):
             size, is_compressed = divmod(int.from_bytes(self._backlog[:_PREFIX_BYTES]), 2)
             data = bytes(self._backlog[_PREFIX_BYTES : (end := _PREFIX_BYTES + size)])
             del self._backlog[:end]
-            self._resources.budget.give_back(end)
+            self._resources.budget.take(-end)
             self._write(data, is_compressed=bool(is_compressed))
         if self.is_reset:
             self.finish()
@@ -103,8 +107,7 @@ class Stream(asyncio.Protocol):
             self._backlog += (2 * len(data) + is_compressed).to_bytes(_PREFIX_BYTES)
             self._backlog += data
             self._resources.budget.take(_PREFIX_BYTES + len(data))
-            # The least window, in frames of two bytes, takes this much. More has come before the window could shrink.
-            if len(self._backlog) > 3 * LEAST_BYTES and self._resources.budget.is_exceeded:
+            if not self._resources.budget.allows(len(self._backlog)):
                 self._fail("its reader is too slow, and storage.memory_limit is used up")
 
     def refuse(self) -> None:
@@ -147,8 +150,9 @@ class Stream(asyncio.Protocol):
         self.abort()
 
     def _drop_backlog(self) -> None:
-        self._resources.budget.give_back(len(self._backlog))
-        self._backlog.clear()
+        if self._backlog:
+            self._resources.budget.take(-len(self._backlog))
+            self._backlog.clear()
 
 
 def _has_hung_up(transport: asyncio.BaseTransport) -> bool:

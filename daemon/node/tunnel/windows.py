@@ -16,6 +16,7 @@ LEAST_BYTES: Final = 64 * 1024
 NEAR_BYTES: Final = 256 * 1024
 MOST_BYTES: Final = 4 * 1024 * 1024
 
+_MOST_OF_ONE_NODE_BYTES: Final = 8192 * LEAST_BYTES
 _RATE: Final = 100e6
 """The bytes per second at which one request should be able to travel."""
 _SHARES: Final = 32
@@ -28,36 +29,54 @@ def window_for(round_trip_s: float | None) -> int:
 
 
 class Budget:
-    """Counts the bytes that have come out of a process's tunnels and wait for their readers."""
+    """Counts the bytes that have come out of tunnels and wait for their readers.
 
-    def __init__(self, limit_bytes: int) -> None:
+    A process has one, and each node at the other end has a `share` of it. A share counts for at most half of the whole,
+    so one node alone can shrink only its own windows.
+    """
+
+    def __init__(self, limit_bytes: int, whole: Budget | None = None) -> None:
         self.limit_bytes = limit_bytes
         self.held_bytes = 0
-        self.watchers: set[Callable[[], None]] = set()
-        """Each is called when `window_bytes` falls."""
+        self.watchers: set[Callable[[], None]] = whole.watchers if whole else set()
+        """Each is called when a `window_bytes` falls."""
+        self._whole = whole
+
+    def share(self) -> Budget:
+        """Return the budget for one more node."""
+        return Budget(self.limit_bytes, self)
 
     @property
     def window_bytes(self) -> int:
         """The largest window that a request may have now."""
-        free_bytes = self.limit_bytes * 3 // 4 - self.held_bytes
+        free_bytes = self.limit_bytes * 3 // 4 - self._used_bytes
         return min(max(_power_of_two(free_bytes // _SHARES), LEAST_BYTES), MOST_BYTES)
 
     @property
-    def is_exceeded(self) -> bool:
-        """Whether no request may hold more than LEAST_BYTES."""
-        return self.held_bytes > self.limit_bytes
+    def connection_window_bytes(self) -> int:
+        """Limits what can still arrive in one tunnel after the windows have shrunk."""
+        return min(max(self.limit_bytes // 16, MOST_BYTES // 4), 16 * MOST_BYTES)
+
+    def allows(self, waiting_bytes: int) -> bool:
+        """Return whether one request may hold this much."""
+        if self._used_bytes <= self.limit_bytes:
+            return True
+        # In frames of two bytes, the least window takes three times its size.
+        return waiting_bytes <= 3 * LEAST_BYTES and self.held_bytes <= max(self.limit_bytes, _MOST_OF_ONE_NODE_BYTES)
 
     def take(self, size_bytes: int) -> None:
-        """Count bytes that have begun to wait."""
-        before = self.window_bytes
+        """Count bytes that have begun to wait, or with a negative size, those that no longer do."""
+        before, counted = self.window_bytes, min(self.held_bytes, self.limit_bytes // 2)
         self.held_bytes += size_bytes
+        if self._whole:
+            self._whole.take(min(self.held_bytes, self.limit_bytes // 2) - counted)
         if self.window_bytes < before:
             for watcher in list(self.watchers):
                 watcher()
 
-    def give_back(self, size_bytes: int) -> None:
-        """Count bytes that no longer wait."""
-        self.held_bytes -= size_bytes
+    @property
+    def _used_bytes(self) -> int:
+        return max(self.held_bytes, self._whole.held_bytes if self._whole else 0)
 
 
 def _power_of_two(number: int) -> int:

@@ -187,7 +187,7 @@ class Worker:
     async def _lead(self, key: bytes, streams: tls.Streams, channel: Channel) -> None:
         admit, _ = await channel.receive()
         assert isinstance(admit, Admit)
-        entry = self._groups[key] = TunnelGroup(self._open(streams, admit)), admit
+        entry = self._groups[key] = TunnelGroup(_open(streams, self._resources.share(), admit)), admit
         try:
             await Carrier(entry[0], channel).run()
         finally:
@@ -198,17 +198,18 @@ class Worker:
         channel.close()
         if key in self._groups:
             group, admit = self._groups[key]
-            await group.run_extra(self._open(streams, admit))
-
-    def _open(self, streams: tls.Streams, admit: Admit) -> Tunnel:
-        is_packed = tls.protocol_of(streams) != tls.ALPN_TUNNEL
-        return Tunnel(streams, self._resources, is_packed=is_packed, crosses_sites=admit.crosses_sites)
+            await group.run_extra(_open(streams, group.first.resources, admit))
 
     def _context(self, order: Adopt) -> ssl.SSLContext:
         if self._tls is None or self._tls[0] != order:
             certificate, key = Path(os.fsdecode(order.certificate)), Path(os.fsdecode(order.key))
             self._tls = order, tls.server_context(order.authority_der, certificate, key)
         return self._tls[1]
+
+
+def _open(streams: tls.Streams, resources: Resources, admit: Admit) -> Tunnel:
+    is_packed = tls.protocol_of(streams) != tls.ALPN_TUNNEL
+    return Tunnel(streams, resources, is_packed=is_packed, crosses_sites=admit.crosses_sites)
 
 
 async def _beat(channel: Channel) -> NoReturn:

@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import sys
+from unittest.mock import AsyncMock
 
 import pytest
 from daemon.route.routers import complete, served_by, succeeds
@@ -13,8 +14,10 @@ from daemon.route.tunneled import gateway_of, serving
 from daemon.single import member_of
 from support.timing import MS, until
 
+from patchswarm.daemon.ipc.fleet import Tunnels
 from patchswarm.daemon.node.pki import tls
 from patchswarm.daemon.node.pki.revocation import revocation
+from patchswarm.daemon.node.service import routing
 from patchswarm.daemon.node.tunnel import dialer, pool
 from patchswarm.daemon.node.tunnel.stream import REFUSAL
 from patchswarm.daemon.runtime.compiler import Budget
@@ -214,3 +217,42 @@ async def test_a_fifth_tunnel_is_refused_and_the_extra_ones_end_with_the_members
         fleet.head.driver.publish(ObjectKind.REVOCATION, revocation(fleet.head.identity, member.identity.node_id, None))
         await until(lambda: all(each.reason for each in tunnels[1:]))
         await until(lambda: not fleet.head.node._routing.traffic())
+
+
+@pytest.mark.usefixtures("far")
+async def test_a_host_dials_again_although_an_extra_tunnel_broke_together_with_the_first(fleet, root):
+    await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        tunnels = await four_tunnels(member)
+
+        async def break_at_the_end():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise ConnectionResetError
+
+        tunnels[1].close = lambda reason, close=tunnels[1].close: reason == "reset" or close(reason)
+        tunnels[1]._tasks.create_task(break_at_the_end())
+        await asyncio.sleep(0)
+        tunnels[0].close("reset")
+        await until(lambda: all(each.reason for each in tunnels))
+        assert set(await four_tunnels(member)).isdisjoint(tunnels)
+
+
+async def test_a_daemon_that_stops_refuses_the_requests_that_wait_in_its_ports(fleet, root, monkeypatch):
+    await fleet.router()
+    own = fleet.head.node._routing
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        (port,) = (each.listening.getsockname() for each in own._acceptor._ports.values())
+        monkeypatch.setattr(own, "put", AsyncMock(return_value=Tunnels()))  # a router that is slow to let go
+        monkeypatch.setattr(routing, "_POLL_S", 10.0)
+        monkeypatch.setattr(routing, "_LET_GO_S", 0.0)
+        own.stop_accepting()
+        await until(lambda: own._acceptor.is_idle)
+        with socket.create_connection(port) as waiting:
+            waiting.sendall(b"GET /health HTTP/1.0\r\n\r\n")
+            waiting.shutdown(socket.SHUT_WR)
+            await fleet.head.stop()
+            assert waiting.recv(4096) == REFUSAL

@@ -31,9 +31,22 @@ def test_windows_stay_whole_until_half_of_the_budget_waits_and_are_least_at_thre
     for _ in range(512):
         budget.take(MIB)
     assert told == [(257, 2048), (321, 1024), (353, 512), (369, 256), (377, 128), (381, 64)]
-    assert not budget.is_exceeded
-    budget.give_back(512 * MIB)
+    assert budget.allows(MOST_BYTES)
+    budget.take(-512 * MIB)
     assert budget.window_bytes == MOST_BYTES
+
+
+def test_one_node_alone_shrinks_and_loses_only_its_own_requests():
+    whole = Budget(512 * MIB)
+    greedy, other = whole.share(), whole.share()
+    greedy.take(513 * MIB)
+    assert (greedy.window_bytes, greedy.allows(1)) == (LEAST_BYTES, False)
+    assert (other.window_bytes, other.allows(MOST_BYTES)) == (MOST_BYTES, True)
+    for _ in range(2):
+        whole.share().take(129 * MIB)
+    assert (other.window_bytes, other.allows(MOST_BYTES), other.allows(LEAST_BYTES)) == (LEAST_BYTES, False, True)
+    greedy.take(-513 * MIB)
+    assert (whole.held_bytes, other.window_bytes) == (258 * MIB, MOST_BYTES // 2)
 
 
 async def turn(link, request, response):
@@ -72,7 +85,8 @@ async def test_a_far_tunnel_uses_bbr_unless_another_algorithm_is_set(monkeypatch
         connection = link.raw.get_extra_info("socket")
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")  # in place of the system's default
         await until(lambda: link.host.was_answered)
-        link.host._follow(round_trip_s)
+        for measured_s in 0.03, round_trip_s, round_trip_s:  # the first one met a busy router
+            link.host._follow(measured_s)
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == algorithm.encode()
 
 
@@ -144,7 +158,7 @@ async def test_a_request_for_a_gateway_that_does_not_listen_gives_its_memory_bac
         client_out.write(bytes(200_000))
         await client_in.read()
         await until(lambda: link.host.is_idle)
-        assert link.host._resources.budget.held_bytes == 0
+        assert link.host.resources.budget.held_bytes == 0
 
 
 @pytest.mark.virtual_clock
@@ -154,7 +168,7 @@ async def test_draining_and_a_change_of_the_windows_may_overlap():
         (_, client_out), (gateway_in, _) = await link.connect()
         link.host.set_draining(True)
         await asyncio.sleep(0.05)
-        link.host._resources.budget.take(2**29)
+        link.host.resources.budget.take(2**29)
         await asyncio.sleep(0.05)
         client_out.write(request := os.urandom(MIB))  # after the first acknowledgment, and before the second
         assert await gateway_in.readexactly(MIB) == request
