@@ -1,7 +1,7 @@
 """Define the bodies of the fleet API: host list, barrier and gateway registration."""
 
 from collections.abc import Set as AbstractSet
-from typing import Annotated, Literal
+from typing import Annotated, Literal, cast
 
 import msgspec
 
@@ -195,7 +195,10 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     traffic: tuple[_Number, _Number] | None = None
     """The bytes of rollouts that the gateway has received and sent since its last registration."""
 
-    __reduce__ = by_field_names
+    def __reduce__(self) -> tuple[object, ...]:
+        """Leave out an unset `traffic`, which a process of an earlier release would refuse."""
+        rebuild, (kind, fields) = cast("tuple[object, tuple[type, dict[str, object]]]", super().__reduce__())
+        return rebuild, (kind, {name: each for name, each in fields.items() if (name, each) != ("traffic", None)})
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):

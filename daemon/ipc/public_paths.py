@@ -21,13 +21,5 @@ def use_public_paths(module: str) -> None:
 
 
 def by_field_names(value: msgspec.Struct) -> tuple[object, ...]:
-    """Pickle a value that has gained fields, so that a process of an earlier release skips those it does not know.
-
-    Fields with the default None are left out, for the classes that refuse unknown ones.
-    """
-    unset = {each.name for each in msgspec.structs.fields(value) if each.default is None}
-    fields = msgspec.structs.asdict(value).items()
-    return msgspec.convert, (
-        {name: each for name, each in fields if each is not None or name not in unset},
-        type(value),
-    )
+    """Pickle a result that has gained fields, so that a process of an earlier release skips those it does not know."""
+    return msgspec.convert, (msgspec.structs.asdict(value), type(value))

@@ -28,7 +28,7 @@ from .contents import StreamContents, Table
 _log: Final = structlog.get_logger(__name__)
 
 _RETRIES_S: Final = (0.5, 5.0, 30.0)
-"""The pauses before a chunk is sent again. A terabyte takes 250,000 requests, and a failure would repeat them all."""
+"""The pauses before chunks are sent again. A terabyte takes 250,000 requests, and a failure would repeat them all."""
 
 
 async def upload_snapshot(
@@ -50,11 +50,22 @@ async def upload_snapshot(
         return ref
 
     async def send(name: bytes) -> None:
-        await driver.peers.chunk_io.throttle_upload(len(data := waiting.pop(name)))
-        await _put(contents, name, data)
+        await driver.peers.chunk_io.throttle_upload(len(waiting[name]))
+        await contents.put(name, waiting[name])
+        del waiting[name]
 
     async def upload() -> None:
-        await contents.requests.run([(len(data), partial(send, name)) for name, data in waiting.items()])
+        """Pause between the turns and not in them, because the uploads of steps need them too."""
+        failures = 0
+        while before := len(waiting):
+            try:
+                await contents.requests.run([(len(data), partial(send, name)) for name, data in waiting.items()])
+            except BucketError:
+                failures = 0 if len(waiting) < before else failures
+                if failures == len(_RETRIES_S):
+                    raise
+                await asyncio.sleep(_RETRIES_S[failures])
+                failures += 1
 
     async with reader.reading(target) as version:
         original = await reader.patches.patch_to(target)
@@ -76,12 +87,3 @@ async def upload_snapshot(
     await context.store_and_announce(Announcer(context, key).sign(patch))
     contents.add(Table(patch, dict(enumerate(encoder.chunks))))
     _log.info("snapshot created in the mirror", stream=patch.stream, version=patch.version, size_bytes=size_bytes)
-
-
-async def _put(contents: StreamContents, name: bytes, data: bytes) -> bool:
-    for pause_s in _RETRIES_S:
-        try:
-            return await contents.put(name, data)
-        except BucketError:
-            await asyncio.sleep(pause_s)
-    return await contents.put(name, data)

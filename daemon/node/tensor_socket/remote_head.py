@@ -181,7 +181,7 @@ class RemoteHead:
         async def send_ahead(own: slice) -> None:
             message = messages.Commit(parts[own])
             with contextlib.suppress(LocalError, MessageError):  # then they go with the commit
-                link = await self._dial(0)
+                link = await self._dial(0, is_needed=False)
                 try:
                     link.send(Enter(self.stream, "", 0, report_bytes=sum(map(len, messages.frame_pieces(message)))))
                     await link.call(message, Received)
@@ -280,7 +280,7 @@ class RemoteHead:
         if len(self._numbers) > _REMEMBERED_JOBS:
             del self._numbers[next(iter(self._numbers))]
 
-    async def _dial(self, patience_s: float) -> HeadLink:
+    async def _dial(self, patience_s: float, *, is_needed: bool = True) -> HeadLink:
         head, driver, why = self._right.head, self._driver, "its address is unknown"
         await until(lambda: head in self._gossip.nodes, _GOSSIP_S)
         deadline_s, timeouts, failed = time.monotonic() + patience_s, Counter[str](), set[str]()
@@ -300,8 +300,10 @@ class RemoteHead:
                 return HeadLink((reader, writer))
             writer.transport.abort()
             why = f"{address} is another node, or runs an earlier release"
-        self._unreachable = UnavailableError(
+        unreachable = UnavailableError(
             f"the head, which signs each version of {self.stream}, cannot be reached ({why})",
             remedy="start its daemon; hooks, and a Publisher with retry_s, wait for that",
         )
-        raise self._unreachable
+        if is_needed:
+            self._unreachable = unreachable
+        raise unreachable

@@ -11,7 +11,7 @@ from daemon.gateway.simulated import simulated
 from support.timing import MS
 
 from patchswarm.daemon.gateway import status
-from patchswarm.daemon.gateway.proxy import request
+from patchswarm.daemon.gateway.proxy import proxy, request
 
 ROUTED = {"X-Patchswarm-Attempts": "10"}
 NO_TOKENS = {"text": "hi", "sampling_params": {"max_new_tokens": 0}}
@@ -135,3 +135,23 @@ async def test_a_client_that_does_not_read_cannot_hold_up_an_update(open_serving
         await asyncio.sleep(200 * MS)  # until the buffers are full
         await node.commit(2)
         await gateway.at(2)
+
+
+async def test_other_work_runs_between_the_labelling_of_large_answers(open_serving, vllm, monkeypatch):
+    gateway, loop, stamp = await open_serving(vllm), asyncio.get_running_loop(), proxy.stamp
+    monkeypatch.setattr(proxy, "_LARGE_BYTES", 1)
+    order = []
+
+    def note(*arguments):
+        order.append("label")
+        loop.call_soon(order.append, "other work")
+        return stamp(*arguments)
+
+    monkeypatch.setattr(proxy, "stamp", note)
+    await vllm.allow(0)
+    body = {"model": "model", "prompt": "hi", "max_tokens": 1}
+    requests = [asyncio.create_task(gateway.ask("/v1/completions", body)) for _ in range(6)]
+    await vllm.until(lambda: len(vllm.running) == 6)
+    await vllm.allow(None)
+    assert [each.json()["weight_version"] for each in await asyncio.gather(*requests)] == ["1"] * 6
+    assert order == ["label", "other work"] * 6
