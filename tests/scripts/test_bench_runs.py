@@ -174,9 +174,8 @@ def test_router_with_far_hosts(run, monkeypatch):
     assert all(path["a short request, s"] > 0.018 for path in found["turns"].values())
     assert found["turns"]["relay alone"]["bytes on the wire over the turns'"] == pytest.approx(1, abs=0.01)
     assert found["turns"]["tunnel"]["bytes on the wire over the turns'"] < 0.4
-    assert [{"daemon", "worker 0", "HAProxy"} <= each["µs per MB"].keys() for each in found["cpu"].values()] == [
-        True
-    ] * 2
+    for build in "this", "the other":
+        assert {"daemon", "worker 0", "HAProxy"} <= found["cpu"][build]["µs per MB"].keys()
 
 
 @pytest.mark.slow

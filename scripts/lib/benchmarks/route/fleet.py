@@ -89,6 +89,7 @@ class Fleet:
         self.run("engines", [*enter, *module("engine", LOOPBACK, port)])
         name = f"host{len(self.hosts)}"
         self.hosts.append(self.add_node(name, "eu-west/b", STREAM, *options, enter=enter))
+        self.hosts[-1].reach(STREAM, 1)  # the download must not count as rollout bytes
 
     def _start(self, node: Node, *options: str, **streams: object) -> None:
         if self._python:
