@@ -97,6 +97,7 @@ def parse() -> argparse.Namespace:
     """Return the arguments, with `only` as the set of cases to run."""
     parser = Parser("bench route", __doc__)
     parser.add_argument("--only", metavar="CASE,...", default=",".join(CASES[:3]), help="run only these cases")
+    parser.add_argument("--balance", dest="only", action="store_const", const="balance", help="as --only balance")
     parser.add_argument(
         "--against", metavar="COMMIT|DIR", default=RELEASE, help="the other build, or '' for none (default: 0.5.0)"
     )
