@@ -165,12 +165,12 @@ class TunnelDialer:
             await group.first.until_round_trip(EXTRA_FROM_S)
             with contextlib.suppress(ConnectionError):
                 streams = await self._dial(node, self._driver.extra_tunnel_tls)
-                await group.run_extra(self._open(node, streams, group.first.resources))
+                await group.run_extra(self._open(node, streams))
             await asyncio.sleep(doubled(_FIRST_EXTRA_RETRY_S, failures, _LAST_EXTRA_RETRY_S))
             failures += 1
 
-    def _open(self, node: bytes, streams: tls.Streams, resources: Resources | None = None) -> Tunnel:
-        resources = resources or self._resources.share()
+    def _open(self, node: bytes, streams: tls.Streams) -> Tunnel:
+        resources = self._resources.share(node)
         is_packed = tls.protocol_of(streams) != tls.ALPN_TUNNEL
         locate, crosses_sites = partial(self._locate, node), self._is_elsewhere(node)
         return Tunnel(streams, resources, locate, is_packed=is_packed, crosses_sites=crosses_sites)

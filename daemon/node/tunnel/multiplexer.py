@@ -52,7 +52,7 @@ _FAR_S: Final = 0.005
 _CONFIRM_S: Final = 0.1
 _ROUND_TRIPS: Final = 12
 _SURE_ROUND_TRIPS: Final = 3
-"""A link counts as far after this many measurements, because a busy end may delay one."""
+"""BBR and extra tunnels wait for this many measurements, because a busy end may delay one."""
 _MAX_UNSENT_BYTES: Final = 8 * 1024 * 1024
 """Only replies to a peer that sends without reading can pile up this far."""
 

@@ -32,9 +32,9 @@ class Resources:
     refused_algorithms: set[str] = field(default_factory=set)
     """The congestion controls whose refusal has been logged."""
 
-    def share(self) -> Resources:
-        """Return those for the tunnels to one more node."""
-        return replace(self, budget=self.budget.share())
+    def share(self, node: bytes) -> Resources:
+        """Return those for the tunnels to one node."""
+        return replace(self, budget=self.budget.share(node))
 
 
 class Stream(asyncio.Protocol):

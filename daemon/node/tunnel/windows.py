@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
+from weakref import WeakValueDictionary
 
 LEAST_BYTES: Final = 64 * 1024
 """The window that remains when the budget is used up."""
@@ -41,10 +42,13 @@ class Budget:
         self.watchers: set[Callable[[], None]] = whole.watchers if whole else set()
         """Each is called when a `window_bytes` falls."""
         self._whole = whole
+        self._shares: WeakValueDictionary[bytes, Budget] = WeakValueDictionary()
+        self.uncounted_bytes = 0
+        """What the shares hold beyond their halves."""
 
-    def share(self) -> Budget:
-        """Return the budget for one more node."""
-        return Budget(self.limit_bytes, self)
+    def share(self, node: bytes) -> Budget:
+        """Return a node's budget, which includes what its earlier tunnels still hold."""
+        return self._shares.setdefault(node, Budget(self.limit_bytes, self))
 
     @property
     def window_bytes(self) -> int:
@@ -59,7 +63,10 @@ class Budget:
 
     def allows(self, waiting_bytes: int) -> bool:
         """Return whether one request may hold this much."""
-        if self._used_bytes <= self.limit_bytes:
+        used_bytes = self._used_bytes
+        if self._whole and self.held_bytes > self.limit_bytes // 2:
+            used_bytes = self._whole.held_bytes + self._whole.uncounted_bytes
+        if used_bytes <= self.limit_bytes:
             return True
         # In frames of two bytes, the least window takes three times its size.
         return waiting_bytes <= 3 * LEAST_BYTES and self.held_bytes <= max(self.limit_bytes, _MOST_OF_ONE_NODE_BYTES)
@@ -69,7 +76,9 @@ class Budget:
         before, counted = self.window_bytes, min(self.held_bytes, self.limit_bytes // 2)
         self.held_bytes += size_bytes
         if self._whole:
-            self._whole.take(min(self.held_bytes, self.limit_bytes // 2) - counted)
+            counted = min(self.held_bytes, self.limit_bytes // 2) - counted
+            self._whole.uncounted_bytes += size_bytes - counted
+            self._whole.take(counted)
         if self.window_bytes < before:
             for watcher in list(self.watchers):
                 watcher()

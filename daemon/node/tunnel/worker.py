@@ -187,7 +187,7 @@ class Worker:
     async def _lead(self, key: bytes, streams: tls.Streams, channel: Channel) -> None:
         admit, _ = await channel.receive()
         assert isinstance(admit, Admit)
-        entry = self._groups[key] = TunnelGroup(_open(streams, self._resources.share(), admit)), admit
+        entry = self._groups[key] = TunnelGroup(_open(streams, self._resources.share(key), admit)), admit
         try:
             await Carrier(entry[0], channel).run()
         finally:

@@ -38,15 +38,26 @@ def test_windows_stay_whole_until_half_of_the_budget_waits_and_are_least_at_thre
 
 def test_one_node_alone_shrinks_and_loses_only_its_own_requests():
     whole = Budget(512 * MIB)
-    greedy, other = whole.share(), whole.share()
+    greedy, other = whole.share(b"greedy"), whole.share(b"other")
     greedy.take(513 * MIB)
     assert (greedy.window_bytes, greedy.allows(1)) == (LEAST_BYTES, False)
     assert (other.window_bytes, other.allows(MOST_BYTES)) == (MOST_BYTES, True)
-    for _ in range(2):
-        whole.share().take(129 * MIB)
+    assert whole.share(b"greedy").window_bytes == LEAST_BYTES  # it has dialed again
+    for node in b"a", b"b":
+        whole.share(node).take(129 * MIB)
     assert (other.window_bytes, other.allows(MOST_BYTES), other.allows(LEAST_BYTES)) == (LEAST_BYTES, False, True)
     greedy.take(-513 * MIB)
     assert (whole.held_bytes, other.window_bytes) == (258 * MIB, MOST_BYTES // 2)
+
+
+def test_two_nodes_cannot_each_hold_the_whole_limit():
+    whole = Budget(512 * MIB)
+    shares = [whole.share(b"a"), whole.share(b"b")]
+    for each in shares:
+        each.take(257 * MIB)
+    assert [each.allows(MOST_BYTES) for each in shares] == [False, False]
+    shares[0].take(-2 * MIB)
+    assert [each.allows(MOST_BYTES) for each in shares] == [True, True]
 
 
 async def turn(link, request, response):
