@@ -28,6 +28,8 @@ class Store:
     def __init__(self, world: World) -> None:
         self.objects: dict[str, bytes] = {}
         self.failing = 0.0
+        self.repeats = 0
+        """This store repeats no request."""
         self.detours: dict[Host, float] = {}
         """The mean delays of machines that have a path of their own, which no partition cuts."""
         self.on_travel: Callable[[], None] = lambda: None

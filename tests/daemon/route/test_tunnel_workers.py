@@ -217,6 +217,7 @@ async def test_a_fifth_tunnel_is_refused_and_the_extra_ones_end_with_the_members
         fleet.head.driver.publish(ObjectKind.REVOCATION, revocation(fleet.head.identity, member.identity.node_id, None))
         await until(lambda: all(each.reason for each in tunnels[1:]))
         await until(lambda: not fleet.head.node._routing.traffic())
+        tunnels[0].close("done")
 
 
 @pytest.mark.usefixtures("far")

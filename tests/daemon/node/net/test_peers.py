@@ -19,7 +19,7 @@ def done():
 @pytest.fixture
 def connected(tmp_path, done):
     core = SimpleNamespace(chunk_served=lambda number, name, _: done.append((number, name)))
-    core.blocks = SimpleNamespace(can_spare=None)
+    core.blocks = SimpleNamespace(can_spare=None, most_served=None)
     return Peers(core, Config(), ChunkStore(tmp_path), lambda: done.append("carried out"), None, lambda _: None, None)
 
 
