@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 
 from ....protocol.errors import ProtocolError
+from ....protocol.ids import digest
 from ....protocol.swarm.core import Settings, Swarm
 from ....protocol.swarm.effects import (
     Dial,
@@ -131,9 +132,6 @@ class SwarmDriver:
         self._server_tls = identity.server_tls()
         client_tls = identity.client_tls()
         self.tunnel_tls, self.extra_tunnel_tls = identity.client_tls(), identity.client_tls()
-        group = ALPN_GROUP + secrets.token_hex(8)
-        self.tunnel_tls.set_alpn_protocols([ALPN_PACKED_TUNNEL, ALPN_TUNNEL, group])
-        self.extra_tunnel_tls.set_alpn_protocols([ALPN_EXTRA_TUNNEL, group])
         self.greet_tunnel: Greet | None = None
         """Takes the hosts' tunnels while this node has a router."""
         self.publish_tls = identity.client_tls()
@@ -153,6 +151,9 @@ class SwarmDriver:
             self._announce_record,
             dial=lambda address: self._run_effect(Dial(address)),
         )
+        group = ALPN_GROUP + digest(self.node + self.renewal.incarnation)[:8].hex()
+        self.tunnel_tls.set_alpn_protocols([ALPN_PACKED_TUNNEL, ALPN_TUNNEL, group])
+        self.extra_tunnel_tls.set_alpn_protocols([ALPN_EXTRA_TUNNEL, group])
         self._record_due: asyncio.TimerHandle | None = None
         self._cluster = ClusterView(identity, issuer.invites, self.swarm.gossip, self.publish)
         self._cluster.require_role = self.fence.glance

@@ -32,7 +32,7 @@ ALPN_EXTRA_TUNNEL: Final = "patchswarm-tunnel/2-extra"
 ALPN_TUNNELS: Final = "patchswarm-tunnel/"
 """The start of all three."""
 ALPN_GROUP: Final = "patchswarm-group/"
-"""Offered with a host's random mark, and never chosen. It leads an extra tunnel to the process that has the first."""
+"""Offered with a host's mark, and never chosen. It leads an extra tunnel to the process that has the first."""
 ALPN_PUBLISH: Final = "patchswarm-publish/1"
 ALPN_COPIES: Final = "patchswarm-copies/1"
 
