@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from functools import partial, reduce
+from functools import partial
 from typing import Final
 
 from ....protocol.ids import short
@@ -20,7 +20,6 @@ from ..net.driver import SwarmDriver
 from ..tunnel.acceptor import TunnelAcceptor
 from ..tunnel.channel import Setup
 from ..tunnel.dialer import LocalGateway, Rights, TunnelDialer
-from ..tunnel.group import TunnelGroup
 from ..tunnel.pool import WorkerPool
 from ..tunnel.stream import Resources
 from ..tunnel.traffic import Traffic
@@ -57,9 +56,6 @@ class Routing:
         self._wake = asyncio.Event()
         self._is_stopping = False
         self._tasks: asyncio.TaskGroup | None = None
-        self._dialed: set[TunnelGroup] = set()
-        self._closed = Traffic()
-        """What this host's earlier tunnels have carried."""
 
     async def run(self) -> None:
         """Keep the tunnels until cancelled."""
@@ -71,7 +67,6 @@ class Routing:
                     for name in [name for name, at_s in self._expires_s.items() if at_s < time.monotonic()]:
                         self.remove(name)
                     self._take_tunnels()
-                    self._count_closed()
                     wanted = {key: node for each in self._wanted.values() for key, node in each.items()}
                     self._acceptor.update(wanted, tasks)
                     self._dialer.is_draining = self._is_stopping or self._driver.renewal.copies.stands_by
@@ -88,12 +83,7 @@ class Routing:
 
     def dialed_traffic(self) -> Traffic:
         """Return what all of this host's tunnels to routers have carried, including the closed ones."""
-        self._count_closed()
-        return reduce(Traffic.plus, (each.traffic for each in self._dialed), self._closed)
-
-    def _count_closed(self) -> None:
-        earlier, self._dialed = self._dialed, set(self._dialer.tunnels.values())
-        self._closed = reduce(Traffic.plus, (each.traffic for each in earlier - self._dialed), self._closed)
+        return self._dialer.traffic()
 
     def wake(self) -> None:
         """Look for routers now, because a gateway has registered."""

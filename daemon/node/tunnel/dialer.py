@@ -8,7 +8,7 @@ import random
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from typing import Final, NoReturn
 
 import structlog
@@ -22,6 +22,7 @@ from ..pki import tls
 from .group import EXTRA_FROM_S, EXTRA_TUNNELS, TunnelGroup
 from .multiplexer import Tunnel
 from .stream import Resources
+from .traffic import Traffic
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -76,6 +77,8 @@ class TunnelDialer:
         self._dialed: dict[bytes, tuple[bytes, tuple[str, ...]]] = {}
         """Each router's incarnation and addresses when its task began."""
         self.tunnels: dict[bytes, TunnelGroup] = {}
+        self._closed = Traffic()
+        """What the tunnels that have closed have carried."""
         self.failures: dict[bytes, str] = {}
         """Why the last dial of a router failed."""
 
@@ -104,6 +107,10 @@ class TunnelDialer:
             self._tasks[node] = tasks.create_task(self._keep(node))
             self._dialed[node] = nodes[node].incarnation, nodes[node].addresses
         return bool(streams or self._tasks)
+
+    def traffic(self) -> Traffic:
+        """Return what all tunnels have carried, including the closed ones."""
+        return reduce(Traffic.plus, (each.traffic for each in self.tunnels.values()), self._closed)
 
     def draining_gateways(self) -> int:
         """Return how many gateways have left the registry, but still have connections in a tunnel."""
@@ -149,7 +156,7 @@ class TunnelDialer:
                         failures = 0
                         _log.info("tunnel closed", router=short(node), reason=reason)
                 finally:
-                    del self.tunnels[node]
+                    self._closed = self._closed.plus(self.tunnels.pop(node).traffic)
                     self._trusted.pop(node, None)
             await asyncio.sleep(doubled(_FIRST_RETRY_S, failures, _LAST_RETRY_S) * random.uniform(0.5, 1))  # noqa: S311
             failures += 1

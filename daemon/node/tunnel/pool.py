@@ -116,7 +116,7 @@ class WorkerPool:
                             raise TimeoutError("it does not answer")
                 finally:
                     self._workers.remove(worker)
-        except Exception as error:
+        except Exception as error:  # whatever fails here must end only this worker, whose hosts dial again
             why = "it has exited" if isinstance(error, ConnectionError) else str(error)
             if has_started:
                 _log.warning("tunnel worker lost, so its hosts dial again", reason=why)

@@ -92,8 +92,8 @@ def test_the_head_uploads_little_more_than_one_copy_wherever_the_joiners_are(sit
     join = Join()
     join.add(sites)
     assert join.finish() < 1.8
-    # Between sites, the order of sets decides, and 1.2 to 1.52 have been seen.
-    assert join.copies() < (1.7 if len(set(sites)) > 1 else 1.5), (
+    # With six sites, the order of sets decides, and gives 1.17 to 1.52.
+    assert join.copies() < (1.7 if sites in {"aabbcc", "bcdefg"} else 1.5), (
         "its neighbors and the other sites each take one at most"
     )
 
