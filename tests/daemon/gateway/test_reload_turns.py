@@ -52,17 +52,18 @@ async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, h
             listed = (await fleet.client.fleet("qwen")).hosts
             return [each.reachable for one in listed for each in one.gateways] == [True, True]
 
-        async def see_both_wait():
+        async def both_see_both(state):
             views = [(await each.updater.context.model.turns()).nodes.values() for each in hosts]
-            return [turn.reload for nodes in views for node in nodes for turn in node] == [Reload.WAITING] * 4
+            return [turn.reload for nodes in views for node in nodes for turn in node] == [state] * 4
 
         await until(is_routed)
+        await until(lambda: both_see_both(Reload.SERVING))  # a host that knows of no other does not wait
         for each in hosts:
             each.engine.faults["/collective_rpc"] = ["wait"]
         with pytest.MonkeyPatch.context() as patch:  # after a stall, the host that had the version first would begin
             patch.setattr("patchswarm.protocol.gossip.turns.SETTLE_S", math.inf)
             await publish(fleet.client, root, 2)
-            await until(see_both_wait)
+            await until(lambda: both_see_both(Reload.WAITING))
         for reloading, serving, version in (first, second, 1), (second, first, 2):
             await reloading.until(lambda status: status.state == "loading")
             answers = await asyncio.gather(*(outcome(first.session, f"http://{address}") for _ in range(8)))

@@ -27,6 +27,12 @@ async def engines(head, root):
         serves = [await stack.enter_async_context(serve_on(node.config.local.socket, root)) for node in (a, a, b)]
         for serve in serves:
             await serve.serving(1)
+
+        def knows_all(node):
+            turns = [each for listed in node.node.service.hosts.turns("qwen").nodes.values() for each in listed]
+            return [each.reload for each in turns] == [Reload.SERVING] * 3
+
+        await until(lambda: knows_all(a) and knows_all(b))  # an engine that knows of no other does not wait
         yield serves
 
 

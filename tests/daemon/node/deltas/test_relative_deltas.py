@@ -1,6 +1,7 @@
 """Relative deltas from real daemons, and absolute ones from a host that rebuilds on demand."""
 
 import asyncio
+import contextlib
 import os
 import re
 from pathlib import Path
@@ -229,12 +230,24 @@ async def mapped(fleet, start):
         return delta, os.fstat(opened.descriptor).st_ino, Path(f"/proc/self/fd/{opened.descriptor}").readlink()  # noqa: ASYNC240
 
 
+def descriptors_of(inode):
+    count = 0
+    for link in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            count += link.readlink().name.startswith("memfd:") and link.stat().st_ino == inode
+    return count
+
+
 @pytest.mark.extended
 async def test_a_deltas_memory_is_reused_only_after_its_readers_have_unmapped_it(fleet):
     for _ in range(4):
         await fleet.step()
     held, first, _ = await mapped(fleet, 1)
-    later = {(await mapped(fleet, start))[1] for start in (2, 3, 4)}
+    later = set()
+    for start in 2, 3, 4:
+        later.add((await mapped(fleet, start))[1])
+        # The daemon closes its duplicates in a thread. The memory and the kept delta have one descriptor each.
+        await until(lambda: all(descriptors_of(each) == 2 for each in later))
     assert len(later) == 1
     assert first not in later
     check(fleet, held, 1, 2)
