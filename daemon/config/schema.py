@@ -151,7 +151,7 @@ class Storage(Section, frozen=True):
         _doc(
             "Memory limit for chunks and patches in flight. Unless this key is set, each of a stream's two relative "
             "deltas may take up to 1/16 of the model's size, and rebuilds up to a quarter of the free memory. "
-            "The same amount limits what waits for slow readers of tunnels in each process, beyond 64 KiB per request."
+            "The same amount limits what waits for slow readers of tunnels in each process, beyond 256 KiB per request."
         ),
     ] = _UNSET_MEMORY
     retain_versions: Annotated[

@@ -151,7 +151,8 @@ class SwarmDriver:
             self._announce_record,
             dial=lambda address: self._run_effect(Dial(address)),
         )
-        group = ALPN_GROUP + digest(self.node + self.renewal.incarnation)[:8].hex()
+        # A member that could compute this mark could lead this host's extra tunnels to the wrong worker.
+        group = ALPN_GROUP + digest(identity.node_key.sign(b"patchswarm mark 1\0" + self.renewal.incarnation))[:8].hex()
         self.tunnel_tls.set_alpn_protocols([ALPN_PACKED_TUNNEL, ALPN_TUNNEL, group])
         self.extra_tunnel_tls.set_alpn_protocols([ALPN_EXTRA_TUNNEL, group])
         self._record_due: asyncio.TimerHandle | None = None

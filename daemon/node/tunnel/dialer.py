@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import random
 import ssl
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial, reduce
@@ -172,7 +173,10 @@ class TunnelDialer:
             await group.first.until_round_trip(EXTRA_FROM_S)
             with contextlib.suppress(ConnectionError):
                 streams = await self._dial(node, self._driver.extra_tunnel_tls)
+                opened_s = time.monotonic()
                 await group.run_extra(self._open(node, streams))
+                if time.monotonic() > opened_s + _LAST_EXTRA_RETRY_S:
+                    failures = 0
             await asyncio.sleep(doubled(_FIRST_EXTRA_RETRY_S, failures, _LAST_EXTRA_RETRY_S))
             failures += 1
 

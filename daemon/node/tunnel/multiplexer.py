@@ -3,7 +3,8 @@
 The router's side is the HTTP/2 client, although the host dialed. Bytes arrive unchanged, so a gateway's own TLS and
 token apply end to end. A stream's window reopens only as its local socket takes the data, and the connection's window
 reopens at once, so a slow reader stalls only its own stream. SETTINGS_INITIAL_WINDOW_SIZE resizes the windows of all
-streams, open ones included. There is no half-close: RST_STREAM follows the last byte.
+streams, open ones included. While smaller ones await their acknowledgment, the connection's window does not reopen.
+There is no half-close: RST_STREAM follows the last byte.
 
 Each end carries a response until the next one has it, so an idle tunnel can be cut without loss. The host soon follows
 RST_STREAM with a PING, and waits for the answer. The router waits until its client closes, even if the tunnel is gone.
@@ -102,7 +103,7 @@ class Tunnel:
         self.is_packed = is_packed
         self._crosses_sites = crosses_sites
         self._is_far = self._has_bbr = False
-        self._window_bytes = min(window_for(None), resources.budget.window_bytes)
+        self._window_bytes = window_for(None)
         """The window that this end wants. The settings have the one that the other end has acknowledged."""
         # Of the other end's headers, only a gateway's ID is read, so checking them would be wasted.
         configuration = H2Configuration(client_side=self._is_router, header_encoding=None)
@@ -334,7 +335,6 @@ class Tunnel:
     # -- from the tunnel to local sockets -------------------------------------------------------------------
 
     async def _receive(self) -> None:
-        whole_bytes = self.resources.budget.connection_window_bytes
         while data := await self._reader.read(4 * FRAME_BYTES):
             if not self.was_answered:  # an earlier ping would also measure the wait for admission
                 self._time_round_trip()
@@ -343,6 +343,8 @@ class Tunnel:
             self._heard.set()
             for event in self._h2.receive_data(data):
                 self._handle(event)
+            confirmed_bytes = self._h2.local_settings.initial_window_size
+            whole_bytes = self.resources.budget.tunnel_window_bytes(len(self._streams), confirmed_bytes)
             if (window := self._h2.inbound_flow_control_window) < whole_bytes * 3 // 4:
                 self._h2.increment_flow_control_window(whole_bytes - window)
             self._flush()

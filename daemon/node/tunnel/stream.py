@@ -107,8 +107,6 @@ class Stream(asyncio.Protocol):
             self._backlog += (2 * len(data) + is_compressed).to_bytes(_PREFIX_BYTES)
             self._backlog += data
             self._resources.budget.take(_PREFIX_BYTES + len(data))
-            if not self._resources.budget.allows(len(self._backlog)):
-                self._fail("its reader is too slow, and storage.memory_limit is used up")
 
     def refuse(self) -> None:
         """Answer a router's connection that has not reached the gateway, and end it."""
@@ -143,11 +141,8 @@ class Stream(asyncio.Protocol):
             try:
                 self.transport.write(self._resources.codec.decompress(data) if is_compressed else data)
             except ValueError as error:
-                self._fail(str(error))
-
-    def _fail(self, reason: str) -> None:
-        _log.warning("request in a tunnel cut", gateway=self.gateway, reason=reason)
-        self.abort()
+                _log.warning("request in a tunnel cut", gateway=self.gateway, reason=str(error))
+                self.abort()
 
     def _drop_backlog(self) -> None:
         if self._backlog:

@@ -3,7 +3,9 @@
 Most requests wait for their engine, and most clients read at once. Memory that was reserved for each window would
 therefore lie unused, and a window that had to grow first would cost round trips. So every request has a window that
 fits the link from its start, and only the bytes that wait for a slow reader count. As those fill the budget, all
-windows shrink. The budget's last quarter takes what is on its way by then.
+windows shrink. The budget's last quarter is for what is on its way by then, which the tunnels' own windows limit.
+
+No request is ever cut for lack of memory. Each keeps the least window, even beyond the budget.
 """
 
 from __future__ import annotations
@@ -12,11 +14,11 @@ from collections.abc import Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
-LEAST_BYTES: Final = 64 * 1024
-"""The window that remains when the budget is used up."""
-NEAR_BYTES: Final = 256 * 1024
+LEAST_BYTES: Final = 256 * 1024
+"""The window on a short link, and the one that remains when the budget is used up."""
 MOST_BYTES: Final = 4 * 1024 * 1024
 
+_MOST_OF_ONE_TUNNEL_BYTES: Final = 8 * MOST_BYTES
 _MOST_OF_ONE_NODE_BYTES: Final = 8192 * LEAST_BYTES
 _RATE: Final = 100e6
 """The bytes per second at which one request should be able to travel."""
@@ -26,7 +28,7 @@ _SHARES: Final = 32
 
 def window_for(round_trip_s: float | None) -> int:
     """Return the window that fits a link, in bytes."""
-    return min(max(_power_of_two(int(2 * _RATE * (round_trip_s or 0))), NEAR_BYTES), MOST_BYTES)
+    return min(max(_power_of_two(int(2 * _RATE * (round_trip_s or 0))), LEAST_BYTES), MOST_BYTES)
 
 
 class Budget:
@@ -40,11 +42,9 @@ class Budget:
         self.limit_bytes = limit_bytes
         self.held_bytes = 0
         self.watchers: set[Callable[[], None]] = whole.watchers if whole else set()
-        """Each is called when a `window_bytes` falls."""
+        """Each open tunnel of the process has one, which is called when a `window_bytes` falls."""
         self._whole = whole
         self._shares: WeakValueDictionary[bytes, Budget] = WeakValueDictionary()
-        self.uncounted_bytes = 0
-        """What the shares hold beyond their halves."""
 
     def share(self, node: bytes) -> Budget:
         """Return a node's budget, which includes what its earlier tunnels still hold."""
@@ -53,39 +53,28 @@ class Budget:
     @property
     def window_bytes(self) -> int:
         """The largest window that a request may have now."""
-        free_bytes = self.limit_bytes * 3 // 4 - self._used_bytes
+        free_bytes = self.limit_bytes * 3 // 4 - max(self.held_bytes, self._whole.held_bytes if self._whole else 0)
         return min(max(_power_of_two(free_bytes // _SHARES), LEAST_BYTES), MOST_BYTES)
 
-    @property
-    def connection_window_bytes(self) -> int:
-        """Limits what can still arrive in one tunnel after the windows have shrunk."""
-        return min(max(self.limit_bytes // 16, MOST_BYTES // 4), 16 * MOST_BYTES)
+    def tunnel_window_bytes(self, requests: int, request_window_bytes: int) -> int:
+        """Return how much may be on its way in a tunnel, given the requests' window that the other end has confirmed.
 
-    def allows(self, waiting_bytes: int) -> bool:
-        """Return whether one request may hold this much."""
-        used_bytes = self._used_bytes
-        if self._whole and self.held_bytes > self.limit_bytes // 2:
-            used_bytes = self._whole.held_bytes + self._whole.uncounted_bytes
-        if used_bytes <= self.limit_bytes:
-            return True
-        # In frames of two bytes, the least window takes three times its size.
-        return waiting_bytes <= 3 * LEAST_BYTES and self.held_bytes <= max(self.limit_bytes, _MOST_OF_ONE_NODE_BYTES)
+        That is nothing until it has confirmed a smaller one, or while its node holds more than any node may.
+        """
+        if request_window_bytes > self.window_bytes or self.held_bytes > max(self.limit_bytes, _MOST_OF_ONE_NODE_BYTES):
+            return 0
+        part_bytes = self.limit_bytes // 4 // max(len(self.watchers), 1)
+        return min(part_bytes + max(requests, 1) * LEAST_BYTES, _MOST_OF_ONE_TUNNEL_BYTES)
 
     def take(self, size_bytes: int) -> None:
         """Count bytes that have begun to wait, or with a negative size, those that no longer do."""
         before, counted = self.window_bytes, min(self.held_bytes, self.limit_bytes // 2)
         self.held_bytes += size_bytes
         if self._whole:
-            counted = min(self.held_bytes, self.limit_bytes // 2) - counted
-            self._whole.uncounted_bytes += size_bytes - counted
-            self._whole.take(counted)
+            self._whole.take(min(self.held_bytes, self.limit_bytes // 2) - counted)
         if self.window_bytes < before:
             for watcher in list(self.watchers):
                 watcher()
-
-    @property
-    def _used_bytes(self) -> int:
-        return max(self.held_bytes, self._whole.held_bytes if self._whole else 0)
 
 
 def _power_of_two(number: int) -> int:

@@ -29,7 +29,7 @@ def delay(writer, delay_s, wire):
 
 
 @contextlib.asynccontextmanager
-async def linked(*, round_trip_s=None, limit_bytes=2**29, congestion="auto", **options):
+async def linked(*, round_trip_s=None, limit_bytes=2**29, congestion="auto", budget=None, **options):
     async with contextlib.AsyncExitStack() as stack:
 
         def closing(streams):
@@ -44,7 +44,8 @@ async def linked(*, round_trip_s=None, limit_bytes=2**29, congestion="auto", **o
 
         (gateway, requests), (peer, dialed) = await listen(), await listen()
         host_streams, router_streams = closing(await asyncio.open_connection(*peer)), await dialed.get()
-        wire, budget, gateways = bytearray(), Budget(limit_bytes), {"known": gateway, "dead": ("127.0.0.1", 0)}
+        wire, gateways = bytearray(), {"known": gateway, "dead": ("127.0.0.1", 0)}
+        budget = budget or Budget(limit_bytes)
         if round_trip_s is not None:
             for _, writer in host_streams, router_streams:
                 delay(writer, round_trip_s / 2, wire)

@@ -9,12 +9,12 @@ from support.timing import until
 
 from patchswarm.daemon.node.tunnel import multiplexer
 from patchswarm.daemon.node.tunnel.stream import REFUSAL
-from patchswarm.daemon.node.tunnel.windows import NEAR_BYTES
+from patchswarm.daemon.node.tunnel.windows import LEAST_BYTES
 
 
 @pytest.fixture(params=[False, True], ids=["plain", "packed"])
 async def link(request, monkeypatch):
-    monkeypatch.setattr(multiplexer, "window_for", lambda _: NEAR_BYTES)  # a stall must not pass for distance
+    monkeypatch.setattr(multiplexer, "window_for", lambda _: LEAST_BYTES)  # a stall must not pass for distance
     async with linked(is_packed=request.param) as made:
         yield made
 
@@ -39,7 +39,7 @@ async def stalled(link):
     stream.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     delivered, deliver = [], stream.deliver
     stream.deliver = lambda data, **kind: delivered.append(len(data)) or deliver(data, **kind)
-    gateway[1].write(response := os.urandom(NEAR_BYTES))
+    gateway[1].write(response := os.urandom(LEAST_BYTES))
     await until(lambda: sum(delivered) == len(response))
     assert stream.transport.get_write_buffer_size()
     return client, gateway[1], stream, response
@@ -93,15 +93,15 @@ async def test_a_client_that_does_not_read_stalls_only_its_own_stream(link):
     unsent = None
     while unsent != (unsent := flood.transport.get_write_buffer_size()):
         for _ in range(4):
-            gateway_out.write(bytes(NEAR_BYTES))
-            await client_in.readexactly(NEAR_BYTES)
+            gateway_out.write(bytes(LEAST_BYTES))
+            await client_in.readexactly(LEAST_BYTES)
     assert unsent > 0  # the pressure reached the sender
     held = [
         len(stream.outgoing) + stream.transport.get_write_buffer_size()
         for end in (link.host, link.router)
         for stream in end._streams
     ]
-    assert max(held) <= 2 * NEAR_BYTES
+    assert max(held) <= 2 * LEAST_BYTES
     await slow_in.readexactly(total)
 
 

@@ -30,34 +30,32 @@ def test_windows_stay_whole_until_half_of_the_budget_waits_and_are_least_at_thre
     budget.watchers.add(lambda: told.append((budget.held_bytes // MIB, budget.window_bytes // 1024)))
     for _ in range(512):
         budget.take(MIB)
-    assert told == [(257, 2048), (321, 1024), (353, 512), (369, 256), (377, 128), (381, 64)]
-    assert budget.allows(MOST_BYTES)
+    assert told == [(257, 2048), (321, 1024), (353, 512), (369, 256)]
     budget.take(-512 * MIB)
     assert budget.window_bytes == MOST_BYTES
 
 
-def test_one_node_alone_shrinks_and_loses_only_its_own_requests():
+def test_one_node_alone_shrinks_and_stalls_only_its_own_requests():
     whole = Budget(512 * MIB)
     greedy, other = whole.share(b"greedy"), whole.share(b"other")
-    greedy.take(513 * MIB)
-    assert (greedy.window_bytes, greedy.allows(1)) == (LEAST_BYTES, False)
-    assert (other.window_bytes, other.allows(MOST_BYTES)) == (MOST_BYTES, True)
+    greedy.take(2048 * MIB)
+    assert (greedy.window_bytes, greedy.tunnel_window_bytes(1, LEAST_BYTES)) == (LEAST_BYTES, 32 * MIB)
     assert whole.share(b"greedy").window_bytes == LEAST_BYTES  # it has dialed again
-    for node in b"a", b"b":
-        whole.share(node).take(129 * MIB)
-    assert (other.window_bytes, other.allows(MOST_BYTES), other.allows(LEAST_BYTES)) == (LEAST_BYTES, False, True)
-    greedy.take(-513 * MIB)
+    greedy.take(1)
+    assert greedy.tunnel_window_bytes(1, LEAST_BYTES) == 0
+    assert (other.window_bytes, other.tunnel_window_bytes(1, MOST_BYTES)) == (MOST_BYTES, 32 * MIB)
+    for node in (others := [whole.share(b"a"), whole.share(b"b")]):
+        node.take(129 * MIB)
+    assert [each.window_bytes for each in (other, *others)] == [LEAST_BYTES] * 3
+    greedy.take(-greedy.held_bytes)
     assert (whole.held_bytes, other.window_bytes) == (258 * MIB, MOST_BYTES // 2)
 
 
-def test_two_nodes_cannot_each_hold_the_whole_limit():
-    whole = Budget(512 * MIB)
-    shares = [whole.share(b"a"), whole.share(b"b")]
-    for each in shares:
-        each.take(257 * MIB)
-    assert [each.allows(MOST_BYTES) for each in shares] == [False, False]
-    shares[0].take(-2 * MIB)
-    assert [each.allows(MOST_BYTES) for each in shares] == [True, True]
+@pytest.mark.parametrize(("tunnels", "requests", "mib"), [(1, 1, 32), (32, 4, 5), (128, 0, 1.25), (128, 64, 17)])
+def test_tunnels_share_a_quarter_of_the_budget_and_each_request_adds_the_least_window(tunnels, requests, mib):
+    budget = Budget(512 * MIB)
+    budget.watchers.update(lambda: None for _ in range(tunnels))
+    assert budget.share(b"host").tunnel_window_bytes(requests, MOST_BYTES) == mib * MIB
 
 
 async def turn(link, request, response):
@@ -117,11 +115,11 @@ async def stall(link, response):
     stream.pause_writing()  # the virtual network would take any amount
     gateway_out.write(response)
 
-    async def read():
+    async def read(size_bytes=None):
         stream.resume_writing()
-        return await client_in.readexactly(len(response))
+        return await client_in.readexactly(size_bytes or len(response))
 
-    return SimpleNamespace(read=read, close=client_out.close)
+    return SimpleNamespace(read=read, answer=gateway_out.write, close=client_out.close)
 
 
 @pytest.mark.virtual_clock
@@ -145,22 +143,37 @@ async def test_slow_clients_stay_within_the_budget_lose_nothing_and_give_it_back
 
 
 @pytest.mark.virtual_clock
-async def test_a_host_that_ignores_smaller_windows_loses_slow_requests_but_cannot_exceed_the_budget(monkeypatch):
+async def test_a_host_that_does_not_confirm_smaller_windows_waits_within_the_budget(monkeypatch):
     monkeypatch.setattr(windows, "_SHARES", 1)
     response = os.urandom(2 * MIB)
     async with linked(round_trip_s=0.15, limit_bytes=4 * MIB) as link:
         await asyncio.sleep(1)
         link.router._is_settling = True  # as if the host had not acknowledged
         clients = [await stall(link, response) for _ in range(6)]
+        await asyncio.sleep(2 * multiplexer.PING_S)
+        assert 2 * MIB <= link.budget.held_bytes <= 4 * MIB
+        link.router._is_settling = False
+        link.router._configure()
         await asyncio.sleep(1)
-        assert link.budget.held_bytes <= 4 * MIB + 6 * 3 * LEAST_BYTES
         assert await turn(link, b"?", b"a short answer") == pytest.approx(0.15, abs=0.01)
-        whole = 0
+        assert [await each.read() == response for each in clients] == [True] * 6
+
+
+@pytest.mark.virtual_clock
+async def test_many_hosts_answer_at_once_while_no_client_reads_and_nothing_is_cut(monkeypatch):
+    monkeypatch.setattr(windows, "_SHARES", 4)
+    response, whole = os.urandom(MIB + 1), Budget(16 * MIB)
+    async with contextlib.AsyncExitStack() as stack:
+        shares = [whole.share(bytes([number])) for number in range(12)]
+        links = [await stack.enter_async_context(linked(round_trip_s=0.15, budget=each)) for each in shares]
+        await asyncio.sleep(1)
+        clients = [await stall(link, b"") for link in links for _ in range(2)]
         for client in clients:
-            with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
-                assert await client.read() == response
-                whole += 1
-        assert 0 < whole < 6
+            client.answer(response)
+        await asyncio.sleep(2 * multiplexer.PING_S)
+        assert 12 * MIB < sum(each.held_bytes for each in shares) <= 16 * MIB + len(clients) * LEAST_BYTES
+        assert await turn(links[0], b"?", b"a short answer") == pytest.approx(0.15, abs=0.01)
+        assert [await each.read(len(response)) == response for each in clients] == [True] * 24
 
 
 async def test_a_request_for_a_gateway_that_does_not_listen_gives_its_memory_back():
