@@ -54,6 +54,8 @@ _CONFIRM_S: Final = 0.1
 _ROUND_TRIPS: Final = 12
 _SURE_ROUND_TRIPS: Final = 3
 """BBR and extra tunnels wait for this many measurements, because a busy end may delay one."""
+_KEPT_BYTES: Final = FRAME_BYTES // 2
+"""Large bodies leave this much of the connection's window to tokens and short requests."""
 _MAX_UNSENT_BYTES: Final = 8 * 1024 * 1024
 """Only replies to a peer that sends without reading can pile up this far."""
 
@@ -343,12 +345,16 @@ class Tunnel:
             self._heard.set()
             for event in self._h2.receive_data(data):
                 self._handle(event)
-            confirmed_bytes = self._h2.local_settings.initial_window_size
-            whole_bytes = self.resources.budget.tunnel_window_bytes(len(self._streams), confirmed_bytes)
-            if (window := self._h2.inbound_flow_control_window) < whole_bytes * 3 // 4:
-                self._h2.increment_flow_control_window(whole_bytes - window)
+            self._reopen()
             self._flush()
         raise ConnectionError("closed by the other end")
+
+    def _reopen(self) -> None:
+        """Reopen the connection's window as far as the budget allows."""
+        confirmed_bytes = self._h2.local_settings.initial_window_size
+        whole_bytes = self.resources.budget.tunnel_window_bytes(len(self._streams), confirmed_bytes)
+        if (window := self._h2.inbound_flow_control_window) < whole_bytes * 3 // 4:
+            self._h2.increment_flow_control_window(whole_bytes - window)
 
     def _handle(self, event: events.Event) -> None:
         stream = self._by_number.get(getattr(event, "stream_id", 0))
@@ -470,6 +476,7 @@ class Tunnel:
             number = self._h2.get_next_available_stream_id()
             self._h2.send_headers(number, [(b":method", b"CONNECT"), (b":authority", stream.gateway.encode())])
             stream.number, self._by_number[number] = number, stream
+            self._reopen()
         elif not (self._is_router or stream.is_accepted) and (stream.outgoing or stream.is_lost):
             self._h2.send_headers(stream.number, [(b":status", b"200")])
             stream.is_accepted = True
@@ -482,6 +489,8 @@ class Tunnel:
             self._h2.increment_flow_control_window(stream.unacknowledged, stream.number)
             stream.unacknowledged = 0
         room = min(self._h2.local_flow_control_window(stream.number), self._h2.max_outbound_frame_size, FRAME_BYTES)
+        if len(stream.outgoing) >= SMALL_BYTES:
+            room = min(room, self._h2.outbound_flow_control_window - _KEPT_BYTES)
         if (size := min(len(stream.outgoing), room - self.is_packed)) <= 0:
             return 0
         if self.is_packed:

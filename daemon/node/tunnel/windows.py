@@ -3,7 +3,8 @@
 Most requests wait for their engine, and most clients read at once. Memory that was reserved for each window would
 therefore lie unused, and a window that had to grow first would cost round trips. So every request has a window that
 fits the link from its start, and only the bytes that wait for a slow reader count. As those fill the budget, all
-windows shrink. The budget's last quarter is for what is on its way by then, which the tunnels' own windows limit.
+windows shrink. The tunnels' own windows limit what is on its way by then. They share a quarter of the budget, though
+a tunnel that had a larger part keeps it until it is used.
 
 No request is ever cut for lack of memory. Each keeps the least window, even beyond the budget.
 """

@@ -176,6 +176,30 @@ async def test_many_hosts_answer_at_once_while_no_client_reads_and_nothing_is_cu
         assert [await each.read(len(response)) == response for each in clients] == [True] * 24
 
 
+@pytest.mark.virtual_clock
+@pytest.mark.extended
+async def test_large_answers_that_fill_a_busy_workers_tunnel_leave_room_for_tokens():
+    async with linked(round_trip_s=1) as link:
+        link.budget.watchers.update(lambda: None for _ in range(127))
+        await asyncio.sleep(4)
+        await turn(link, b"?", bytes(32 * MIB))  # uses up the window that the tunnel had alone
+        (client_in, _), (_, gateway_out) = await link.connect()
+        large = asyncio.gather(*(turn(link, b"?", bytes(4 * MIB)) for _ in range(2)))
+        await asyncio.sleep(0.7)
+        began_s = time.monotonic()
+        gateway_out.write(b"token")
+        assert await client_in.readexactly(5) == b"token"
+        assert time.monotonic() - began_s == pytest.approx(0.5, abs=0.05)
+        assert min(await large) > 2
+
+
+@pytest.mark.virtual_clock
+async def test_many_new_requests_widen_their_tunnel_at_once():
+    async with linked(round_trip_s=1, limit_bytes=4 * MIB) as link:
+        await asyncio.sleep(7)  # the tunnel is silent until the next ping
+        assert max(await asyncio.gather(*(turn(link, b"?", bytes(150_000)) for _ in range(16)))) < 1.5
+
+
 async def test_a_request_for_a_gateway_that_does_not_listen_gives_its_memory_back():
     async with linked() as link:
         client_in, client_out = await link.dial("dead")
