@@ -28,7 +28,7 @@ from patchswarm.protocol.gossip.window import Window
 from patchswarm.protocol.swarm.holdings import Holdings
 from patchswarm.protocol.swarm.inventory import ChunkInventory
 
-SEEDS = 2000
+SEEDS = 3000
 TRIES = 20
 PATIENCE_S = 50.0
 """Waiting for a lost version takes most of the CPU time. The run without the bug gets no longer."""
@@ -131,7 +131,7 @@ def chunks_are_not_synced_before_the_signature(patch):
 
 
 BUGS = {
-    a_failed_publish_takes_the_shared_layout_with_it: ("promise", 1260),
+    a_failed_publish_takes_the_shared_layout_with_it: ("promise", 2584),
     the_head_makes_no_room: ("progress", 34),
     only_trainer_nodes_with_their_own_setting_fill_the_mirror: ("mirror", 69),
     leave_counts_an_offline_trainer_as_a_copy: ("promise", 179),
