@@ -193,8 +193,8 @@ class BlockUploader:
         async def run(read: BlockingRead) -> Block | None:
             if peer.is_closed:  # so are the threads, if this node is stopping
                 return None
-            buffer = self._chunk_io.buffers.take(BLOCK_BYTES + TAG_BYTES)
-            job = partial(_seal, key, read, buffer) if key else partial(_copy, read, buffer)
+            take = partial(self._chunk_io.buffers.take, BLOCK_BYTES + TAG_BYTES)
+            job = partial(_seal, key, read, take(), take()) if key else partial(_copy, read, take())
             return await self._chunk_io.block_threads.do(job)
 
         await self._priority.let_steps_pass()
@@ -219,8 +219,8 @@ def is_slow(rate_limit: float) -> bool:
     return 0 < rate_limit < _WHOLE_BLOCK_RATE
 
 
-def _seal(key: bytes, read: BlockingRead, buffer: memoryview) -> Sealed | None:
-    data = read(buffer)
+def _seal(key: bytes, read: BlockingRead, plain: memoryview, buffer: memoryview) -> Sealed | None:
+    data = read(plain)
     return None if data is None else Sealed(seal_block(key, data, buffer))
 
 

@@ -13,7 +13,7 @@ from blake3 import blake3
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from .....protocol.wire.encryption import TAG_BYTES
+from .....protocol.wire.encryption import TAG_BYTES, unfilled
 from .....protocol.wire.layout import BLOCK_BYTES
 
 KEY_BYTES: Final = 32
@@ -30,15 +30,15 @@ def frame_name(key: bytes) -> bytes:
 
 
 def seal_block(key: bytes, data: bytes | memoryview, buffer: memoryview) -> memoryview:
-    """Encrypt a block into `buffer`, at whose start it may already lie. The result is 16 bytes longer."""
+    """Encrypt a block into `buffer`, which must not overlap it. The result is 16 bytes longer."""
     sealed = buffer[: len(data) + TAG_BYTES]
     AESGCM(key).encrypt_into(_NONCE, data, _CONTEXT, sealed)
     return sealed
 
 
 def open_block(key: bytes, sealed: memoryview) -> memoryview | None:
-    """Decrypt a block in place and return it, or None if it was altered on the way."""
-    data = sealed[:-TAG_BYTES]
+    """Return a decrypted block, or None if it was altered on the way."""
+    data = unfilled(len(sealed[:-TAG_BYTES]))  # cryptography 51 refuses to work in place
     try:
         AESGCM(key).decrypt_into(_NONCE, sealed, _CONTEXT, data)
     except InvalidTag:
