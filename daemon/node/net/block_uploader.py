@@ -1,7 +1,7 @@
 """Upload 4 MiB blocks of a version's files.
 
-One job in a thread reads a block into a buffer, verifies it and encrypts it there. A data connection sends it from that
-buffer. Without a key or such a connection, a block goes over TLS in pieces.
+One job in a thread reads a block into a buffer, verifies it and encrypts it into another. A data connection sends it
+from there. Without a key or such a connection, a block goes over TLS in pieces.
 """
 
 from __future__ import annotations

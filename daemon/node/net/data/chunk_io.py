@@ -67,7 +67,7 @@ class ChunkIo:
         self.socket_threads = LazyWorkers(min(_SOCKET_THREADS, affordable_threads()), "sockets")
         self.block_threads = LazyWorkers(max(2, usable_threads(_BLOCK_THREADS)), "block-reads")
         self.upload_bytes = memory_limit // 4
-        """The memory for the blocks that are being uploaded."""
+        """The memory for the blocks that are being uploaded. Each takes a second buffer until it is encrypted."""
         self.buffers = BufferPool(memory_limit // 4)
         self._upload = RateLimiter(limits.upload)
         self._download = RateLimiter(limits.download)

@@ -1,10 +1,79 @@
-"""Blocks are never encrypted or decrypted in place, which cryptography 51 refuses."""
+"""Within a site, blocks travel encrypted on data connections, and fall back to TLS where those fail."""
 
+import asyncio
+
+import numpy as np
+import pytest
+from daemon.single import head_of, member_of, short_path
+from support.timing import MS, until
+
+from patchswarm.daemon.config.schema import Limits
+from patchswarm.daemon.node.net import block_uploader
 from patchswarm.daemon.node.net.block_uploader import _seal
-from patchswarm.daemon.node.net.data.sealed_blocks import open_block
+from patchswarm.daemon.node.net.data.data_connection import DataConnection
+from patchswarm.daemon.node.net.data.sealed_blocks import BlockKeys, frame_name, open_block
+from patchswarm.protocol.ids import digest
+from patchswarm.protocol.wire.layout import BLOCK_BYTES
+
+BLOCKS = [np.random.default_rng(size).bytes(size) for size in (BLOCK_BYTES, 1, 100_000, 5_000, 70_000, 3)]
+DIGESTS = b"".join(map(digest, BLOCKS))
+
+
+@pytest.mark.parametrize("case", ["same site", "other site", "low limit", "altered", "cut"])
+async def test_every_block_arrives_by_the_way_that_suits(monkeypatch, case):
+    frames, send = [], DataConnection.send_bytes
+
+    async def read(_manifest, block, **_):
+        return BLOCKS[block]
+
+    async def send_bytes(self, name, body, *rest):
+        frames.append(bytes(body))
+        if case == "cut":
+            self.close()
+            return True  # as if the kernel had taken it before the connection broke
+        body[0] ^= case == "altered"
+        return await send(self, name, body, *rest)
+
+    monkeypatch.setattr(DataConnection, "send_bytes", send_bytes)
+    with short_path() as root:
+        async with head_of(root) as head, member_of(head, root, site=site_for(head, case)) as host:
+            serving, asking = head.driver.peers, host.driver.peers
+            serving.blocks.uploader.read = read
+            if case == "low limit":
+                serving.chunk_io.set_limits(Limits(upload=block_uploader._WHOLE_BLOCK_RATE - 1))
+            await until(lambda: serving.data_connections() and asking.data_connections())
+            async with asyncio.timeout(20_000 * MS):  # far less than a request's own timeout
+                assert await asking.blocks.fetch(bytes(32), range(len(BLOCKS)), DIGESTS) == dict(enumerate(BLOCKS))
+    assert bool(frames) is (case != "low limit")
+    assert not any(block[:64] in frame for frame in frames for block in BLOCKS if len(block) > 64)
+    if case == "same site":
+        assert sorted(map(len, frames)) == sorted(len(block) + 16 for block in BLOCKS)
+
+
+def site_for(head, case):
+    return "elsewhere" if case == "other site" else head.config.node.site
+
+
+def test_only_one_frame_of_a_block_s_size_is_accepted_for_a_request():
+    keys = BlockKeys()
+    name = frame_name(keys.issue(7))
+    assert [keys.expects(name, size) for size in (16, 17, BLOCK_BYTES + 16, BLOCK_BYTES + 17)] == [0, 1, 1, 0]
+    assert not keys.expects(bytes(32), 100)
+    assert keys.take(name).request == 7
+    assert not keys.expects(name, 100)
+
+
+def test_keys_of_unanswered_requests_do_not_pile_up():
+    keys = BlockKeys()
+    for request in range(1000):
+        keys.issue(request)
+    keys.forget(999)
+    assert keys.requests() == list(range(744, 999))
 
 
 def test_sealing_and_opening_leave_their_input_unchanged():
+    """cryptography 51 refuses to work in place."""
+
     def read(buffer):
         buffer[:7] = b"weights"
         return buffer[:7]
