@@ -1,10 +1,18 @@
-"""Replace a part of a framework that has no hook for it."""
+"""Replace a part of a framework that has no hook for it, and fail at the start if the replacement would not apply.
+
+`package` is always a key of `releases.TESTED`.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from types import CodeType
 from typing import Any
+
+from ..errors import BadInputError
+from .releases import TESTED
 
 
 @contextlib.contextmanager
@@ -18,3 +26,51 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
     finally:
         del own[name]
         own.update(before)
+
+
+def require(package: str, names_by_owner: Mapping[Any, str]) -> None:
+    """Raise BadInputError unless each module, class or instance has its names, which are separated by spaces."""
+    missing = [
+        f"{getattr(owner, '__name__', type(owner).__name__)}.{name}"
+        for owner, names in names_by_owner.items()
+        for name in names.split()
+        if not hasattr(owner, name)
+    ]
+    if missing:
+        tested = TESTED[package]
+        raise BadInputError(
+            f"this release of {tested.name} has no {', '.join(missing)}", remedy=f"use {tested.name} {tested}"
+        )
+
+
+def require_reached(package: str, used: type, owner: type, names: str) -> None:
+    """Raise BadInputError unless calls of these methods on the class `used` reach those of its base class `owner`.
+
+    An override passes if its code names the method, as a call through `super()` does.
+    """
+    require(package, {owner: names})
+    for each in used.__mro__[: used.__mro__.index(owner)]:
+        for name in names.split():
+            if name in vars(each) and not _calls(vars(each)[name], name):
+                tested = TESTED[package]
+                raise BadInputError(
+                    f"{each.__name__}.{name} overrides {owner.__name__}.{name}, which patchswarm needs",
+                    remedy=f"call super().{name} in it, or use {tested.name} {tested}",
+                )
+
+
+def wrap(package: str, owner: Any, name: str, wrapper: Callable[[Any], Any]) -> None:
+    """Replace a function of a module or class by `wrapper(function)`, for good. Raises BadInputError if it is missing.
+
+    Pass the class that is really used, or check that one with `require_reached`.
+    """
+    require(package, {owner: name})
+    setattr(owner, name, wrapper(getattr(owner, name)))
+
+
+def _calls(method: Any, name: str) -> bool:
+    """Return whether a function, or one that is defined inside it, uses this attribute."""
+    code = method if isinstance(method, CodeType) else getattr(inspect.unwrap(method), "__code__", None)
+    if code is None:
+        return False
+    return name in code.co_names or any(_calls(each, name) for each in code.co_consts if isinstance(each, CodeType))
