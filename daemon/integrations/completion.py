@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 from collections.abc import Mapping
@@ -11,7 +12,7 @@ from typing import Any, Final
 import numpy as np
 
 from .endpoint import Answer, Endpoint, RolloutError
-from .engines import Experts, Request, SglangResponse, Tokens, VllmResponse, VllmTokensResponse
+from .engines import Experts, Request, SglangResponse, Tokens, TopLogprobs, VllmResponse, VllmTokensResponse
 
 _ABORTS: Final = 10
 _MINIMA: Final = ("min_tokens", "min_new_tokens")
@@ -58,7 +59,7 @@ class Completer:
             # The last token always comes from an answer that says why the turn ended.
             count = len(tokens.token_ids)
             kept = min(count - self.kind.UNCHECKED, (request.max_tokens or count) - 1)
-            if kept <= 0 or _lacks_logprobs(request, tokens):
+            if kept <= 0 or _lacks_logprobs(request, tokens) or _lacks_top_logprobs(request, tokens):
                 if (aborts := aborts + 1) == _ABORTS:
                     problem = f"{answer.gateway} aborted a request {_ABORTS} times"
                     raise RolloutError(problem, remedy="see the engine's log")
@@ -66,11 +67,13 @@ class Completer:
             if (found := _all_experts(request, answer, experts)) is not None:
                 experts = found[: len(request.prompt_ids) + kept - 1 - first]
             tokens = replace(tokens, token_ids=tokens.token_ids[:kept], log_probs=(tokens.log_probs or [])[:kept])
+            tokens = replace(tokens, top_logprobs=tokens.top_logprobs and tokens.top_logprobs.first(kept))
             parts.append(replace(answer, body=tokens))
             request, aborts = _continued(request, tokens.token_ids), 0
 
     async def _ask(self, session: str, request: Request, oldest: int) -> Answer[Tokens]:
-        kind = VllmTokensResponse if request.images and self.kind is VllmResponse else self.kind
+        k = request.top_logprobs
+        kind = VllmTokensResponse if (request.images or k) and self.kind is VllmResponse else self.kind
         body = kind.body(request) | {"weight_version": {"min_version": oldest}}
         body |= {"model": self.model} if self.model else {}
         async with self.endpoint.connect() as connection:
@@ -81,6 +84,13 @@ class Completer:
         if _lacks_logprobs(request, tokens) and not answer.is_partial:
             raise RolloutError(
                 f"{answer.gateway} did not return a logprob for each token", remedy="see the engine's log"
+            )
+        if k and isinstance(answer.body, VllmTokensResponse | SglangResponse):
+            tokens = replace(tokens, top_logprobs=await asyncio.to_thread(answer.body.top_logprobs, k))
+        if _lacks_top_logprobs(request, tokens) and not answer.is_partial:
+            raise RolloutError(
+                f"{answer.gateway} did not return the top {k} logprobs of each token",
+                remedy="use the tested engine release, and see the engine's log",
             )
         if request.images and not answer.is_partial and tokens.prompt_tokens != len(request.prompt_ids):
             raise RolloutError(
@@ -100,6 +110,11 @@ class Completer:
 def _lacks_logprobs(request: Request, tokens: Tokens) -> bool:
     """Return whether requested logprobs are missing. A request for 0 tokens is exempt: SGLang may still return one."""
     return request.logprobs and request.max_tokens != 0 and len(tokens.log_probs or ()) != len(tokens.token_ids)
+
+
+def _lacks_top_logprobs(request: Request, tokens: Tokens) -> bool:
+    top = tokens.top_logprobs
+    return bool(request.top_logprobs) and (top is None or len(top.ids) < len(tokens.token_ids))
 
 
 def _can_continue(sampling: Mapping[str, Any]) -> bool:
@@ -146,6 +161,7 @@ def _all_experts(request: Request, answer: Answer[Tokens], known: Experts | None
 def _joined(parts: list[Answer[Tokens]], request: Request, experts: Experts | None) -> Answer[Tokens]:
     first, last = parts[0], parts[-1]
     ids = [each for part in parts for each in part.body.token_ids]
+    tops = [top for part in parts if (top := part.body.top_logprobs)]
     tokens = Tokens(
         ids,
         [each for part in parts for each in part.body.log_probs or ()][: len(ids)] if request.logprobs else None,
@@ -153,5 +169,6 @@ def _joined(parts: list[Answer[Tokens]], request: Request, experts: Experts | No
         first.body.cached_tokens,
         last.body.finish_reason,
         last.body.text if len(parts) == 1 else None,
+        top_logprobs=TopLogprobs.joined(tops).first(len(ids)) if tops else None,
     )
     return Answer(tokens, first.start, last.end, last.gateway)

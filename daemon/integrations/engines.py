@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import itertools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, is_dataclass
 from typing import Any, ClassVar, Final
 
@@ -25,6 +25,8 @@ _VLLM_DEFAULTS: Final = {
     "frequency_penalty": 0.0,
 }
 """The defaults of SamplingParams that /v1/completions would replace by those of the model's generation_config.json."""
+_VLLM_MINUS_INF: Final = -9999.0
+"""What vLLM writes for the logprob of a token that it cannot sample, since JSON has no infinity."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,8 @@ class Request:
     """One turn. `sampling` has the names of vLLM's SamplingParams, without the token limit and `logprobs`.
 
     `routing` is (layers, experts per token) if routed experts are wanted, for the tokens from `experts_start` on.
-    Without `max_tokens`, the turn may fill the context.
+    Without `max_tokens`, the turn may fill the context. `top_logprobs` is how many of the likeliest tokens are wanted
+    at each position. It needs `logprobs`.
     """
 
     prompt_ids: list[int]
@@ -56,6 +59,45 @@ class Request:
     routing: tuple[int, int] | None = None
     experts_start: int = 0
     images: Images | None = None
+    top_logprobs: int = 0
+
+
+@dataclass(frozen=True)
+class TopLogprobs:
+    """The k likeliest tokens at each position, likeliest first.
+
+    `ids` is int32 and `log_probs` float32, both [tokens, k]. A token that top-k, top-p or min-p removed has -inf.
+    """
+
+    ids: np.ndarray[Any, Any]
+    log_probs: np.ndarray[Any, Any]
+
+    def first(self, count: int) -> TopLogprobs:
+        """Return the first `count` positions."""
+        return TopLogprobs(self.ids[:count], self.log_probs[:count])
+
+    @staticmethod
+    def joined(parts: Sequence[TopLogprobs]) -> TopLogprobs:
+        """Concatenate the parts of a turn."""
+        return TopLogprobs(
+            np.concatenate([each.ids for each in parts]), np.concatenate([each.log_probs for each in parts])
+        )
+
+
+def _top_logprobs(
+    rows: Sequence[msgspec.Raw], k: int, decode: Callable[[msgspec.Raw], list[tuple[int, float]]]
+) -> TopLogprobs | None:
+    """Return None unless every row has k tokens. A turn has millions, so only one row is decoded at a time."""
+    top = TopLogprobs(np.empty((len(rows), k), np.int32), np.empty((len(rows), k), np.float32))
+    for position, row in enumerate(rows):
+        try:
+            pairs = decode(row)
+        except msgspec.DecodeError:
+            return None
+        if len(pairs) != k:
+            return None
+        top.ids[position], top.log_probs[position] = zip(*sorted(pairs, key=lambda pair: -pair[1]), strict=True)
+    return top
 
 
 @dataclass(frozen=True)
@@ -72,6 +114,7 @@ class Tokens:
     finish_reason: str | None
     text: str | None
     prompt_tokens: int | None = None
+    top_logprobs: TopLogprobs | None = None
 
 
 def _vllm_sampling(request: Request) -> dict[str, Any]:
@@ -82,7 +125,7 @@ def _vllm_sampling(request: Request) -> dict[str, Any]:
         "seed": request.seed,
         **{name: msgspec.to_builtins(value) if is_dataclass(value) else value for name, value in given.items()},
         "max_tokens": request.max_tokens,
-        "logprobs": 0 if request.logprobs else None,
+        "logprobs": request.top_logprobs if request.logprobs else None,
         **({"routed_experts_prompt_start": request.experts_start} if request.experts_start else {}),
     }
 
@@ -140,8 +183,14 @@ class VllmResponse(msgspec.Struct):
         )
 
 
+class _VllmCandidate(msgspec.Struct):
+    token_id: int
+    logprob: float
+
+
 class _VllmLogprob(msgspec.Struct):
     logprob: float
+    top_logprobs: msgspec.Raw = msgspec.Raw(b"[]")
 
 
 class _VllmContent(msgspec.Struct):
@@ -157,7 +206,10 @@ class _VllmTokensChoice(_VllmChoice):
 
 
 class VllmTokensResponse(VllmResponse):
-    """The answer of vLLM's /inference/v1/generate, its only route that takes token IDs with images. It has no text."""
+    """The answer of vLLM's /inference/v1/generate. It has no text.
+
+    No other route takes token IDs with images, or returns the top logprobs without detokenizing each candidate.
+    """
 
     PATH: ClassVar[str] = "/inference/v1/generate"
 
@@ -173,6 +225,18 @@ class VllmTokensResponse(VllmResponse):
             body |= {"mm_processor_kwargs": dict(images.processor_kwargs)} if images.processor_kwargs else {}
         return body
 
+    def top_logprobs(self, k: int) -> TopLogprobs | None:
+        """Decode the k likeliest tokens of each position, or return None if the answer lacks some."""
+
+        def decode(row: msgspec.Raw) -> list[tuple[int, float]]:
+            candidates = msgspec.json.decode(row, type=list[_VllmCandidate])
+            if len(candidates) == k + 1:  # the sampled token comes first, even if it is not among the k
+                del candidates[0]
+            return [(each.token_id, each.logprob if each.logprob > _VLLM_MINUS_INF else -np.inf) for each in candidates]
+
+        logprobs = self.choices[0].logprobs or _VllmContent()
+        return _top_logprobs([each.top_logprobs for each in logprobs.content or ()], k, decode)
+
 
 class _SglangReason(msgspec.Struct):
     type: str
@@ -182,6 +246,7 @@ class _SglangMeta(msgspec.Struct):
     prompt_tokens: int | None = None
     finish_reason: _SglangReason | None = None
     output_token_logprobs: list[tuple[float, int, Any]] | None = None
+    output_top_logprobs: list[msgspec.Raw] | None = None
     routed_experts: str | None = None
     cached_tokens: int | None = None
 
@@ -210,6 +275,7 @@ class SglangResponse(msgspec.Struct):
             **({"image_data": list(images.urls)} if images else {}),
             "sampling_params": sampling | {"max_new_tokens": request.max_tokens},
             "return_logprob": request.logprobs,
+            **({"top_logprobs_num": request.top_logprobs} if request.top_logprobs else {}),
             "return_routed_experts": request.routing is not None,
             **({"routed_experts_start_len": request.experts_start} if request.experts_start else {}),
         }
@@ -228,3 +294,12 @@ class SglangResponse(msgspec.Struct):
             self.text,
             meta.prompt_tokens,
         )
+
+    def top_logprobs(self, k: int) -> TopLogprobs | None:
+        """Like `VllmTokensResponse.top_logprobs`. SGLang takes them before it applies top-k, top-p and min-p."""
+
+        def decode(row: msgspec.Raw) -> list[tuple[int, float]]:
+            candidates = msgspec.json.decode(row, type=list[tuple[float | None, int, Any]])
+            return [(token, -np.inf if logprob is None else logprob) for logprob, token, _ in candidates]
+
+        return _top_logprobs(self.meta_info.output_top_logprobs or (), k, decode)

@@ -46,22 +46,27 @@ def declare(
     engine: str = "vllm",
     engine_kwargs: Mapping[str, Any] | None = None,
     opt_in: str = OPT_IN,
+    top_logprobs: int = 0,
 ) -> None:
     """Have later publishes declare a framework's settings, and warn of those that cannot travel.
 
     `settings` has our names. `engine_kwargs` has the engine's, and overrides it. What the user has declared on the
     publisher overrides both, and `choice` comes last. Raises BadInputError, but only for a mistake in `choice`.
+
+    `top_logprobs` is k for a job that trains on the sampler's top k logprobs. No answer shows whether a host took them
+    before or after the temperature, so such a job binds by default, and raises BadInputError if it would not.
     """
     declarer, chosen = declarer_of(publisher), _chosen(choice)
     declarer.opt_in = opt_in
     own = declarer.users or Declaration()
+    needed = {"logprobs_mode": "processed_logprobs", "max_logprobs": top_logprobs} if top_logprobs else {}
     if chosen is False:
-        declarer.declaration = own
+        declarer.declaration = _with_needed(own, needed, opt_in)
         return
     options = {name.replace("-", "_"): value for name, value in (engine_kwargs or {}).items() if value is not None}
     wanted, left = _translated(engine, options)
     found = {}
-    for name, value in {**settings, **wanted}.items():
+    for name, value in {**settings, **needed, **wanted}.items():
         if value in (None, "auto") or (name, value) in (("max_model_len", 0), ("max_model_len", -1)):
             continue
         if problem_with(name, canonical(value)):
@@ -69,9 +74,23 @@ def declare(
         else:
             found[name] = value
     found |= own.settings.given() | (chosen if isinstance(chosen, dict) else {})
-    declarer.declaration = Declaration(EngineSettings.of(found), binding=chosen is not None or own.binding)
+    binding = chosen is not None or own.binding or bool(needed)
+    declarer.declaration = _with_needed(Declaration(EngineSettings.of(found), binding), needed, opt_in)
     if left and global_rank() == 0:
         declarer.warn(f"these settings cannot travel with it, so give them to {engine} on each host: {', '.join(left)}")
+
+
+def _with_needed(declaration: Declaration, needed: Mapping[str, Any], opt_in: str) -> Declaration:
+    """Return the declaration. Raises BadInputError unless it binds the hosts to the needed settings."""
+    given = declaration.settings.given() if declaration.binding else {}
+    for name, value in needed.items():
+        if name not in given or not SETTINGS[name].accepts(value, given[name]):
+            raise BadInputError(
+                f"the sampler's top logprobs need hosts with {name}={value}, but the job "
+                + (f"declares {given[name]}" if name in given else "does not require that"),
+                remedy=f"set {opt_in}, and do not override {name}",
+            )
+    return declaration
 
 
 def _chosen(choice: Choice) -> dict[str, Any] | bool | None:

@@ -9,13 +9,14 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
 from ..errors import BadInputError
 from .completion import Completer
 from .endpoint import RolloutError
-from .engines import Request
+from .engines import Request, Tokens
 
 SAMPLE_VERSION: Final = "patchswarm_version"
 """The entry of an episode's `extra_logs` that has its oldest version, or -1. All samples must have the same entries."""
@@ -97,12 +98,17 @@ class FleetEngine:
             raise BadInputError(
                 f"a prompt of {len(prompt_token_ids)} tokens fills the context", remedy="raise --data.max_len"
             )
+        if (wanted := sampling_params.logprobs or 0) < 0:
+            raise BadInputError(
+                "train_on_fleet cannot return the whole vocabulary's logprobs: ask for a number of them"
+            )
         request = Request(
             list(prompt_token_ids),
             _sampling(sampling_params),
             min(sampling_params.max_tokens or room, room),
             secrets.randbits(63),  # hosts start from the same seed, and would repeat each other's samples
             sampling_params.logprobs is not None,
+            top_logprobs=wanted if wanted > 1 else 0,  # OpenRLHF asks for 1, and reads only the sampled token's
         )
         answer = await self._completer.complete(_SESSION.get(), request, self._versions[-1])
         if answer.end > self._versions[-1] and (update := self._update):
@@ -114,17 +120,28 @@ class FleetEngine:
             )
         _STARTS.get([]).append(answer.start)
         tokens, logprobs = answer.body, None
-        if tokens.text is None:  # as in vLLM, the text has no stop token
-            ids = tokens.token_ids[:-1] if tokens.finish_reason == "stop" else tokens.token_ids
-            text = self._tokenizer.decode(ids, skip_special_tokens=sampling_params.skip_special_tokens)
-            tokens = dataclasses.replace(tokens, text=text)
+        if tokens.text is None:
+            tokens = dataclasses.replace(tokens, text=self._text(tokens, sampling_params))
         if tokens.log_probs is not None:
             pairs = zip(tokens.token_ids, tokens.log_probs, strict=True)
             logprobs = [{token: SimpleNamespace(logprob=logprob)} for token, logprob in pairs]
+            if top := tokens.top_logprobs:
+                for row, ids, values in zip(logprobs, top.ids.tolist(), top.log_probs.tolist(), strict=True):
+                    row.update({token: SimpleNamespace(logprob=each) for token, each in zip(ids, values, strict=True)})
         output = SimpleNamespace(
             token_ids=tokens.token_ids, text=tokens.text, finish_reason=tokens.finish_reason, logprobs=logprobs
         )
         return SimpleNamespace(prompt_token_ids=request.prompt_ids, outputs=[output])
+
+    def _text(self, tokens: Tokens, sampling: Any) -> str:
+        """Detokenize as vLLM does: the text ends at its stop string, and has no stop token."""
+        is_included, has_stopped = sampling.include_stop_str_in_output, tokens.finish_reason == "stop"
+        decode = partial(self._tokenizer.decode, skip_special_tokens=sampling.skip_special_tokens)
+        text: str = decode(tokens.token_ids)
+        stops = sampling.stop or ()
+        if has_stopped and (ends := [text.rfind(stop) + len(stop) * is_included for stop in stops if stop in text]):
+            return text[: max(ends)]
+        return decode(tokens.token_ids[:-1]) if has_stopped and not is_included else text
 
 
 def _sampling(given: Any) -> dict[str, Any]:

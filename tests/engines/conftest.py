@@ -92,6 +92,7 @@ ARGUMENTS |= {f"vllm-{name}-fp32-family": FP32 for name in ("deepseek_v3", "visi
 ARGUMENTS |= {f"{name}-quantized": "" for name in ("vllm-mixed", "vllm-nvfp4", "sglang-fp8")}
 ARGUMENTS |= dict.fromkeys(("vllm-deep", "sglang-deep", "vllm-deep-59-hiding", "vllm-deep-23-hiding"), "")
 ARGUMENTS |= {"vllm-moe-tp2-deep": "--tensor-parallel-size 2", "vllm-mla-deep": ""}
+ARGUMENTS |= {"vllm-sampler": "--logprobs-mode processed_logprobs --max-logprobs 32", "sglang-sampler": ""}
 CACHE_REPORT = {"vllm": "--enable-prompt-tokens-details", "sglang": "--enable-cache-report"}
 LOADS = {
     "vllm": "Loading weights took|Reloading and processing weights took",
@@ -115,7 +116,7 @@ NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py"
 NEED_ENGINES += ["test_full_gpus.py", "test_watchdog.py", "test_stored_state.py", "test_probes.py"]
 NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_turns.py", "test_slurm.py"]
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
-NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py", "test_declared_settings.py"]
+NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py", "test_declared_settings.py", "test_top_logprobs.py"]
 NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py", "test_declared_flags.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py", "test_layer_sample.py"]
 

@@ -22,7 +22,6 @@ from typing import Any
 
 import ray
 from omegaconf import OmegaConf
-
 from verl.checkpoint_engine.base import CheckpointEngineManager
 from verl.utils import normalize_token_ids
 from verl.utils.config import omega_conf_to_dataclass

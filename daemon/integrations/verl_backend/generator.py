@@ -14,10 +14,12 @@ from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 
+import numpy as np
+
 from ...errors import BadInputError
 from ..completion import Completer
 from ..endpoint import Endpoint, RolloutError
-from ..engines import Experts, Images, Request, SglangResponse, VllmResponse
+from ..engines import Experts, Images, Request, SglangResponse, TopLogprobs, VllmResponse
 from .options import Options
 
 _SESSIONS: Final = 100_000
@@ -101,6 +103,29 @@ def _without(banned: tuple[int, ...], request: Request) -> Request:
     return replace(request, sampling={**request.sampling, "logit_bias": biases})
 
 
+def _check_top_logprobs(sampling: Mapping[str, Any], engine: str) -> None:
+    """Raise BadInputError if the top logprobs would not describe the distribution that the engine samples from."""
+    if sampling.get("temperature") == 0 or sampling.get("logprob_token_ids") is not None:
+        raise BadInputError("rollout.topk_log_probs needs a temperature above 0, and no logprob_token_ids")
+    is_cut = (sampling.get("top_p") or 1) < 1 or (sampling.get("top_k") or 0) > 0 or sampling.get("min_p")
+    if is_cut and engine == "sglang":
+        raise BadInputError(
+            "SGLang's top logprobs ignore top_p, top_k and min_p, so rollout.topk_log_probs would get wrong ones",
+            remedy="set rollout.top_p=1 and rollout.top_k=-1, or use vLLM hosts",
+        )
+
+
+def _centering_fields(top: TopLogprobs | None) -> dict[str, Any]:
+    """Return what verl's score centering reads. A row that reaches -inf lists every token that could be sampled."""
+    if top is None:
+        return {}
+    return {
+        "response_topk_ids": top.ids,
+        "response_topk_log_probs": top.log_probs,
+        "response_support_complete": np.isneginf(top.log_probs[:, -1]),
+    }
+
+
 class Generator:
     """Serves the agent loops of one process. All turns of a trajectory come from one process."""
 
@@ -170,6 +195,7 @@ class Generator:
                 "weight_version": answer.start,
                 "weight_version_end": answer.end,
                 "gateway": answer.gateway,
+                **_centering_fields(tokens.top_logprobs),
             },
         }
 
@@ -187,12 +213,15 @@ class Generator:
         budget = policy.response_length + (0 if policy.is_async else min(0, policy.prompt_length - len(prompt_ids)))
         limit = next((each for each in limits if each is not None), budget)
         logprobs = bool(sampling.pop("logprobs", False))
+        if top := (sampling.pop("topk_log_probs", 0) or 0) * logprobs:
+            _check_top_logprobs(sampling, self._options.engine)
         if policy.seeds:  # verl's balancer picks the replica in this way
             sampling.setdefault("seed", policy.seeds[hash(session) % len(policy.seeds)])
         fitting = max(1, min(limit, room)) if self._options.engine == "vllm" else max(0, min(limit, room - 1))
         # vLLM hosts start from the same seed, and would repeat each other's samples.
         seed = secrets.randbits(63)
-        return Request(prompt_ids, sampling, fitting, seed, logprobs, policy.routing if fitting else None), limit
+        routing = policy.routing if fitting else None
+        return Request(prompt_ids, sampling, fitting, seed, logprobs, routing, top_logprobs=top), limit
 
     async def _with_images(self, request: Request, given: Sequence[Any], kwargs: Mapping[str, Any]) -> Request:
         if not given:

@@ -26,6 +26,10 @@ class SamplingParams(msgspec.Struct):
     min_tokens: int = 0
     skip_special_tokens: bool = True
     logprobs: int | None = None
+    seed: int | None = None
+    ignore_eos: bool = False
+    stop: list[str] | None = None
+    include_stop_str_in_output: bool = False
 
 
 class _OnImport:

@@ -22,7 +22,6 @@ TOKENIZER = SimpleNamespace(decode=lambda ids, **_: bytes(ids).decode())
 
 class Sampling(cpu_openrlhf.SamplingParams):
     n: int = 1
-    stop: list[str] = []  # noqa: RUF012
 
 
 class TwoTurns:
@@ -45,6 +44,10 @@ async def job():
             "finish_reason": reason,
             "logprobs": {"token_logprobs": [-1] * len(ids)},
         }
+        if request.path == "/inference/v1/generate":
+            top = [{"token_id": token, "logprob": -token / 2} for token in (1, 2)]
+            rows = [{"logprob": -1, "top_logprobs": [{"token_id": each, "logprob": -1}, *top]} for each in ids]
+            choice |= {"text": None, "logprobs": {"content": rows}}
         return web.json_response(
             {"choices": [choice], "weight_version_start": state.start, "weight_version_end": state.end}
         )
@@ -106,6 +109,14 @@ async def test_a_turn_that_was_preempted_inside_a_character_has_its_whole_text(j
     ] * 4
 
 
+@pytest.mark.parametrize(("is_included", "text"), [(False, "a"), (True, "abc")])
+async def test_an_executor_that_asks_for_top_logprobs_gets_them_with_the_text_up_to_its_stop(job, is_included, text):
+    job.answers = [([97, 98, 99], "stop")]
+    ((turn, _),) = await job.run(logprobs=2, stop=["bc"], include_stop_str_in_output=is_included)
+    rows = [{token: each.logprob for token, each in row.items()} for row in turn.logprobs]
+    assert (turn.text, rows) == (text, [{token: -1, 1: -0.5, 2: -1} for token in (97, 98, 99)])
+
+
 async def test_a_version_that_is_served_before_its_publish_returns_is_accepted_and_no_other(job):
     await job.engine.pause_generation()
     job.end = 8
@@ -122,7 +133,12 @@ async def test_a_version_that_is_served_before_its_publish_returns_is_accepted_a
 
 @pytest.mark.parametrize(
     ("arguments", "text"),
-    [({"n": 2}, "sample with n"), ({"images": [1]}, "text only"), ({"prompt": [1] * 10}, "fills")],
+    [
+        ({"n": 2}, "sample with n"),
+        ({"images": [1]}, "text only"),
+        ({"prompt": [1] * 10}, "fills"),
+        ({"logprobs": -1}, "vocabulary"),
+    ],
 )
 async def test_what_the_fleet_cannot_do_is_refused(job, arguments, text):
     with pytest.raises(BadInputError, match=text):

@@ -47,6 +47,11 @@ def images_of(body):
     return [Image.open(io.BytesIO(base64.b64decode(url.removeprefix("data:image/png;base64,")))) for url in urls]
 
 
+def likeliest(position, version):
+    """Three tokens that can be sampled and one that cannot. The sampled one is the second."""
+    return [(100 + version, -1.0), (position, -float(version)), (200, -20.0), (0, -np.inf)]
+
+
 def answer(path, body, state):
     """Each token is its position, and its logprob is minus its version. `state.next` overrides the state once."""
     now = SimpleNamespace(**vars(state) | (state.next.pop(0) if state.next else {}))
@@ -55,14 +60,22 @@ def answer(path, body, state):
     ids = list(range(prompt, prompt + min(now.count, body.get("sampling_params", body).get(LIMITS[path]))))
     start = start_of(body) if now.start_row is None else now.start_row
     rows, logprobs = experts(version, start, prompt + len(ids) - 1), [-float(version)] * len(ids) * now.logprobs
+    k = (body.get("top_logprobs_num") or body.get("sampling_params", {}).get("logprobs") or 0) - now.lacking
+    tops = [likeliest(each, version)[:k] for each in ids]
     if path == "/generate":
         meta = {"finish_reason": {"type": now.reason}, "output_token_logprobs": [[each, 0, None] for each in logprobs]}
         meta |= {"routed_experts": base64.b64encode(rows).decode()} if now.experts else {}
+        rows = [[[None if value == -np.inf else value, token, None] for token, value in top] for top in tops]
+        meta |= {"output_top_logprobs": rows} if k else {}
         return {"output_ids": ids, "meta_info": meta | labels | {"prompt_tokens": prompt}}
     np.save(file := io.BytesIO(), rows)
     choice = {"token_ids": ids, "finish_reason": now.reason, "logprobs": {"token_logprobs": logprobs}}
     choice |= {"routed_experts": base64.b64encode(file.getvalue()).decode()} if now.experts else {}
-    choice |= {"logprobs": {"content": [{"logprob": each} for each in logprobs]}} if path == TOKENS else {}
+    if path == TOKENS:
+        choice["logprobs"] = {"content": [{"logprob": each} for each in logprobs]}
+        for entry, token, top in zip(choice["logprobs"]["content"], ids, tops, strict=False):
+            listed = ({token: entry["logprob"]} | dict(top)).items()
+            entry["top_logprobs"] = [{"token_id": each, "logprob": max(value, -9999)} for each, value in listed]
     return {"choices": [choice], "usage": {"prompt_tokens": prompt}, **labels}
 
 
@@ -71,7 +84,7 @@ async def job(monkeypatch):
     """A job that resumed at step 40 and published it as version 7, and an endpoint that answers with `served`."""
     monkeypatch.setattr(endpoint, "_RETRY_S", 10 * MS)
     state = SimpleNamespace(served=(7, 7), count=2, reason="length", experts=True, logprobs=True, start_row=None)
-    state.next, state.bodies, state.sessions, state.partial = [], [], [], []
+    state.next, state.bodies, state.sessions, state.partial, state.lacking = [], [], [], [], 0
 
     async def handle(request):
         state.bodies.append(await request.json())
@@ -177,6 +190,42 @@ async def test_an_aborted_turn_continues_within_its_budget(job, engine, minimum,
     assert job.starts() == [0, 11, last, last]
     rows = [*experts(7, 0, 11), *experts(8, 11, last), *experts(9, last, 41)]
     np.testing.assert_array_equal(output["routed_experts"], rows)
+
+
+@pytest.mark.parametrize(("engine", "unchecked"), [("vllm", 0), ("sglang", 16)])
+@pytest.mark.parametrize("k", [1, 3, 4])
+async def test_each_token_of_an_interrupted_turn_has_the_top_logprobs_of_its_own_version(job, engine, unchecked, k):
+    generate = await job.start(engine=engine, context=100, max_lag=1)
+    await job.publish(41, 8)
+    job.served, job.count = (8, 8), 100
+    job.next = [{"reason": "abort", "count": 3 + unchecked, "served": (7, 7)}]
+    job.next += [{"reason": "abort", "count": 20, "lacking": 1}] * (k > 1)  # such a part is generated again
+    fields = (await generate(logprobs=True, topk_log_probs=k, max_tokens=30))["extra_fields"]
+    expected = np.array([likeliest(position, 7 if position < 5 else 8)[:k] for position in range(2, 32)])
+    np.testing.assert_array_equal(fields["response_topk_ids"], expected[..., 0].astype(np.int32), strict=True)
+    np.testing.assert_array_equal(fields["response_topk_log_probs"], expected[..., 1].astype(np.float32), strict=True)
+    np.testing.assert_array_equal(fields["response_support_complete"], [k == 4] * 30, strict=True)
+    assert "topk_log_probs" not in str(job.bodies)
+
+
+@ENGINES
+async def test_a_host_that_returns_too_few_top_logprobs_is_an_error(job, engine):
+    generate = await job.start(engine=engine)
+    job.lacking = 1
+    with pytest.raises(RolloutError, match="did not return the top 4 logprobs of each token"):
+        await generate(logprobs=True, topk_log_probs=4)
+
+
+@pytest.mark.parametrize(
+    ("engine", "sampling"),
+    [("vllm", {"temperature": 0}), ("vllm", {"logprob_token_ids": [1]})]
+    + [("sglang", each) for each in ({"top_p": 0.9}, {"top_k": 3}, {"min_p": 0.1})],
+)
+async def test_top_logprobs_that_would_not_be_the_samplers_are_refused(job, engine, sampling):
+    generate = await job.start(engine=engine)
+    with pytest.raises(BadInputError, match=r"rollout\.topk_log_probs"):
+        await generate(logprobs=True, topk_log_probs=4, **sampling)
+    assert job.bodies == []
 
 
 VISION = IMAGE, (IMAGE, VIDEO)
