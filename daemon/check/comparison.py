@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -53,6 +54,10 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
         """Whether logprobs can tell the old weights from the new ones."""
         return self.effect > _CLEAR * self.noise
 
+    def shows_one_of(self, layers: int) -> bool:
+        """Return whether one layer that kept its old weights would stand out. The layers' effects add in squares."""
+        return self.effect > self.tolerance * math.sqrt(layers)
+
     @property
     def problem(self) -> str:
         """What is wrong, or ""."""
@@ -90,6 +95,13 @@ def compare(updated: Observation, fresh: Sequence[Observation], earlier: Sequenc
         noise=noise,
         effect=effect,
     )
+
+
+def first_deviation(first: Generation, later: Sequence[Generation]) -> float:
+    """Return how far the first answer to a request is from its repetitions, or 0 if they vary as much themselves."""
+    noise = max(_distance([one], [other]) for one, other in itertools.combinations(later, 2))
+    distance = min(_distance([first], [each]) for each in later)
+    return distance if distance > _MARGIN * noise else 0.0
 
 
 def _distances(observed: Observation, others: Sequence[Observation]) -> list[float]:

@@ -23,7 +23,7 @@ from ..ipc.actual_settings import ActualSettings
 from ..runtime.threads import first
 from ..serve.engine_output import find_cause
 from ..serve.processes import Process
-from .comparison import REPEATS, Generation, Observation
+from .comparison import REPEATS, Generation, Observation, first_deviation
 
 POLL_S: Final = 0.2
 _PROMPTS: Final = (
@@ -135,12 +135,24 @@ class Host:
         before = await self._checksums()
         self._show("generating")
         # One request at a time, because the rounding depends on the batch.
-        count = self.status.replicas
-        routes = [{RANK_HEADER: str(each)} if count > 1 else {} for each in range(count) for _ in range(REPEATS)]
+        routes = [route for route in self._routes() for _ in range(REPEATS)]
         rounds = [[await self._generate(prompt, _TOKENS, route) for prompt in _PROMPTS] for route in routes]
         after = await self._checksums()
         await self.look()
         return Observation(rounds, {name: value if before.get(name) == value else () for name, value in after.items()})
+
+    async def first_deviation(self) -> float:
+        """Repeat one request on each replica, and return how far a first answer stands out from the others."""
+        self._show("generating")
+        found = []
+        for route in self._routes():
+            answer, *later = [await self._generate(_PROMPTS[0], _TOKENS, route) for _ in range(1 + REPEATS)]
+            found.append(first_deviation(answer, later))
+        return max(found)
+
+    def _routes(self) -> list[dict[str, str]]:
+        count = self.status.replicas
+        return [{RANK_HEADER: str(each)} if count > 1 else {} for each in range(count)]
 
     async def _checksums(self) -> dict[str, tuple[str, ...]]:
         self._show("verifying")

@@ -158,7 +158,8 @@ def _cancel_on_signals(progress: _Progress) -> None:
 def _describe(model: Path) -> dict[str, object]:
     with contextlib.suppress(OSError, ValueError, TypeError):  # the engine says what is wrong with it
         config = json.loads((model / "config.json").read_bytes())
-        config |= config.get("quantization_config") or {} if isinstance(config, dict) else {}
+        if isinstance(config, dict):
+            config = (config.get("text_config") or {}) | config | (config.get("quantization_config") or {})
         names = ("architectures", "dtype", "torch_dtype", "num_hidden_layers", "quant_method", "weight_block_size")
         return {name: config[name] for name in names if name in config}
     return {}

@@ -1,8 +1,8 @@
 """Carry out the stages of a check, and judge each one.
 
-One engine starts on the model and takes steps under traffic. A second starts on the result, and then reloads the model
-in full. Each is thus the fresh start with which the other's update is compared. If they differ, up to two more starts
-show whether fresh engines differ as much from each other.
+One engine starts on the model and takes steps, all but the last under traffic. A second starts on the result, and then
+reloads the model in full. Each is thus the fresh start with which the other's update is compared. If they differ, up to
+two more starts show whether fresh engines differ as much from each other.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 from ..runtime.threads import first
 from .cluster import Cluster
-from .comparison import Observation, compare
+from .comparison import REPEATS, Observation, compare
 from .host import CheckFailedError, Host, NoVerdictError
 from .report import Report
 
@@ -41,6 +41,7 @@ class Procedure:
         async with self._start("on the model") as host:
             originals = [await self._observe(host)]
             await first(self._take_steps(host), host.traffic())
+            await self._take_idle_step(host)
             stepped = await self._observe(host)
             report.verification, report.layout = host.status.verification, host.status.layout
             _require_no_fallback(report)
@@ -72,6 +73,10 @@ class Procedure:
                 "nothing differs, but the steps changed the logprobs little more than they vary by themselves",
                 remedy=f"check again with {_REPEATABLE[report.engine]}",
             )
+        layers = report.model.get("num_hidden_layers")
+        if isinstance(layers, int) and not report.after_steps.shows_one_of(layers):
+            note = "The logprobs vary too much to show a single layer that is served from an old copy."
+            report.notes.append(f"{note} To rule that out, check again with {_REPEATABLE[report.engine]}.")
 
     @contextlib.asynccontextmanager
     async def _start(self, purpose: str, *options: str) -> AsyncIterator[Host]:
@@ -103,11 +108,29 @@ class Procedure:
         while len(steps) < _ORDINARY_STEPS or any(each.checked for each in steps[-_ORDINARY_STEPS:]):
             if len(steps) == _MAX_STEPS:
                 raise CheckFailedError(f"deltas are still compared with a full reload after {_MAX_STEPS} steps")
-            self.begin(f"Applying step {len(steps) + 1} under traffic")
-            await self._update(host, len(steps) + 1)
-            steps.append(host.status.moves[-1])
-            report.layout, report.requests = host.status.layout, host.answered
-            _require_no_repair(host)
+            await self._step(host, "under traffic")
+
+    async def _take_idle_step(self, host: Host) -> None:
+        """Find weights that the engine fetches ahead. Their old copy serves one forward pass, which traffic would hide.
+
+        A kernel may round differently now and then, so only a deviation after each of several steps counts.
+        """
+        for _ in range(REPEATS):
+            await self._step(host, "to the idle engine")
+            if not (deviation := await host.first_deviation()):
+                return
+        raise CheckFailedError(
+            f"the logprobs of the first answer after each step differ from later ones by {deviation:.2g}, "
+            "as when the engine has fetched weights ahead"
+        )
+
+    async def _step(self, host: Host, how: str) -> None:
+        report = self.report
+        self.begin(f"Applying step {len(report.steps) + 1} {how}")
+        await self._update(host, len(report.steps) + 1)
+        report.steps.append(host.status.moves[-1])
+        report.layout, report.requests = host.status.layout, host.answered
+        _require_no_repair(host)
 
 
 def _require_no_fallback(report: Report) -> None:

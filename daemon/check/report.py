@@ -74,7 +74,7 @@ class Report(msgspec.Struct, kw_only=True):
             cost = f"{format_duration(passes.duration_s)} for a pass, or {passes.duration_s / passes.period_s:.3%}"
             yield "Verification", f"{cost} of the time at one pass in {format_duration(passes.period_s)}"
         if self.steps:
-            yield "Traffic", f"{self.requests} requests answered during {len(self.steps)} steps"
+            yield "Traffic", f"{self.requests} requests answered during the steps"
         for subject, comparison in (("After steps", self.after_steps), ("After reload", self.after_reload)):
             if comparison:
                 yield subject, _comparison(comparison)

@@ -10,7 +10,7 @@ import re
 import secrets
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import structlog
 
-from ..engines.refused_options import REFUSED
+from ..engines.refused_options import REFUSED, flattened, refused_option, setting_name
 from ..engines.sglang.releases import UPDATABLE, model_options, updatable_options
 from ..engines.vllm.releases import needed_options, needed_variables
 from ..errors import BadInputError, reason
@@ -45,8 +45,10 @@ _CONFLICTS: Final = {
 }
 _OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_instance"})
 """Values of --load-format with which the engine does not read the folder."""
-_OFF: Final = frozenset({"false", "no", "off", "none", "null"})
 _YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
+_NESTED_KEY: Final = re.compile(r"""([\w.-]+)\\?["']?[ \t]*:(?=\s*\\?["']?([\w.+-]*))""")
+"""A key at any depth of JSON or YAML, with the first word of its value."""
+_COMMENT: Final = re.compile(r"(?<!\S)#.*")
 _START_LIMIT: Final = {"vllm": "VLLM_ENGINE_READY_TIMEOUT_S", "sglang": "SGLANG_WARMUP_TIMEOUT"}
 """Each engine's environment variable for its own time limit on a start, which is ten minutes by default."""
 _NODE_LIMITS: Final = {
@@ -244,31 +246,43 @@ def _options(arguments: Sequence[str]) -> dict[str, list[str]]:
     given: dict[str, list[str]] = {}
     values: list[str] = []
     for argument in arguments:
-        if argument.startswith("-"):
+        if argument.startswith("-") and not argument[1:].isdigit():
             name, equals, value = argument.partition("=")
             values = given[name.lstrip("-").replace("_", "-")] = [value] if equals else []
         else:
             values.append(argument)
+    _check(given, _settings(given.items()), "")
     for file in given.get("config", []):
         try:
-            entries = _YAML_KEY.findall(Path(file).read_text(errors="replace"))
+            text = Path(file).read_text(errors="replace")
         except OSError as error:
             raise BadInputError(f"the engine's --config {file}: {reason(error)}") from None
-        stored = {name.replace("_", "-"): [value] if value else [] for name, value in entries}
-        _check(stored, f" in {file}")
+        stored = {name.replace("_", "-"): [value] if value else [] for name, value in _YAML_KEY.findall(text)}
+        _check(
+            stored,
+            _settings((key, [value]) for key, value in _NESTED_KEY.findall(_COMMENT.sub("", text))),
+            f" in {file}",
+        )
         given = stored | given
-    _check(given, "")
     return given
 
 
-def _check(given: dict[str, list[str]], where: str) -> None:
+def _settings(given: Iterable[tuple[str, list[str]]]) -> Iterator[tuple[str, object]]:
+    """Yield the values by their names in the engine's config, also those of abbreviations, dotted options and JSON."""
+    for name, values in given:
+        start = name.replace("_", "-")
+        longer = (each for each in REFUSED if "-" in start and "." not in each and each.startswith(start))
+        yield setting_name(next(longer, name)), values[0] if values else True
+        yield from ((setting_name(key), value) for key, value in _NESTED_KEY.findall(" ".join(values)))
+
+
+def _check(given: dict[str, list[str]], settings: Iterator[tuple[str, object]], where: str) -> None:
     for name, values in given.items():
-        if len(values) == 1 and values[0].lower() in _OFF and (values == ["false"] or name in REFUSED):
-            continue
-        why = _CONFLICTS.get(name, "")
+        why = "" if values == ["false"] else _CONFLICTS.get(name, "")
         if name == "load-format" and not _OTHER_SOURCES.isdisjoint(map(str.lower, values)):
             why = "the engine must load the version's own files"
-        elif "-" in name and (option := next((each for each in REFUSED if each.startswith(name)), "")):  # abbreviated
-            why = f"leave it out: --{option} {REFUSED[option]}"
         if why:
             raise BadInputError(f"the engine's option --{name}{where} cannot be used", remedy=why)
+    if option := refused_option(flattened(settings).get):
+        why = f"leave it out: --{option} {REFUSED[option]}"
+        raise BadInputError(f"the engine's option --{option}{where} cannot be used", remedy=why)

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 from local_fleet import COMMAND
 from real_engines import models
+from real_engines.install import device
 from real_engines.launch import serve_with
 
 SETUPS = ("dense-check",)
@@ -15,7 +16,8 @@ pytestmark = pytest.mark.real_start
 def check(setup, root, *options, **variables):
     arguments, environment = serve_with(setup.split("-")[0], root)
     environment |= {"XDG_CACHE_HOME": str(root / "cache"), **variables}
-    line = [COMMAND, "check", models.write_model(root / "model"), "--json", "--work-dir", root / "work", *options]
+    model = models.write_model(root / "model")
+    line = [COMMAND, "check", model, "--json", "--work-dir", root / "work", *options]
     done = subprocess.run(
         [*line, *arguments, "--api-key", "hunter2"], env=environment, stdout=subprocess.PIPE, text=True, check=False
     )
@@ -43,3 +45,16 @@ class TestFault:
         code, report = check(setup, root, STALE_EMBEDDING="1")
         assert (code, report["verdict"], report["after_steps"]["differing"]) == (13, "failed", 0)
         assert report["problem"].startswith("after the steps, logprobs differ from a fresh start's")
+
+
+@pytest.mark.skipif(device() != "cpu", reason="it imitates a device")
+class TestOffloading:
+    SETUPS = ("faulty-check",)
+
+    def test_an_offloader_that_fetches_layers_ahead_fails_it(self, setup, root):
+        code, report = check(setup, root, OFFLOADER="prefetch")
+        assert (code, report["verdict"]) == (13, "failed")
+
+    def test_an_offloader_that_reads_the_parameters_at_each_pass_passes(self, setup, root):
+        code, report = check(setup, root, OFFLOADER="on_demand")
+        assert (code, report["verdict"], report["steps"][-1]["method"]) == (0, "passed", "delta")

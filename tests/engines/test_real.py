@@ -11,7 +11,7 @@ from engines.generation import generation_requests, result_of
 from real_engines import models
 
 from patchswarm.daemon.engines import sglang_loader
-from patchswarm.daemon.engines.refused_options import REFUSED
+from patchswarm.daemon.engines.refused_options import REFUSED, refusal, setting_name, vllm_options
 from patchswarm.daemon.gateway.drivers import routes
 
 
@@ -133,12 +133,12 @@ class TestPlugin:
 
     async def test_the_engine_reveals_the_options_that_are_refused(self, rig):
         info = (await rig.ask_engine("/server_info?config_format=json")).json()
-        settings = info["vllm_config"]["parallel_config"] if rig.engine.kind == "vllm" else info
-        known = {option: settings[name] for option in REFUSED if (name := option.replace("-", "_")) in settings}
-        own = {"vllm": {"enable-elastic-ep": False}, "sglang": {"elastic-ep-backend": None, "kt-weight-path": None}}
-        own["sglang"] |= dict.fromkeys(["enable-amd-monokernel", "enable-nvidia-megakernel"], False)
-        own["sglang"] |= {"enable-paged-experts": False, "weight-cache-mode": "off", "dcp-replicate-q-proj": None}
-        assert known == own[rig.engine.kind] | {"enable-eplb": False}
+        settings = vllm_options(info["vllm_config"]) if rig.engine.kind == "vllm" else info
+        known = {option for option in REFUSED if setting_name(option) in settings}
+        of_vllm = {"enable-elastic-ep", "engram-config.disk_offload", "engram-config.peer_group_size"}
+        common = {"enable-eplb", "offload-group-size", "load-format"}
+        assert known == (common | {"enable-elastic-ep"} if rig.engine.kind == "vllm" else REFUSED.keys() - of_vllm)
+        assert refusal(settings.get) == ""
 
     async def test_weights_that_somebody_else_has_loaded_are_replaced(self, rig):
         before = await rig.output(1)

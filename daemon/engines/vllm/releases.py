@@ -25,6 +25,8 @@ _CONFIGS: Final = ("config.json", "hf_quant_config.json")
 _PACKED: Final = re.compile(r'(?i)pack-quantized"|"quant_(algo|method)":\s*"[^"]*(nvfp4|awq|gptq|auto-round)')
 _NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_note.")
 """Model packages that vLLM 0.33 reloads wrongly. Other models' hooks change no weights, or run in their loaders."""
+_REFRESHES_MONOKERNEL: Final = "vllm.models.kimi_k3.nvidia."
+MONOKERNEL: Final = "--monokernel decodes with copies of the weights that no update reaches; leave it out"
 
 
 def needed_options(release: str) -> list[str]:
@@ -78,6 +80,15 @@ def model_refusal(model: Any) -> str:
     if not reloads_parts(model) and (direct := _direct_problem(model)):
         return f"{direct}; leave out VLLM_RELOAD_MODE=direct"
     return ""
+
+
+def monokernel_refusal(model: Any, config: Any) -> str:
+    """Return why a model's specialized decode rules out updates, or "". Only one of them rebuilds its copies."""
+    if getattr(getattr(config, "kernel_config", None), "monokernel", None) is not True:
+        return ""
+    return (
+        "" if any(type(each).__module__.startswith(_REFRESHES_MONOKERNEL) for each in model.modules()) else MONOKERNEL
+    )
 
 
 def settings(config: Any, origin: str) -> str:

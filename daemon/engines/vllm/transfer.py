@@ -21,8 +21,8 @@ from vllm.distributed.weight_transfer.base import (
 from ...errors import BadInputError
 from ..in_place import Move, move_in_place
 from ..placement.module_state import fixed_addresses
-from ..refused_options import refusal
-from .releases import hook_problem, model_refusal, run_hooks
+from ..refused_options import refusal, vllm_options
+from .releases import hook_problem, model_refusal, monokernel_refusal, run_hooks
 
 _NOT_INITIALISED: Final = 'POST /init_weight_transfer_engine with {"init_info": {"stream": NAME}} first'
 
@@ -54,12 +54,14 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Raise BadInputError, which stops the engine's start, if its options rule out updates."""
         super().__init__(*args, **kwargs)
-        if problem := refusal(lambda name: getattr(self.parallel_config, name, None)):
+        if problem := refusal(vllm_options(self.vllm_config).get):
             raise BadInputError(problem, remedy="start it without that option")
 
     def init_transfer_engine(self, init_info: InitInfo) -> None:
         """Store the stream and the daemon's address. This backend needs no rendezvous."""
-        if problem := model_refusal(self.model) or hook_problem(self.model):
+        if problem := model_refusal(self.model) or monokernel_refusal(self.model, self.vllm_config):
+            raise BadInputError(problem)
+        if problem := hook_problem(self.model):
             raise BadInputError(problem)
         self._init = init_info
 

@@ -18,7 +18,7 @@ from ..checks.identity import identity
 from ..drafts import Draft, Drafts
 from ..placement.module_state import Addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
-from ..refused_options import refusal
+from ..refused_options import refusal, vllm_options
 from ..worker import Worker
 from . import humming, kernel_choice, releases
 from .kv_cache import addresses_of, borrowed
@@ -44,8 +44,9 @@ class VllmWorker(Worker):
         self.text_only = not worker.model_config.is_multimodal_model
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
             self.identity = identity(f"vllm {vllm.__version__}", json.loads(releases.settings(config, origin)))
-        self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
-        if problem := releases.model_refusal(self.model) or humming.refusal(self.model, layerwise=self.reloads_parts()):
+        self.refusal = refusal(vllm_options(config).get)
+        problem = releases.model_refusal(self.model) or releases.monokernel_refusal(worker.get_model(), config)
+        if problem := problem or humming.refusal(self.model, layerwise=self.reloads_parts()):
             self.forbidden = problem
         elif problem := releases.hook_problem(self.model):
             raise NotImplementedError(problem)  # the gateway then does without the plugin

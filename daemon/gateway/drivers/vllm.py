@@ -14,7 +14,9 @@ from typing import Any, Final
 import msgspec
 
 from ...engines.plugin_protocol import METHOD, Command, Reload, Reply
+from ...engines.refused_options import vllm_options
 from ...engines.tensor_names import is_wrapped
+from ...engines.vllm.releases import MONOKERNEL
 from ...ipc.actual_settings import ActualSettings
 from ..response_stamp import Members, encode
 from ..version_policy import Applied
@@ -219,12 +221,13 @@ class VllmEngine(PluginEngine):
         return replica * self.ranks
 
     async def _settings(self) -> Mapping[str, Any]:
-        """Return vLLM's parallel config, or {} for a single rank.
-
-        The first request for the config takes seconds, and a single rank has nowhere to move experts to.
-        """
-        world = (await self.optional_table("GET", "/get_world_size")).get("world_size")
-        return {} if world == 1 else await self._config("parallel_config")
+        """Return the settings in all parts of vLLM's config. The first request for it can take many seconds."""
+        try:
+            return vllm_options((await self._revealed("/server_info?config_format=json")).get("vllm_config"))
+        except EngineRefusedError as error:
+            if error.unauthorized:
+                raise
+            return {}
 
     async def _config(self, section: str) -> dict[str, Any]:
         config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
@@ -241,7 +244,9 @@ class VllmEngine(PluginEngine):
         )
 
     async def reload_problem(self, tensors: Collection[str]) -> str:
-        """Detect the experts that vLLM is known to reload wrongly: unquantized ones on a CPU, and gpt-oss's."""
+        """Detect what vLLM is known to reload wrongly: monokernels, unquantized experts on a CPU, and gpt-oss's."""
+        if (await self._config("kernel_config")).get("monokernel"):
+            return f"without the plugin, {MONOKERNEL}"
         if not any(".experts." in name for name in tensors):
             return ""
         info = await self.optional_table("GET", "/server_info")

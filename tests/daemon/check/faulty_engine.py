@@ -51,6 +51,10 @@ class Model(torch.nn.Module):
 
     def forward(self):
         self.last_request += 1
+        if given.fault == "ahead":  # each pass uses the copy that the one before has fetched
+            current = self.matrix.weight.float().numpy()
+            used, self.fetched = getattr(self, "fetched", current), current
+            return float(abs(used).sum())
         return float(abs(self.captured if given.fault == "captured" else self.matrix.weight.float().numpy()).sum())
 
 

@@ -73,7 +73,7 @@ def check(tmp_path):
 def test_a_correct_engine_passes_after_two_starts_on_the_default_path_of_serve(check):
     code, report = check.report("none")
     assert (code, report["verdict"], report["starts"], report["notes"]) == (0, "passed", 2, [])
-    assert [(step["method"], step["checked"]) for step in report["steps"]] == [("delta", True)] + [("delta", False)] * 3
+    assert [(step["method"], step["checked"]) for step in report["steps"]] == [("delta", True)] + [("delta", False)] * 4
     assert (report["reload"]["method"], report["model"]) == ("full", {"architectures": ["Toy"]})
     assert [report["layout"][f"{name}_bytes"] for name in ("patched", "total", "unused")] == [16384, 16384, 8192]
     assert report["requests"] > 0
@@ -111,6 +111,7 @@ def test_an_engine_without_the_plugin_is_judged_by_its_logprobs_and_said_to_relo
     ("fault", "problem"),
     [
         ("captured", "after the steps, logprobs differ from a fresh start's"),
+        ("ahead", "the first answer after each step"),
         ("derived", "in 1 of its tensors, such as matrix.doubled"),
         ("flip", "matrix.weight"),
         ("crash", "engine"),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from patchswarm.daemon.check.comparison import Observation, compare
+from patchswarm.daemon.check.comparison import Observation, compare, first_deviation
 from patchswarm.daemon.check.redaction import Redaction
 
 
@@ -72,3 +72,17 @@ def test_ordinary_settings_stay_and_variables_urls_and_folders_go():
     assert redaction.applied(redaction.arguments) == arguments
     text = "POST /v1/completions 1: hunter2 from-yaml s3://bucket/a in /home/me/model/config.json"
     assert redaction.applied(text) == "POST /v1/completions 1: (hidden) (hidden) (hidden) in (hidden)"
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "deviation"),
+    [(1, (1, 1, 1), 0), (1.5, (1, 1, 1), 0.5), (2, (1, 1.25, 1.5), 0), (4, (1, 1, 1.5), 2.5)],
+)
+def test_a_first_answer_deviates_only_beyond_the_noise_of_its_repetitions(first, later, deviation):
+    assert first_deviation([("a", first)], [[("a", each)] for each in later]) == deviation
+
+
+def test_noise_that_would_hide_one_stale_layer_of_many_is_known():
+    fresh, old = Observation([[[("a", each)]] for each in (0, 0.125)], {}), Observation([[[("a", 1.125)]]], {})
+    found = compare(fresh, [fresh], [old])
+    assert (found.is_conclusive, found.shows_one_of(4), found.shows_one_of(16)) == (True, True, False)

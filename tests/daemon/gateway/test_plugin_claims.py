@@ -198,7 +198,23 @@ async def test_vllm_with_moving_experts_is_refused_until_it_restarts_without(ser
         await step(gateway, 1)
 
 
-@pytest.mark.parametrize("option", ["enable-eplb", "elastic-ep-backend", "kt-weight-path"])
+async def test_a_single_vllm_rank_that_offloads_layers_is_refused(open_gateway, node, vllm):
+    vllm.world, vllm.config = 1, {"offload_config": {"prefetch": {"offload_group_size": 4}}}
+    await node.commit(1)
+    gateway = await open_gateway(vllm)
+    assert not (await gateway.until(lambda status: "--offload-group-size" in str(status.reasons))).ready
+    assert vllm.count("/pause") == 0
+
+
+async def test_vllms_monokernel_is_not_reloaded_without_the_plugin(serve, head, root, vllm):
+    vllm.workers, vllm.config = (), {"kernel_config": {"monokernel": True}}
+    await head.publish(host.STREAM, save(root / "1", weights(1)))
+    async with serve() as gateway:
+        assert "--monokernel" in (await gateway.until(lambda status: status.last_error)).last_error
+    assert vllm.count("/pause") == 0
+
+
+@pytest.mark.parametrize("option", ["enable-eplb", "elastic-ep-backend", "kt-weight-path", "offload-group-size"])
 async def test_sglang_with_experts_that_updates_miss_is_refused(open_gateway, node, sglang, option):
     sglang.options = {option.replace("-", "_"): "given"}
     await node.commit(1)

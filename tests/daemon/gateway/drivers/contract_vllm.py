@@ -18,6 +18,10 @@ class ContractVllm(ContractEngine):
     replicas = 1
     parallel = None
     """The data-parallel settings, if there are replicas."""
+    world = 2
+    """The ranks of one replica."""
+    config = None
+    """Other parts of the engine's config."""
     api_servers = 1
     """They take aborts in turn, and the last one has all requests."""
     device = "cpu"
@@ -56,13 +60,13 @@ class ContractVllm(ContractEngine):
     async def server_info(self, request: web.Request) -> web.StreamResponse:
         if request.query.get("config_format") == "json":
             cache = {"enable_extensible_kv_cache": self.extensible_cache}
-            return web.json_response({"vllm_config": {"parallel_config": self.parallel, "cache_config": cache}})
+            config = {"parallel_config": self.parallel, "cache_config": cache, **(self.config or {})}
+            return web.json_response({"vllm_config": config})
         return web.json_response({"vllm_config": f"quantization=None, device_config={self.device}"})
 
     async def world_size(self, request: web.Request) -> web.StreamResponse:
-        return web.json_response(
-            {"world_size": 2 * (1 if request.query.get("include_dp") == "false" else self.replicas)}
-        )
+        replicas = 1 if request.query.get("include_dp") == "false" else self.replicas
+        return web.json_response({"world_size": self.world * replicas})
 
     async def is_sleeping(self, _request: web.Request) -> web.StreamResponse:
         return web.json_response({"is_sleeping": self.paused or self.sleeping})
