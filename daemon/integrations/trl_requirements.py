@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from ..errors import BadInputError
+from ..trainer.export.adapters import require_servable
 from .endpoint import RolloutError
 
 _VLLM_MAX_LOGPROBS: Final = 20
@@ -56,16 +57,10 @@ def check_overridden(names_by_owner: Mapping[Any, str]) -> None:
 
 
 def check_adapter(model: Any, served_model: str | None) -> None:
-    """A PEFT model publishes its adapter. Raise BadInputError unless vLLM can serve that, and requests name it."""
-    from trl.trainer.async_grpo_trainer import validate_lora_for_vllm_sync
-
+    """A PEFT model publishes its adapter. Raise BadInputError unless engines can serve that, and requests name it."""
     if not served_model:
         raise BadInputError(
             "a PEFT model publishes its adapter, which requests must name",
             remedy="pass served_model=NAME, and start the gateways with --lora NAME=STREAM",
         )
-    try:
-        validate_lora_for_vllm_sync(model)
-    except ValueError as error:
-        reason = str(error).partition(". ")[0]  # TRL's advice to sync merged weights does not apply
-        raise BadInputError(reason, remedy="use a plain LoRA adapter, or train the full weights") from None
+    require_servable(model)

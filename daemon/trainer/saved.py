@@ -16,11 +16,12 @@ import msgspec
 
 from ...storage.checkpoint.file_kinds import is_weights
 from ..client.client import Client
+from ..engines.adapter_format import saved_settings
 from ..errors import BadInputError, reason
 from ..ipc.errors import BadSourceError
 from ..ipc.schemas import PublishResult
 from . import staging
-from .export.adapters import initialization_warnings, saved_settings
+from .export.adapters import initialization_warnings
 from .export.precision import choose_cast, is_auto, main_dtype, master_warnings
 from .export.side_files import CONFIG, edited_config
 from .file_filter import INDEX_SUFFIX, chosen_files, copy_side_files, files_below, link_side_files

@@ -48,6 +48,8 @@ ARGUMENTS = {
     "sglang-dense": LOADER,
     "sglang-noplugin": "",
     "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj",
+    "vllm-moe-adapter-forms": "--enable-lora --max-lora-rank 8 --enable-lora-embedding-modules",
+    "sglang-moe-adapter-forms": "--enable-lora --max-lora-rank 8 --lora-target-modules all",
     "sglang-moe": "",
     "sglang-placed-moe": "--ep-num-redundant-experts 2 "
     '--init-expert-location {"physical_to_logical_map":[[2,0,3,1,0,3],[1,3,3,2,0,2]]}',
@@ -118,6 +120,7 @@ NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_tu
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py", "test_declared_settings.py", "test_top_logprobs.py"]
 NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py", "test_declared_flags.py"]
+NEED_ENGINES += ["test_adapter_forms.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py", "test_layer_sample.py"]
 
 
@@ -252,6 +255,8 @@ def real_engine(tmp_path_factory):
                     environment["VLLM_ENABLE_RESPONSES_API_STORE"] = "1"
                 if setup == "sglang-vision":
                     environment["CPU_VISION"] = "1"
+                if setup.endswith("adapter-forms"):
+                    environment["CPU_EXPERT_LORA"] = "1"
                 if setup.endswith("full-gpu"):
                     environment["FULL_GPU"] = "1"
                 if setup.endswith("quantized"):

@@ -226,9 +226,11 @@ class Engine(Protocol):
         del tensors
         return ""
 
-    def adapter_problem(self, tensors: Collection[str]) -> str:
-        """Return why the engine would skip some of an adapter's tensors, or ""."""
-        del tensors
+    def adapter_problem(
+        self, tensors: Collection[str], settings: Mapping[str, Any] | None = None, base: Collection[str] = ()
+    ) -> str:
+        """Return why the engine would serve an adapter wrongly and what to change, or "". `base` may be unknown."""
+        del tensors, settings, base
         return ""
 
     async def adapter_path(self, name: str) -> str | None:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from ...engines.adapter_format import common_problem, sglang_problem
 from ...engines.plugin_protocol import METHOD, Command, Reply
 from ...engines.sglang.releases import SUPPORTED
 from ...ipc.actual_settings import ActualSettings
@@ -224,6 +225,12 @@ class SglangEngine(PluginEngine):
             *(member(request, name) for name in ("routed_dp_rank", "data_parallel_rank")),
         )
         return rank_in(next((each for each in given if each is not None), None))
+
+    def adapter_problem(
+        self, tensors: Collection[str], settings: Mapping[str, Any] | None = None, base: Collection[str] = ()
+    ) -> str:
+        """Detect what SGLang accepts and then ignores, such as rsLoRA's scaling."""
+        return common_problem(settings or {}, tensors) or sglang_problem(settings or {}, tensors, base)
 
     def select_rank(self, path: str, rank: int) -> Selection:
         """Set the field on /generate, which ignores the header."""

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import msgspec
 
+from ...engines.adapter_format import common_problem, vllm_problem
 from ...engines.plugin_protocol import METHOD, Command, Reload, Reply
 from ...engines.refused_options import vllm_options
-from ...engines.tensor_names import is_wrapped
 from ...engines.vllm.releases import MONOKERNEL
 from ...ipc.actual_settings import ActualSettings
 from ..response_stamp import Members, encode
@@ -50,6 +50,7 @@ class VllmEngine(PluginEngine):
     loads = True
     pauses = True
     routes = VLLM
+    _lora_options: Mapping[str, Any] | None = None
     _extensible: bool | None = None
     """Whether the KV cache is the extensible one. None until that is needed, and again after each probe."""
 
@@ -163,10 +164,12 @@ class VllmEngine(PluginEngine):
         del request
         return Selection(headers={_ADAPTER_HEADER: adapter} if path == "/invocations" else {})
 
-    def adapter_problem(self, tensors: Collection[str]) -> str:
-        """Detect wrapper prefixes. vLLM accepts such an adapter, matches no module, and serves the base model."""
-        wrapped = (name for name in sorted(tensors) if is_wrapped(name.removeprefix("base_model.model.")))
-        return next((f"the name {name!r} comes from a training wrapper" for name in wrapped), "")
+    def adapter_problem(
+        self, tensors: Collection[str], settings: Mapping[str, Any] | None = None, base: Collection[str] = ()
+    ) -> str:
+        """Detect what vLLM accepts and then skips, such as the names of a training wrapper."""
+        del base
+        return common_problem(settings or {}, tensors) or vllm_problem(tensors, self._lora_options or {})
 
     async def flush(self) -> None:
         """POST /reset_prefix_cache."""
@@ -223,11 +226,13 @@ class VllmEngine(PluginEngine):
     async def _settings(self) -> Mapping[str, Any]:
         """Return the settings in all parts of vLLM's config. The first request for it can take many seconds."""
         try:
-            return vllm_options((await self._revealed("/server_info?config_format=json")).get("vllm_config"))
+            config = (await self._revealed("/server_info?config_format=json")).get("vllm_config")
         except EngineRefusedError as error:
             if error.unauthorized:
                 raise
-            return {}
+            config = None
+        self._lora_options = config.get("lora_config") if isinstance(config, dict) else None
+        return vllm_options(config)
 
     async def _config(self, section: str) -> dict[str, Any]:
         config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")

@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from ...client.daemon_address import find_daemon
-from ...engines import coverage, tensor_names
+from ...engines import adapter_format, coverage, tensor_names
 from ...engines.plugin_protocol import (
     ClearDoubt,
     Commit,
@@ -420,14 +420,14 @@ class Loader:
         try:
             shapes, _ = await asyncio.to_thread(tensor_names.read_tensors, Path(load.path))
         except BadInputError as error:
-            problem = error.args[0]
+            problem = str(error)
         else:
-            problem = self._engine.adapter_problem(shapes)
+            settings = await asyncio.to_thread(adapter_format.saved_settings, Path(load.path))
+            problem = self._engine.adapter_problem(shapes, settings, self._base)
         if problem:
-            raise VersionRefusedError(
-                f"version {load.applied.version} cannot be loaded as adapter {load.adapter}: {problem}",
-                remedy="publish the adapter with publish_model",
-            )
+            cause, _, remedy = problem.rpartition("; ")
+            refused = f"version {load.applied.version} cannot be loaded as adapter {load.adapter}"
+            raise VersionRefusedError(f"{refused}: {cause}", remedy=remedy)
 
 
 def _share(sampled: list[Reply]) -> float:

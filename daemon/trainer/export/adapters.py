@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import importlib
-import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Final
 
 from ....storage.checkpoint.lost_tensors import counted
+from ...engines.adapter_format import common_problem
 from ...errors import BadInputError
 
 _WRAPPERS: Final = re.compile(r"(?<![^.])(?:_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\.")
 _KEEPS_BASE: Final = ("gaussian", "eva", "orthogonal", "mica", "nora")
 """Initializations that are known to leave the base alone. They matter only where its values cannot be compared."""
+_BIASES: Final = {"all": ("bias",), "lora_only": ("base_layer.bias",)}
 ADVICE: Final = "call merge_adapter() and publish model.get_base_model()"
 
 
@@ -68,13 +68,13 @@ def adapter_state(model: Any, state: Mapping[str, Any], adapter: str, *, resized
         adapter_name=adapter,
         save_embedding_layers=resized or targeted,
     )
-    prefix = _missing_prefix(model)
+    prefix = missing_prefix(model)
     return without_wrappers({prefix + name: tensor for name, tensor in found.items()})
 
 
 def adapter_warnings(model: Any, saved: Mapping[str, Any]) -> list[str]:
     """Return a warning if tensors are trained that are not among the adapter's `saved` ones."""
-    prefix = _missing_prefix(model)
+    prefix = missing_prefix(model)
     trained = [
         name
         for name, parameter in without_wrappers(dict(model.named_parameters())).items()
@@ -87,12 +87,19 @@ def adapter_warnings(model: Any, saved: Mapping[str, Any]) -> list[str]:
     return [f"the adapter does not hold {counted(trained, 'trainable tensor')}: use modules_to_save, or {ADVICE}"]
 
 
-def saved_settings(directory: Path) -> dict[str, Any]:
-    """Return a folder's adapter_config.json, or nothing if it has none that can be read."""
-    try:
-        return dict(json.loads((directory / "adapter_config.json").read_bytes()))
-    except (OSError, ValueError, TypeError):
-        return {}
+def require_servable(model: Any) -> None:
+    """Raise BadInputError if no engine can serve a model's active adapter. A hook calls this before training."""
+    if (adapter := active_adapter(model)) is None:
+        return
+    settings = vars(model.peft_config[adapter])
+    live = without_wrappers(dict.fromkeys(name for name, _ in model.named_parameters()))
+    copies = [
+        name.replace(f".modules_to_save.{adapter}.", ".") for name in live if f".modules_to_save.{adapter}." in name
+    ]
+    biases = [name for name in live if name.endswith(_BIASES.get(settings.get("bias", ""), ()))]
+    if problem := common_problem(settings, [*copies, *biases]):
+        cause, _, remedy = problem.partition("; ")
+        raise BadInputError(cause, remedy=remedy)
 
 
 def suspect_option(settings: Mapping[str, Any]) -> str:
@@ -109,10 +116,15 @@ def initialization_warnings(settings: Mapping[str, Any]) -> list[str]:
     return [f"{option} may have changed the base weights, which an adapter lacks: {ADVICE}"] if option else []
 
 
+def inner_model(model: Any) -> Any:
+    """Return the model inside PEFT's classes."""
+    classes = _peft_classes(model)
+    return model.model if "BaseTuner" in classes else model.get_base_model() if classes else model
+
+
 def base_weights(model: Any, adapter: str, state: Mapping[str, Any]) -> BaseWeights:
     """Find the base weights in the state dict of a model with adapters."""
-    classes = _peft_classes(model)
-    inner = model.model if "BaseTuner" in classes else model.get_base_model() if classes else model
+    inner = inner_model(model)
     modules = without_wrappers({f"{name}." if name else "": each for name, each in model.named_modules()})
     root = next(f"{name}." if name else "" for name, each in model.named_modules() if each is inner)
     walk = plain_modules(inner, "", _WRAPPERS.sub("", root), _base_child)
@@ -199,7 +211,7 @@ def _peft_classes(model: Any) -> set[str]:
     return {each.__name__ for each in type(model).__mro__ if each.__module__.startswith("peft.")}
 
 
-def _missing_prefix(model: Any) -> str:
+def missing_prefix(model: Any) -> str:
     """Return the prefix that tensor names have in an adapter file but not in the model."""
     if classes := _peft_classes(model):
         return "base_model." if "BaseTuner" in classes else ""

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ....storage.checkpoint.lost_tensors import counted
+from ...engines.adapter_format import saved_settings
 from ...errors import BadInputError
 from ...ipc.scale_rule import Found, NoRule, Rule
 from .. import collective
@@ -38,6 +39,7 @@ from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, serv
 from .template import Placeholder, bound, placeholders, traits_of
 
 if TYPE_CHECKING:
+    from .adapter_conversion import Conversion
     from .base_changes import BaseChanges
     from .carried import Carried
     from .fp8 import Choice
@@ -92,6 +94,7 @@ class ModelExporter:
         self._served: Memo[tuple[Known, bool]] = Memo()
         self._conflict: Memo[str | None] = Memo()
         self._template: Memo[Export] = Memo()
+        self._conversion: Memo[Conversion] = Memo()
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_adapted": None, "_base_changes": None}
@@ -120,7 +123,7 @@ class ModelExporter:
     def saved_adapter_warnings(self, directory: Path) -> list[str] | None:
         """Judge a saved adapter by the base weights of its live model. Return None if those are not at hand."""
         model = self._adapted() if self._adapted else None
-        if model is None or not (saved := adapters.saved_settings(directory)):
+        if model is None or not (saved := saved_settings(directory)):
             return None
         state = dict(model.named_parameters())  # a state dict may need the other ranks
         if any(hasattr(each, "ds_id") for each in state.values()) or any(
@@ -213,10 +216,9 @@ class ModelExporter:
             scales = rule, list(reference.scaling.warnings)
             template = self._reused(_like_reference, saver, outline, reference, files, is_tied, also=scales)
         elif adapter is not None:
+            template = self._adapter(model, adapter, outline, latest, keeps_base=not warnings)
             warnings += adapters.adapter_warnings(model, state) + self._tokenizer_unused(base, tokenizer)
-            files = side_files.adapter_files(model.peft_config[adapter])
-            template = self._reused(_unquantized, None, outline, self.served(latest))
-            template = replace(template, stem="adapter_model", side_files=files, warnings=warnings)
+            template = replace(template, warnings=[*template.warnings, *warnings])
         else:
             files, fixed = self._with_tokenizer(base, tokenizer), None if layout_change else latest
             fp8 = self._fp8_request(model, fp8_block, keep, fixed, power_of_two=fp8_power_of_two)
@@ -231,6 +233,30 @@ class ModelExporter:
         An outline among them stands for the model. `also` has whatever else the plan reads.
         """
         return self._template.get((plan.__name__, *inputs, also), partial(plan, model, *inputs))
+
+    def _adapter(
+        self, model: Any, adapter: str, outline: _Outline, latest: Known | None, *, keeps_base: bool
+    ) -> Export:
+        """Plan an adapter in the form that engines serve."""
+        from . import adapter_conversion
+
+        config, layers = model.peft_config[adapter], adapter_conversion.layers_of(model, adapter)
+        plan = partial(adapter_conversion.plan, model, layers, dict(outline.tensors), vars(config))
+        conversion = self._conversion.get((type(model), layers, outline.tensors, repr(config)), plan)
+        settings = dict(conversion.settings)
+        method = getattr(config, "init_lora_weights", True)
+        if keeps_base and (method == "nora" or adapters.suspect_option({"init_lora_weights": method})):
+            settings["init_lora_weights"] = True  # vLLM rejects the methods that it does not know to be harmless
+        converted = replace(outline, tensors=list(conversion.outputs.items()))
+        before = {name: shape for name, (_, shape) in (latest or {}).items()}
+        return replace(
+            self._reused(_unquantized, None, converted, self.served(latest)),
+            groups=conversion.groups,
+            stem="adapter_model",
+            side_files=side_files.adapter_files(config, settings),
+            warnings=conversion.warnings,
+            replaces_layout=converted != outline and before == {name: each.shape for name, each in outline.tensors},
+        )
 
     def _whole(
         self,

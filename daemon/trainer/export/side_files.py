@@ -93,10 +93,10 @@ def config_files(model: Any, *, untie: bool = False) -> dict[str, bytes]:
     return files
 
 
-def adapter_files(config: Any) -> dict[str, bytes]:
-    """Return a PEFT adapter's adapter_config.json, with the same bytes in every process."""
+def adapter_files(config: Any, changes: Mapping[str, Any] | None = None) -> dict[str, bytes]:
+    """Return a PEFT adapter's adapter_config.json with these changes, and with the same bytes in every process."""
     config = copy.copy(config)
-    config.inference_mode = True
+    vars(config).update(changes or {}, inference_mode=True)
     vars(config).update({key: sorted(value) for key, value in vars(config).items() if isinstance(value, set)})
     return _saved(config.save_pretrained)
 

@@ -50,7 +50,7 @@ class Checker:
             if problem := lost_data({name: spec.shape for name, spec in specs.items()}, before):
                 error = BadTensorError if latest is None else LayoutChangedError
                 raise error(problem, remedy="gather the model first, or pass allow_incomplete=True")
-        if latest is None or request.layout_change:
+        if latest is None or request.layout_change or (export and export.replaces_layout):
             return
         if is_auto(request.dtype):  # these change their dtype with a warning
             served = self._exporter.served(latest)[0]

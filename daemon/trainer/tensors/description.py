@@ -91,6 +91,8 @@ class Export:
     """Tensors that the trainer lacks, and that come from the checkpoint which `quantize_like` names."""
     dropped: Sequence[str] = ()
     """Tensors of the trainer for which that checkpoint has no place, or its own calibrated values."""
+    replaces_layout: bool = False
+    """The latest version is this adapter as PEFT saves it, so its other names and shapes are no mistake."""
 
     def departures(self) -> list[str]:
         """Return the warnings about `carried` and `dropped`."""

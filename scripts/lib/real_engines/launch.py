@@ -223,11 +223,19 @@ def _write_entry_points(folder: Path) -> Path:
     info = folder / f"patchswarm-{project['version']}.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: patchswarm\nVersion: {project['version']}\n")
-    on_cpu = "fp8_kernel", "emulation", "cpu_parallel", "cpu_routing", "full_gpu", "offloading"
+    on_cpu = "fp8_kernel", "emulation", "cpu_parallel", "cpu_routing", "full_gpu", "offloading", "cpu_expert_lora"
     for name in ("damage", "reloads", "mtp_draft", *(on_cpu if device() == "cpu" else ())):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
-    sglang_on_cpu = "mtp_draft", "emulation", "cpu_parallel", "cpu_routing", "cpu_vision", "offloading"
+    sglang_on_cpu = (
+        "mtp_draft",
+        "emulation",
+        "cpu_parallel",
+        "cpu_routing",
+        "cpu_vision",
+        "offloading",
+        "cpu_expert_lora",
+    )
     for name in ("damage", "reloads", *(sglang_on_cpu if device() == "cpu" else ())):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["sglang.srt.plugins"][name] = f"{name}:register_sglang"

@@ -231,6 +231,21 @@ async def test_moving_experts_are_allowed_if_only_adapters_are_updated(open_gate
     assert list(sglang.adapters) == ["poet"]
 
 
+@pytest.mark.parametrize(("kind", "remedy"), [("vllm", "--enable-lora-embedding-modules"), ("sglang", "every_steps")])
+async def test_an_adapter_that_the_engine_would_serve_wrongly_is_refused(
+    open_gateway, node, vllm, sglang, kind, remedy
+):
+    engine = {"vllm": vllm, "sglang": sglang}[kind]
+    vllm.config = {"lora_config": {"enable_embedding_modules": False}}
+    await node.commit(11, stream="poet")
+    folder = save(node.slots / "poet/new", {"base_model.model.model.embed_tokens.lora_embedding_A": torch.ones(2, 4)})
+    (folder / "model.safetensors").rename(node.slots / "poet/v11/adapter_model.safetensors")
+    (node.slots / "poet/v11/adapter_config.json").write_text('{"peft_type": "LORA", "r": 2, "use_rslora": true}')
+    gateway = await open_gateway(engine, stream="", adapters={"poet": "poet"})
+    assert remedy in (await gateway.until(lambda status: status.last_error)).last_error
+    assert not engine.adapters
+
+
 async def test_the_plugin_refuses_what_the_engine_does_not_reveal(serve, head, root, vllm):
     vllm.workers[1].refusal = "the engine was started with --enable-eplb"
     await head.publish(host.STREAM, save(root / "1", weights(1)))

@@ -20,7 +20,7 @@ QUERY = "model.layers.0.self_attn.q_proj.weight"
 @pytest.fixture
 def warnings():
     exporter = ModelExporter()
-    return lambda model: " ".join(exporter.export(model).warnings)
+    return lambda model: " ".join(each for each in exporter.export(model).warnings if "no engine serves" not in each)
 
 
 def adapted(model, **options):

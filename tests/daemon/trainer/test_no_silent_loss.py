@@ -312,7 +312,7 @@ def test_every_view_of_an_adapter_gives_the_same_files(publisher, head, base):
     model.merge_adapter()
     publisher.publish_model(model)
     assert tensors_of(head.path(1)) == tensors_of(head.path(2)) == tensors_of(head.path(3))
-    assert publisher.last.warnings == []
+    assert [each.partition(" the whole")[0] for each in publisher.last.warnings] == ["no engine serves"]
 
 
 def test_what_an_adapter_cannot_hold_is_named(publisher, base):
