@@ -50,6 +50,8 @@ ARGUMENTS = {
     "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj",
     "vllm-moe-adapter-forms": "--enable-lora --max-lora-rank 8 --enable-lora-embedding-modules",
     "sglang-moe-adapter-forms": "--enable-lora --max-lora-rank 8 --lora-target-modules all",
+    "vllm-offloaded": "--cpu-offload-gb 1",
+    "sglang-offloaded": "--cpu-offload-gb 1",
     "sglang-moe": "",
     "sglang-placed-moe": "--ep-num-redundant-experts 2 "
     '--init-expert-location {"physical_to_logical_map":[[2,0,3,1,0,3],[1,3,3,2,0,2]]}',
@@ -257,6 +259,8 @@ def real_engine(tmp_path_factory):
                     environment["CPU_VISION"] = "1"
                 if setup.endswith("adapter-forms"):
                     environment["CPU_EXPERT_LORA"] = "1"
+                if setup.endswith("offloaded"):
+                    environment["OFFLOADER"] = "on_demand"
                 if setup.endswith("full-gpu"):
                     environment["FULL_GPU"] = "1"
                 if setup.endswith("quantized"):

@@ -54,7 +54,4 @@ class TestOffloading:
     def test_an_offloader_that_fetches_layers_ahead_fails_it(self, setup, root):
         code, report = check(setup, root, OFFLOADER="prefetch")
         assert (code, report["verdict"]) == (13, "failed")
-
-    def test_an_offloader_that_reads_the_parameters_at_each_pass_passes(self, setup, root):
-        code, report = check(setup, root, OFFLOADER="on_demand")
-        assert (code, report["verdict"], report["steps"][-1]["method"]) == (0, "passed", "delta")
+        assert "the first answer after each step" in report["problem"]

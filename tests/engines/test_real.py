@@ -220,6 +220,17 @@ class TestPlugin:
         assert await rig.output(None) == rig.fresh
 
 
+class TestOffloading:
+    SETUPS = ("offloaded",)
+
+    async def test_updates_reach_the_weights_of_cpu_offload_gb(self, rig):
+        first = await rig.output(1)
+        assert first != rig.fresh
+        for version, checkpoint, expected in ((2, "final", rig.fresh), (3, "first", first), (4, "final", rig.fresh)):
+            assert (await rig.update(getattr(rig.checkpoints, checkpoint))).method == "delta"
+            assert await rig.output(version) == expected
+
+
 class TestAdapters:
     SETUPS = ("vllm-dense", "sglang-lora")
 

@@ -1,6 +1,6 @@
 """Convert a LoRA adapter into the plain form that vLLM and SGLang both read, without changing what it computes.
 
-That form has one rank and one scaling, and gives each expert its own factors if the model's checkpoint does.
+That form has one rank and one scaling, and for most models a pair of factors for each expert.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import torch
 
-from ...engines.adapter_format import PREFIX, common_problem, whole_tensors
+from ...engines.adapter_format import PREFIX, common_problem, method_problem, whole_tensors
 from ..tensors.description import Group, View
 from . import adapters
 from .conversion import checkpoint_groups
@@ -26,6 +26,8 @@ _TRAINING_ONLY: Final = ("velora_config", "monteclora_config")
 _TRAINING_STATE: Final = re.compile(r"\.lora_(velora|monteclora)_")
 _FUSED: Final = {"gate_up_proj": ".base_layer", "down_proj": ""}
 """How vLLM tells the two parameters of fused experts apart."""
+_FUSED_IN_VLLM: Final = ("gemma4", "gpt_oss", "interns1_pro", "llama4", "qwen3_5", "qwen3_omni", "qwen3_vl")
+"""The model types for which vLLM takes PEFT's fused factors, and one whose experts are transposed without a mark."""
 _TOWER: Final = re.compile(r"\.(visual|(vision|audio)_(tower|model)|multi_modal_projector)\.")
 
 
@@ -74,10 +76,13 @@ class _Part(NamedTuple):
 def layers_of(model: Any, adapter: str) -> list[Layer]:
     """Return the LoRA layers of a live model."""
     found, prefix = [], adapters.missing_prefix(model)
-    for name, module in adapters.without_wrappers(dict(model.named_modules())).items():
+    if method_problem(vars(model.peft_config[adapter])):
+        return []
+    for name, module in adapters.without_wrappers({f"{name}.": each for name, each in model.named_modules()}).items():
         if "lora_A" not in module._modules or adapter not in module.scaling:  # noqa: SLF001
             continue
-        layer = Layer(prefix + name, module.r[adapter], float(module.scaling[adapter]), adapter not in module.lora_A)
+        rank, scaling = module.r[adapter], float(module.scaling[adapter])
+        layer = Layer(prefix + name.removesuffix("."), rank, scaling, adapter not in module.lora_A)
         if own := vars(module).get("parameter_name"):
             owner = re.sub(r"(\.base_layer)+$", "", layer.module).removeprefix(PREFIX)
             stored = module.get_base_layer().named_parameters(recurse=False)
@@ -105,8 +110,8 @@ def plan(
     if towers := [each.module for each in layers if _TOWER.search(each.module)]:
         flag = "vLLM with --enable-tower-connector-lora"
         warnings.append(f"only {flag} serves LoRA outside the language model, as on {towers[0].removeprefix(PREFIX)}")
-    layers = [each for each in layers if all(name in kept and len(kept[name].shape) == 2 for name in each.names)]
-    if not layers:
+    factors = {name for name, each in kept.items() if ".lora_" in name and len(each.shape) == 2}
+    if not layers or factors != {name for each in layers for name in each.names}:  # as with convolutions
         return Conversion(_unchanged(kept), kept, settings, warnings)
     rank = max(each.rank for each in layers)
     scaling = Counter(each.scaling for each in layers).most_common(1)[0][0]
@@ -151,7 +156,23 @@ def _checkpoint_views(
     meta = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
     groups = checkpoint_groups(model, meta)[0] if meta and hasattr(model, "save_pretrained") else []
     views = {next(iter(group.inputs)): group.views for group in groups if group.views}
+    kind = str(getattr(getattr(model, "config", None), "model_type", ""))
+    if not (kind.startswith(_FUSED_IN_VLLM) or any(each.is_transposed for each in layers)):
+        fused = (name for name in shapes if name.rpartition(".")[2] in _FUSED and len(views.get(name, ())) == 1)
+        views |= {name: _usual_views(name, shapes[name]) for name in fused}
     return {name: (shape, views.get(name, {})) for name, shape in shapes.items()}
+
+
+def _usual_views(name: str, shape: tuple[int, ...]) -> dict[str, View]:
+    """Split experts that the checkpoint fuses, but for which engines take only separate factors."""
+    (owner, _, own), (experts, height, width) = name.rpartition("."), shape
+    layers = ("gate_proj", "up_proj") if own == "gate_up_proj" else (own,)
+    rows = height // len(layers)
+    return {
+        f"{owner}.{expert}.{layer}.weight": View((expert * height + at * rows) * width, (rows, width), (width, 1))
+        for expert in range(experts)
+        for at, layer in enumerate(layers)
+    }
 
 
 _Source = tuple[Layer, tuple[int, ...], Sequence[_Part]]

@@ -87,6 +87,22 @@ def test_a_converted_adapter_computes_the_same_in_an_engine_and_in_peft(tmp_path
     assert len(experts) % 18 == 0  # vLLM needs both factors for all three projections of the three experts
 
 
+def test_experts_are_separated_although_the_checkpoint_is_fused(tmp_path):
+    base, options = save_base(tmp_path / "base", "qwen3_moe"), {"target_modules": ["gate_proj", "up_proj"]}
+    load(base).save_pretrained(fused := tmp_path / "fused", save_original_format=False)
+    settings, tensors, _ = exported(model := adapted(fused, **options), tmp_path / "adapter")
+    served = as_an_engine(base, settings, tensors, tmp_path / "merged")
+    torch.testing.assert_close(served(WORDS).logits, model(WORDS).logits)
+
+
+def test_a_compiled_layer_is_converted_too(base, tmp_path):
+    model = adapted(base, **PATTERNS)
+    expected = exported(model, tmp_path / "plain")[1]
+    attention = model.get_base_model().model.layers[0].self_attn
+    attention.o_proj = torch.compile(attention.o_proj, backend="eager")
+    torch.testing.assert_close(exported(model, tmp_path / "compiled")[1], expected)
+
+
 @pytest.mark.parametrize("targets", [["gate_up_proj", "down_proj"], ["gate_up_proj"], ["down_proj"]], ids="+".join)
 def test_experts_that_the_checkpoint_fuses_stay_fused_as_vllm_reads_them(tmp_path, targets):
     config = transformers.AutoConfig.for_model("gpt_oss", **SIZES, num_local_experts=4, head_dim=16)

@@ -90,6 +90,26 @@ dist.barrier()
 os._exit(0)
 """
 
+ADAPTER = """
+import os, sys, peft, torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from transformers import AutoModelForCausalLM
+from patchswarm import Publisher
+
+rank, base = int(sys.argv[1]), sys.argv[2]
+torch.manual_seed(0)
+targets = ["q_proj", "v_proj", "gate_proj", "up_proj", "down_proj"]
+config = peft.LoraConfig(r=3, target_modules=targets, init_lora_weights=False, use_rslora=True)
+model = peft.get_peft_model(AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32), config)
+if rank == 0:
+    Publisher("qwen").publish_model(model)
+dist.init_process_group("gloo", init_method=f"file://{base}.store", rank=rank, world_size=2)
+fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)))
+assert Publisher("qwen").publish_model(model) == 2
+dist.barrier()
+os._exit(0)
+"""
+
 NCCL_ONLY = """
 import os, sys, pytest, torch, torch.distributed as dist
 from torch.distributed.tensor import DTensor, Shard
@@ -347,3 +367,12 @@ def test_every_wrapper_gives_the_base_checkpoint_and_an_error_reaches_both_ranks
     run_ranks(RANK, base)
     for version in (1, 2, 3, 4):
         assert tensors_of(head.path(version)) == tensors_of(base)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_sharded_adapter_is_converted_like_a_whole_one(head, run_ranks, tmp_path):
+    pytest.importorskip("peft")
+    run_ranks(ADAPTER, save_base(tmp_path / "base", "qwen3_moe"))
+    assert tensors_of(head.path(2)) == tensors_of(head.path(1))
+    assert "base_model.model.model.layers.1.mlp.experts.2.up_proj.lora_B.weight" in tensors_of(head.path(2))
