@@ -12,6 +12,8 @@ from typing import Any, ClassVar, Final
 import msgspec
 import numpy as np
 
+from ..errors import BadInputError
+
 Experts = np.ndarray[Any, Any]
 
 _VLLM_DEFAULTS: Final = {
@@ -25,6 +27,15 @@ _VLLM_DEFAULTS: Final = {
     "frequency_penalty": 0.0,
 }
 """The defaults of SamplingParams that /v1/completions would replace by those of the model's generation_config.json."""
+_COMPLETION_FIELDS: Final = """
+    n temperature top_p top_k min_p presence_penalty frequency_penalty repetition_penalty repetition_detection seed stop
+    stop_token_ids ignore_eos max_tokens min_tokens logprobs prompt_logprobs logprob_token_ids skip_special_tokens
+    spaces_between_special_tokens include_stop_str_in_output structured_outputs logit_bias allowed_token_ids bad_words
+    thinking_token_budget watermarking stream_interval routed_experts_prompt_start vllm_xargs
+    response_format truncate_prompt_tokens truncation_side length_penalty priority cache_salt kv_transfer_params user
+    detokenize flat_logprobs output_kind output_text_buffer_length skip_clone skip_reading_prefix_cache
+"""
+"""The settings that /v1/completions applies, and in the last line those that change no sample. It ignores others."""
 _VLLM_MINUS_INF: Final = -9999.0
 """What vLLM writes for the logprob of a token that it cannot sample, since JSON has no infinity."""
 
@@ -162,10 +173,15 @@ class VllmResponse(msgspec.Struct):
 
     @staticmethod
     def body(request: Request) -> dict[str, Any]:
-        """Return the request's JSON."""
+        """Return the request's JSON. Raises BadInputError for a sampling setting that the route would ignore."""
         sampling = {
             "vllm_xargs" if name == "extra_args" else name: each for name, each in _vllm_sampling(request).items()
         }
+        if lost := sampling.keys() - _COMPLETION_FIELDS.split():
+            raise BadInputError(
+                f"the hosts would ignore the sampling setting {', '.join(sorted(lost))}",
+                remedy="remove it, or upgrade patchswarm",
+            )
         return sampling | {"prompt": request.prompt_ids, "return_token_ids": True}
 
     def tokens(self, _routing: tuple[int, int]) -> Tokens:

@@ -23,6 +23,7 @@ from ..errors import BadInputError
 from ..runtime.keepalive import CONNECT_S, SOCKET_OPTIONS
 from ..trainer.outage import PAUSE_S
 from .endpoint import Endpoint
+from .patching import require
 from .router_watch import RouterFrozenError, RouterWatch
 from .settings import global_rank
 
@@ -65,6 +66,8 @@ def protect_engines(args: Any, engines: Iterable[Any]) -> None:
 def protect_rollouts(args: Any, framework: str = "slime") -> None:
     """Protect the httpx clients with which this process of slime or miles generates and aborts."""
     module: Any = sys.modules.get(f"{framework}.utils.http_utils")
+    if module is not None:
+        require(framework, {module: "_http_client"})
     client = getattr(module, "_http_client", None)
     if client is None or isinstance(client._transport, _Transport):  # noqa: SLF001
         return

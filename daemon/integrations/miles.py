@@ -10,6 +10,7 @@ from typing import Any
 from .framework_http import engine_endpoints, protect_rollouts
 from .releases import warn_if_untested
 from .slime import publish_from_shards, publish_weights, wait_for_weights
+from .slime_settings import check_known
 
 __all__ = ["data_source", "publish_from_shards", "publish_weights", "wait_for_weights"]
 
@@ -21,6 +22,7 @@ def data_source(args: Any, kind: Callable[[Any], Any] | None = None) -> Any:
     first request, whichever function generates.
     """
     warn_if_untested("miles")
+    check_known("miles", args)
     for endpoint in engine_endpoints(args):
         endpoint.checked()
     for option in ("use_session_server", "use_miles_router"):  # no hook runs in these processes

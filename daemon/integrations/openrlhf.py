@@ -25,14 +25,26 @@ from .completion import Completer
 from .endpoint import Endpoint
 from .engines import VllmResponse
 from .host_settings import Choice, declare
+from .known_settings import flags_of, refuse_unknown
 from .openrlhf_engine import SAMPLE_VERSION, FleetEngine
-from .patching import replaced
+from .patching import replaced, require, require_reached
 from .releases import warn_if_untested
 from .settings import global_rank, publisher_for, wait_s
 
 ATTRIBUTE: Final = "patchswarm_version"
 """The strategy's attribute that holds the latest version published."""
 _ACTOR: Final = "openrlhf.trainer.ray.ppo_actor"
+_SCRIPT: Final = "openrlhf.cli.train_ppo_ray"
+_REPLACED: Final = "broadcast_to_vllm _init_vllm_sync_group"
+ROLLOUT_FLAGS: Final = r"vllm|rollout"
+KNOWN: Final = """
+    --rollout.batch_size --rollout.vllm_generate_batch_size --rollout.micro_batch_size --rollout.max_tokens_per_gpu
+    --rollout.n_samples_per_prompt --rollout.max_new_tokens --rollout.top_p --rollout.temperature
+    --train.partial_rollout_enable --vllm.num_engines --vllm.tensor_parallel_size --vllm.sync_backend
+    --vllm.sync_with_ray --vllm.enable_prefix_caching --vllm.enforce_eager --vllm.enable_sleep
+    --vllm.gpu_memory_utilization
+"""
+"""The rollout flags of the tested release. Those of `--vllm` only tune OpenRLHF's own engines."""
 _CALLS: Final = 100_000
 """Calls that one actor runs at once. At Ray's default, rollouts that wait for an update could shut out its calls."""
 
@@ -68,12 +80,14 @@ def train_on_fleet(
             By default, a host that differs only gets a warning.
 
     Raises:
-        BadInputError: The command line asks for images or LoRA. Errors of rollouts and publishes arrive through Ray.
+        BadInputError: The command line asks for images, LoRA or an unknown rollout setting, or this release of OpenRLHF
+            is not supported. Errors of rollouts and publishes arrive through Ray.
     """
     warn_if_untested("openrlhf")
     publisher = publisher_for(stream)
     completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, model)
     utils, actors = map(importlib.import_module, ("openrlhf.utils", "openrlhf.trainer.ray"))
+    require("openrlhf", {utils: "get_strategy", actors: "create_vllm_engines", _trainer_class(): _REPLACED})
     get_strategy, max_length = utils.get_strategy, 0
 
     def get_fleet_strategy(args: Any) -> Any:
@@ -83,6 +97,7 @@ def train_on_fleet(
                 "train_on_fleet supports neither images nor LoRA",
                 remedy="remove --data.max_images_per_prompt and --ds.lora.rank",
             )
+        refuse_unknown("openrlhf", flags_of(_SCRIPT, args, ROLLOUT_FLAGS), KNOWN)
         args.vllm.num_engines, max_length = args.vllm.num_engines or 1, args.data.max_len
         mode = None if getattr(args.algo.advantage, "is_correction_level", "") == "off" else "processed_logprobs"
         declare(publisher, engine_settings, {"logprobs_mode": mode, "dtype": "bfloat16", "max_model_len": max_length})
@@ -100,7 +115,7 @@ def train_on_fleet(
         ]
 
     with replaced(utils, "get_strategy", get_fleet_strategy), replaced(actors, "create_vllm_engines", create_engines):
-        runpy.run_module("openrlhf.cli.train_ppo_ray", run_name="__main__")
+        runpy.run_module(_SCRIPT, run_name="__main__")
 
 
 def publish_updates(strategy: Any, stream: str | Publisher | None = None, *, dtype: Any = "auto") -> Any:
@@ -193,7 +208,13 @@ class PublishingSetup:
         def broadcast_to_vllm(trainer: Any) -> None:
             self._update(trainer)
 
+        def construct_checked(trainer: Any, *more: Any, **named: Any) -> None:
+            require_reached("openrlhf", type(trainer), trainer_class, "broadcast_to_vllm")
+            construct(trainer, *more, **named)
+
         trainer_class = _trainer_class()
+        require("openrlhf", {trainer_class: f"{_REPLACED} ppo_train"})
+        construct, trainer_class.__init__ = trainer_class.__init__, construct_checked
         trainer_class.broadcast_to_vllm = broadcast_to_vllm
         trainer_class._init_vllm_sync_group = lambda *_: None  # noqa: SLF001 -- NCCL need not reach the engines
 

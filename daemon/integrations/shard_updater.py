@@ -26,6 +26,7 @@ from .patching import replaced
 
 _CLASS: Final = "UpdateWeightFromDiskDelta"
 _PROTOCOL_MODULE: Final = "miles.backends.training_utils.weight_update.protocols.delta"
+_PROTOCOL_METHODS: Final = ("begin_sync", "after_base_weights", "finalize")
 _HEAD: Final = "lm_head.weight"
 
 Publish = Callable[[Mapping[str, Any], int], PublishResult]
@@ -67,7 +68,7 @@ def install(framework: Framework, args: Any, publish: Publish) -> None:
     protocols = _optional(_PROTOCOL_MODULE) if framework.name == "miles" else None
     module = protocols or framework.module(f"update_weight.{framework.updater_module}")
     original = framework.member(module, _CLASS)
-    for name in ("_reload_engines", "begin_sync" if protocols else "update_weights"):
+    for name in ("_reload_engines", *(_PROTOCOL_METHODS if protocols else ("update_weights",))):
         framework.member(original, name)
     methods = (_protocol_methods if protocols else _updater_methods)(framework, args, publish)
     setattr(module, _CLASS, type("UpdateWeightFromShards", (original,), methods))
@@ -115,6 +116,7 @@ def _protocol_methods(framework: Framework, args: Any, publish: Publish) -> dict
     def begin_sync(protocol: Any, weight_version: int, iter_buckets: Any) -> bool:
         if not hasattr(protocol, "patchswarm"):
             iterator = framework.member(iter_buckets.__self__, "_hf_weight_iterator")
+            framework.member(iterator, "iter_hf_weights")
             iterator.iter_hf_weights = lambda *_, **__: iter(())  # or the updater would gather the model all the same
             protocol.patchswarm = shards_of(iterator)
         protocol.patchswarm.publish(publish, protocol, weight_version)

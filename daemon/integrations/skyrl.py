@@ -14,11 +14,14 @@ import inspect
 import logging
 import os
 import secrets
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from functools import partial, wraps
 from operator import attrgetter
 from typing import Any, Final, TypeVar
+
+import numpy as np
 
 from ..errors import BadInputError
 from ..ipc.engine_settings import Declaration
@@ -31,6 +34,8 @@ from .completion import Completer
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Request, Tokens, VllmResponse
 from .host_settings import OPT_IN, Choice, declare
+from .known_settings import Setting, fields_of, framework_class, refuse_unknown
+from .patching import require
 from .rank_publisher import RankPublisher, Report, combined
 from .releases import warn_if_untested
 from .settings import settings_of
@@ -43,10 +48,38 @@ _REFUSED: Final = {
     "trainer.policy.model.lora.rank": "train without LoRA",
     "trainer.fully_async.simulate_training": "set it to false",
     "generator.vision_language_generator": "train on text",
-    f"{_ENGINE}.enable_return_sample_support_set": "set it to false, because only SkyRL's own server returns that set",
     f"{_ENGINE}.fp8_weight_sync_mode": "remove it, and pass quantize_like= the checkpoint that the engines serve",
 }
 _FOR_HOSTS: Final = ("speculative_config", "enable_pd", "served_model_name")
+_SAMPLING: Final = (
+    "max_generate_length repetition_penalty temperature top_p min_p top_k logprobs stop additional_kwargs"
+)
+KNOWN: Final = {
+    "generator": """
+        inference_engine sampling_params eval_sampling_params n_samples_per_prompt eval_n_samples_per_prompt batched
+        max_turns max_input_length chat_template chat_template_kwargs use_conversation_multi_turn use_cache_salt
+        append_eos_token_after_stop_str_in_multi_turn zero_reward_on_non_stop apply_overlong_filtering
+        step_wise_trajectories merge_stepwise_output vision_language_generator
+    """,
+    "generator.sampling_params": _SAMPLING,
+    "generator.eval_sampling_params": _SAMPLING,
+    _ENGINE: """
+        model_dtype language_model_only enable_return_routed_experts enable_return_sample_support_set engine_init_kwargs
+        num_engines served_model_name speculative_config enable_pd fp8_weight_sync_mode fp8_weight_sync_exclude_modules
+
+        backend run_engines_locally external_proxy_url external_server_urls router_init_kwargs num_prefill
+        prefill_init_kwargs decode_init_kwargs weight_sync_backend weight_transfer_threshold_cuda_ipc_GB
+        delta_weight_sync offload_kv_for_weight_sync tensor_parallel_size pipeline_parallel_size expert_parallel_size
+        data_parallel_size distributed_executor_backend vllm_v1_disable_multiproc enable_prefix_caching
+        enable_chunked_prefill max_num_batched_tokens max_num_seqs enforce_eager gpu_memory_utilization
+        use_expandable_segments fully_sharded_loras scale_moe_lora_rank enable_ray_prometheus_stats
+    """,
+}
+"""The rollout settings of the tested release, by section. Those after the empty line only tune SkyRL's own engines."""
+_INPUTS: Final = """
+    prompts prompt_token_ids sampling_params session_ids mm_features cache_salt routed_experts_prompt_starts
+    return_sample_support
+"""
 _OLDEST: Final[ContextVar[dict[str, int]]] = ContextVar("oldest")
 """The oldest version that has answered each session of the running `generator.generate`."""
 
@@ -81,6 +114,7 @@ def use_fleet(
     target: Any = experiment
     warn_if_untested("skyrl")
     _check(target.cfg, publish_options)
+    require("skyrl", {type(target): "get_trainer get_inference_client"})
     stream = stream or settings_of().stream
     options = {**publish_options, "timeout_s": timeout_s}
     get_trainer, engine = target.get_trainer, target.cfg.generator.inference_engine
@@ -89,11 +123,14 @@ def use_fleet(
     completer = Completer(
         Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, engine.served_model_name
     )
-    limit, declaration = per_engine * engine.num_engines, _declaration(engine, stream, engine_settings)
+    limit, declaration = per_engine * engine.num_engines, _declaration(target.cfg.generator, stream, engine_settings)
     client = FleetClient(completer, name, target.tokenizer, target.cfg.generator, limit, declaration)
+    if engine.enable_return_sample_support_set:
+        client.has_support_logprobs = bool(target.cfg.trainer.algorithm.enable_score_centering)
 
     def get_fleet_trainer(*args: Any, **kwargs: Any) -> Any:
         trainer = get_trainer(*args, **kwargs)
+        require("skyrl", {type(trainer): "build_models convert_to_training_input"})
         trainer.build_models = partial(_build_models, trainer, trainer.build_models, client, stream, options)
         return trainer
 
@@ -110,6 +147,10 @@ def _check(cfg: Any, publish_options: Mapping[str, Any]) -> None:
     for key, remedy in _REFUSED.items():
         if value := attrgetter(key)(cfg):
             raise BadInputError(f"use_fleet does not support {key}={value}", remedy=remedy)
+    for section, names in KNOWN.items():
+        config, prefix = attrgetter(section)(cfg), f"{section}."
+        settings = fields_of(framework_class("skyrl", config), config, prefix)
+        refuse_unknown("skyrl", settings, " ".join(prefix + name for name in names.split()))
     if cfg.trainer.fully_async.enabled:
         difference = (
             "a turn keeps its KV cache through an update, unless the hosts have --commit-mode quiesce"
@@ -119,8 +160,9 @@ def _check(cfg: Any, publish_options: Mapping[str, Any]) -> None:
         logging.getLogger("patchswarm").warning("unlike with SkyRL's own engines, %s", difference)
 
 
-def _declaration(engine: Any, stream: str | Publisher, choice: Choice) -> Declaration:
+def _declaration(generator: Any, stream: str | Publisher, choice: Choice) -> Declaration:
     """Return the settings of SkyRL's `build_vllm_cli_args` that change results."""
+    engine = generator.inference_engine
     settings = {
         "logprobs_mode": "processed_logprobs",
         "sampling_defaults": "engine",
@@ -130,7 +172,8 @@ def _declaration(engine: Any, stream: str | Publisher, choice: Choice) -> Declar
     }
     given = {name: getattr(engine, name) for name in _FOR_HOSTS} | dict(engine.engine_init_kwargs)
     publisher = Publisher(stream) if isinstance(stream, str) else stream
-    declare(publisher, choice, settings, engine_kwargs=given)
+    top = generator.sampling_params.top_k if engine.enable_return_sample_support_set else 0
+    declare(publisher, choice, settings, engine_kwargs=given, top_logprobs=top)
     return declarer_of(publisher).declaration or Declaration()
 
 
@@ -147,6 +190,7 @@ def _build_models(
     base = policy_worker.__ray_actor_class__
     worker = type(base.__name__, (PublishingWorker, base), {})
     build(importlib.import_module("ray").remote(num_gpus=1)(worker), *other_workers)
+    require("skyrl", {type(trainer.dispatch): "init_weight_sync_state save_weights_for_sampler"})
     metrics = TrainerMetrics()
     _record_lag(trainer, client, metrics)
 
@@ -249,6 +293,8 @@ class FleetClient:
         self.tokenizer = tokenizer
         self.repeated: set[int] = set()
         """Versions whose weights the job published again after an outage."""
+        self.has_support_logprobs = False
+        """Whether a sampling mask also has its members' logprobs, which score centering reads."""
         self._completer = completer
         self._generator = generator
         self._slots = asyncio.Semaphore(limit) if limit > 0 else contextlib.nullcontext()
@@ -277,6 +323,9 @@ class FleetClient:
         prompts, sampling = input_batch.get("prompt_token_ids"), dict(input_batch.get("sampling_params") or {})
         if prompts is None or input_batch.get("mm_features") or sampling.get("n", 1) != 1:
             raise BadInputError("use_fleet needs prompt_token_ids, and supports neither images nor n > 1")
+        asked = (Setting(name, value, None) for name, value in input_batch.items() if name in _declared_inputs())
+        refuse_unknown("skyrl", (each for each in asked if each.value is not False), _INPUTS)
+        top = self._support_size(input_batch, sampling)
         max_tokens = sampling.pop("max_tokens", None) or self._default_limit()
         logprobs = sampling.pop("logprobs", None) is not None
         routing = (1, 1) if self._generator.inference_engine.enable_return_routed_experts else None
@@ -286,7 +335,8 @@ class FleetClient:
 
         async def turn(index: int) -> Tokens:
             seed = secrets.randbits(63)  # hosts start from the same seed, and would repeat each other's samples
-            request = Request(list(prompts[index]), sampling, max_tokens, seed, logprobs, routing, starts[index])
+            ids, start = list(prompts[index]), starts[index]
+            request = Request(ids, sampling, max_tokens, seed, logprobs or top > 0, routing, start, top_logprobs=top)
             name = str(sessions[index]) if sessions and index < len(sessions) else ""
             async with self._slots:
                 answer = await self._completer.complete(name and f"{salt}:{name}", request, self.weight_version)
@@ -300,8 +350,17 @@ class FleetClient:
             "stop_reasons": [each.finish_reason for each in turns],
             "response_logprobs": [each.log_probs for each in turns] if logprobs else None,
             "rollout_expert_indices": [_compact(each.routed_experts) for each in turns] if routing else None,
-            "rollout_sample_support": None,
+            "rollout_sample_support": [_support(each, self.has_support_logprobs) for each in turns] if top else None,
         }
+
+    def _support_size(self, input_batch: Mapping[str, Any], sampling: Mapping[str, Any]) -> int:
+        """Return how many tokens a sampling mask can have, or 0 if the batch gets none."""
+        is_on = self._generator.inference_engine.enable_return_sample_support_set
+        if not (is_on and input_batch.get("return_sample_support")):
+            return 0
+        if not isinstance(top_k := sampling.get("top_k"), int) or top_k < 2 or sampling.get("temperature") == 0:
+            raise BadInputError("return_sample_support needs a top_k above 1, and a temperature above 0")
+        return top_k
 
     def _default_limit(self) -> int | None:
         """Return what SkyRL's servers allow a request without `max_tokens`: the context, or 16 with routed experts."""
@@ -338,6 +397,25 @@ class FleetClient:
         oldest = _OLDEST.get({})
         oldest[session] = min(answer.start, oldest.get(session, answer.start))
         return answer.body
+
+
+def _declared_inputs() -> Mapping[str, Any]:
+    """Return the keys that SkyRL defines for a batch. Its own client ignores any others too."""
+    module = sys.modules.get("skyrl.backends.skyrl_train.inference_servers.base")
+    return getattr(getattr(module, "InferenceEngineInput", None), "__annotations__", {})
+
+
+def _support(tokens: Tokens, has_logprobs: bool) -> Any:
+    """Return SkyRL's `CompactSampleSupport`: at each position, the top-k tokens that top-p and min-p have left."""
+    assert tokens.top_logprobs is not None
+    ids, values = tokens.top_logprobs.ids.copy(), tokens.top_logprobs.log_probs.copy()
+    present = np.isfinite(values)
+    # With ties at the cut, vLLM samples from more than k tokens. The sampled one then replaces the last.
+    for row in np.flatnonzero(~(present & (ids == np.array(tokens.token_ids)[:, None])).any(axis=1)):
+        last = max(present[row].sum() - 1, 0)
+        ids[row, last], values[row, last] = tokens.token_ids[row], (tokens.log_probs or ())[row]
+    kind = importlib.import_module("skyrl.backends.skyrl_train.utils.sample_support").CompactSampleSupport
+    return kind.from_masked_rows(ids, present, values if has_logprobs else None)
 
 
 def _compact(experts: Any) -> Any:

@@ -37,6 +37,7 @@ from .releases import warn_if_untested
 from .settings import Settings, global_rank, publisher_for, settings_of, wait_s
 from .shard_updater import Framework, install
 from .slime_log import StepLog
+from .slime_settings import changed_engine_options, check_known
 
 _POLL_S: Final = 0.05
 _GOSSIP_S: Final = 16.0
@@ -140,8 +141,9 @@ def wait_for_weights(source_dir: str, target_version: int) -> None:
 
 
 def _framework_of(args: Any) -> Framework:
-    """Return the framework that has these arguments, and say if its release is untested."""
+    """Return the framework that has these arguments, and say if its release is untested. Raises BadInputError."""
     framework = _MILES if hasattr(args, _MILES.mode[0]) else _SLIME
+    check_known(framework.name, args)
     if not str(getattr(args, "data_source_path", "")).startswith("patchswarm."):  # that hook runs first, and says it
         warn_if_untested(framework.name)
     return framework
@@ -155,7 +157,7 @@ def _publisher(args: Any, side_files: Path | None = None) -> Publisher:
 
     settings = settings_of(args)
     publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=side_files)
-    options = {name: given(f"sglang_{name}") for name in _HOSTS_SETTINGS}
+    options = changed_engine_options(args) | {name: given(f"sglang_{name}") for name in _HOSTS_SETTINGS}
     for each in filter(None, (row.sglang for row in SETTINGS.values())):
         options[each.keyword] = os.environ.get(each.name) if each.is_variable else given(f"sglang_{each.keyword}")
     options.update(option for flag, option in _IMPLIED.items() if given(flag))

@@ -2,13 +2,14 @@
 
 Rank 0 publishes, but a rank of the last pipeline stage logs. So rank 0 leaves the metrics in the job's key-value store
 before a training step, and that rank finds them there afterwards. Ray has bound the actors' methods by the time that a
-hook runs, so this wraps the functions that they call. A release that lacks those functions logs nothing of ours.
+hook runs, so this wraps the functions that they call. A release that lacks those functions gets a warning instead.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import sys
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
@@ -60,6 +61,8 @@ class StepLog:
             self.publisher.metrics.watch()  # which also warns of the hosts' settings
         logs = actor if hasattr(actor, "log_perf_data") else getattr(actor, "train_metric_utils", actor)
         if not (hasattr(logs, "log_perf_data") and hasattr(logs, "log_rollout_data") and hasattr(actor, "Timer")):
+            if global_rank() == 0:
+                _warn_of_missing("log_perf_data, log_rollout_data or Timer", f"{PREFIX} metrics")
             return
         logs.log_rollout_data = partial(self._before_step, logs.log_rollout_data)
         logs.log_perf_data = partial(self._after_step, logs.log_perf_data)
@@ -116,6 +119,7 @@ def send_sample_versions() -> None:
 def _label_batches(manager: Any) -> None:
     names = "_convert_samples_to_train_data", "_split_train_data_by_dp"
     if not all(hasattr(manager, name) for name in names):
+        _warn_of_missing(" or ".join(names), f"{PREFIX}sample_lag metrics")
         return
     convert, split = (getattr(manager, name) for name in names)
     versions: list[int | None] = []
@@ -131,6 +135,12 @@ def _label_batches(manager: Any) -> None:
         return boxes
 
     vars(manager).update(zip(names, (note, label), strict=True))
+
+
+def _warn_of_missing(names: str, lost: str) -> None:
+    logging.getLogger("patchswarm").warning(
+        "this release of the framework has no %s, so its log gets no %s", names, lost
+    )
 
 
 def _around_update(ours: Callable[[], None], theirs: Callable[..., Any], name: str, *more: Any, **named: Any) -> Any:

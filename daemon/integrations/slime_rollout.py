@@ -7,41 +7,75 @@ from __future__ import annotations
 
 import copy
 import importlib
+import itertools
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
 from ..errors import DaemonError
+from .endpoint import RolloutError
 from .framework_http import protect_rollouts
+from .patching import require
 from .slime_log import send_sample_versions
 
 _EMPTY_ABORTS: Final = 60
 """As many attempts as slime makes after errors."""
+_MAX_MASK: Final = 4096
+"""SGLang's default --sampling-mask-max-tokens."""
+_MASK_KEYS: Final = ("top_p_token_ids", "top_p_kept_token_ids")
 _HEADERS: Final[ContextVar[dict[str, str]]] = ContextVar("headers")
 
 
 @dataclass(frozen=True)
 class _AskingPost:
-    """Replaces slime's `post`, because its `generate` takes no headers. Other requests stay as they are."""
+    """Replaces slime's `post`, because its `generate` takes no headers and expects slime's patched SGLang.
+
+    Other requests stay as they are.
+    """
 
     post: Callable[..., Awaitable[Any]]
 
     async def __call__(self, *args: Any, **options: Any) -> Any:
         if added := _HEADERS.get(None):
             options["headers"] = {**(options.get("headers") or {}), **added}
-        return await self.post(*args, **options)
+        payload = args[1] if len(args) > 1 and added is not None else None
+        sampling = (payload.get("sampling_params") if isinstance(payload, dict) else None) or {}
+        if payload is None or not (sampling.get("custom_params") or {}).get("return_top_p_token_ids"):
+            return await self.post(*args, **options)
+        if 0 < (sampling.get("top_k") or 0) <= _MAX_MASK:  # SGLang refuses to return a mask without such a bound
+            payload = payload | {"return_sampling_mask": True}
+        answer = await self.post(args[0], payload, *args[2:], **options)
+        _add_top_p_tokens(answer["meta_info"])
+        return answer
+
+
+def _add_top_p_tokens(meta: dict[str, Any]) -> None:
+    """Make stock SGLang's sampling masks look like the answer of slime's, whose logprobs are normalized over them."""
+    tokens = meta.get("output_token_logprobs")
+    if not tokens or any(key in meta for key in _MASK_KEYS):
+        return
+    masks, logprobs = meta.get("output_token_sampling_mask") or (), meta.get("output_token_sampling_logprobs") or ()
+    if not len(tokens) == len(masks) == len(logprobs):
+        raise RolloutError(
+            "--rollout-top-p needs each token's sampling mask, which a host did not return",
+            remedy=f"use the tested SGLang and add a --rollout-top-k below {_MAX_MASK}, or keep --rollout-top-p at 1",
+        )
+    meta["top_p_token_ids"] = [token for mask in masks for token in mask]
+    meta["top_p_token_offsets"] = [0, *itertools.accumulate(map(len, masks))]
+    meta["output_token_logprobs"] = [[logprob, *rest] for logprob, (_, *rest) in zip(logprobs, tokens, strict=True)]
 
 
 async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
     """Call slime's `generate` until the sample has ended. Name it in `--custom-generate-function-path`.
 
     It returns an aborted sample only if slime has aborted the rollout. Raises DaemonError if hosts keep aborting a
-    sample without adding a token.
+    sample without adding a token, or return no sampling masks for `--rollout-top-p`.
     """
     rollout: Any = importlib.import_module("slime.rollout.sglang_rollout")
     protect_rollouts(args)
-    if hasattr(rollout, "post") and not isinstance(rollout.post, _AskingPost):
+    require("slime", {rollout: "post generate GenerateState"})
+    if not isinstance(rollout.post, _AskingPost):
         rollout.post = _AskingPost(rollout.post)
         send_sample_versions()
     # With images, slime sends only the prompt, so such a sample must begin again.

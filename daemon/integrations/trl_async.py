@@ -27,12 +27,13 @@ from ..trainer import collective
 from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of, suits_background
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Choice
-from .patching import replaced
+from .patching import replaced, require, require_reached
 from .trl import PatchswarmCallback
-from .trl_requirements import check_adapter, check_candidates, check_overridden, engine_settings_of
+from .trl_requirements import check_adapter, check_candidates, check_known, engine_settings_of
 from .trl_rollout import TOKENS
 
 _OVERRIDDEN: Final = {
+    upstream: "WeightTransferClient",
     upstream.AsyncGRPOTrainer: "_init_lora_sync _sync_weight _inner_training_loop _rollout_loop_kwargs",
     upstream.AsyncRolloutLoop: "_run_loops _check_sampling_replay _init_kv_cap _control_loop _post _score_group",
 }
@@ -198,7 +199,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         engine_settings: Choice = None,
         **kwargs: Any,
     ) -> None:
-        _check_settings(self.loop_cls, args, max_lag, kwargs.get("callbacks") or ())
+        _check_settings(type(self), self.loop_cls, args, max_lag, kwargs.get("callbacks") or ())
         options: dict[str, Any] = {"dtype": "auto", "engine_settings": engine_settings, **(publish_options or {})}
         self._chooses_mode = options.get("blocking") == "auto"
         if self._chooses_mode:
@@ -312,10 +313,13 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self.rollout_worker.update_model_version(version)
 
 
-def _check_settings(loop_cls: type, args: Any, max_lag: int, callbacks: Any) -> None:
-    check_overridden(_OVERRIDDEN)
+def _check_settings(trainer_cls: type, loop_cls: type, args: Any, max_lag: int, callbacks: Any) -> None:
+    require("trl", _OVERRIDDEN)
+    require_reached("trl", trainer_cls, FleetAsyncGRPOTrainer, "_init_lora_sync _sync_weight _inner_training_loop")
     if not issubclass(loop_cls, FleetRolloutLoop):
         raise BadInputError(f"loop_cls={loop_cls.__name__} would not label samples", remedy="subclass FleetRolloutLoop")
+    require_reached("trl", loop_cls, FleetRolloutLoop, "_run_loops _post _score_group")
+    check_known(args)
     if args is None or args.token_budget is None:
         raise BadInputError(
             "token_budget is not set, and TRL would wait for the engines' limit before anything is published",

@@ -18,9 +18,9 @@ from trl.trainer import grpo_trainer as upstream
 
 from ..errors import BadInputError
 from .host_settings import Choice
-from .patching import replaced
+from .patching import replaced, require, require_reached
 from .trl import PatchswarmCallback
-from .trl_requirements import check_adapter, check_overridden, engine_settings_of
+from .trl_requirements import check_adapter, check_known, engine_settings_of
 from .trl_rollout import COMPLETIONS, TOKENS, Batch, FleetRollout
 
 _OVERRIDDEN: Final = {
@@ -128,7 +128,9 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         callbacks: Sequence[Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        check_overridden(_OVERRIDDEN)
+        require("trl", _OVERRIDDEN)
+        require_reached("trl", type(self), FleetGRPOTrainer, "_generate _tool_call_loop")
+        check_known(args)
         if args is None or not (rollout_func or args.vllm_server_base_url):
             remedy = "pass a GRPOConfig whose vllm_server_base_url is that of 'patchswarm route'"
             raise BadInputError("the trainer's arguments do not name the fleet", remedy=remedy)

@@ -2,14 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from ..errors import BadInputError
 from ..trainer.export.adapters import require_servable
 from .endpoint import RolloutError
+from .known_settings import Setting, fields_of, framework_class, refuse_unknown
 
 _VLLM_MAX_LOGPROBS: Final = 20
+_ROLLOUT: Final = re.compile(r"vllm|generat|rollout|(?<!importance_)sampl(er|ing)|logprob", re.IGNORECASE)
+KNOWN: Final = """
+    temperature top_p top_k min_p repetition_penalty generation_kwargs chat_template_kwargs max_completion_length
+    num_generations num_generations_eval generation_batch_size steps_per_generation max_tool_calling_iterations
+    max_concurrent_rollouts max_staleness weight_sync_steps rollout_worker_timeout num_sampler_logprobs
+    use_vllm vllm_mode vllm_server_base_url vllm_server_timeout vllm_model_impl vllm_max_model_length
+    vllm_structured_outputs_regex vllm_importance_sampling_correction vllm_importance_sampling_mode
+    vllm_importance_sampling_cap vllm_importance_sampling_clip_min vllm_importance_sampling_clip_max
+
+    vllm_server_host vllm_server_port vllm_group_port vllm_enable_sleep_mode vllm_gpu_memory_utilization
+    vllm_tensor_parallel_size ds3_gather_for_generation cache_implementation use_transformers_paged
+    use_transformers_continuous_batching transformers_continuous_batching_config
+"""
+"""The rollout settings of the tested releases. Those after the empty line only tune TRL's own generation."""
 
 
 def engine_settings_of(args: Any, *, sampling_mask: bool = False) -> dict[str, Any]:
@@ -49,11 +65,20 @@ def check_candidates(choice: Mapping[str, Any], gateway: str) -> None:
         )
 
 
-def check_overridden(names_by_owner: Mapping[Any, str]) -> None:
-    """Raise BadInputError if TRL has renamed one of these names, whose override would silently stop applying."""
-    missing = [name for owner, names in names_by_owner.items() for name in names.split() if not hasattr(owner, name)]
-    if missing:
-        raise BadInputError(f"this release of TRL has no {', '.join(missing)}", remedy="use TRL 1.21")
+def rollout_settings(args: Any) -> Iterator[Setting]:
+    """Yield the fields of TRL's configuration whose name, or whose heading in its docstring, concerns rollouts."""
+    if kind := framework_class("trl", args, "GRPOConfig") or framework_class("trl", args, "AsyncGRPOConfig"):
+        sections = re.findall(r"^ *> (Param.*)\n((?:(?! *> ).*\n)*)", kind.__doc__ or "", re.MULTILINE)
+        listed = "".join(text for heading, text in sections if _ROLLOUT.search(heading))
+        names = re.findall(r"^ *(\w+) \(`", listed, re.MULTILINE)
+        for each in fields_of(kind, args):
+            if each.name in kind.__annotations__ and (each.name in names or _ROLLOUT.search(each.name)):
+                yield each
+
+
+def check_known(args: Any) -> None:
+    """Raise BadInputError for a rollout setting that is not `KNOWN`, unless it has its default."""
+    refuse_unknown("trl", rollout_settings(args), KNOWN)
 
 
 def check_adapter(model: Any, served_model: str | None) -> None:

@@ -20,16 +20,15 @@ from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import Publisher, metrics_of
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
-from .patching import replaced
+from .patching import replaced, require
 from .settings import global_rank
 from .trl_logging import add_samples, on_head
-from .trl_requirements import check_candidates, engine_settings_of
+from .trl_requirements import check_candidates, check_known, engine_settings_of
 
 __all__ = ["FleetRollout", "RolloutError"]
 
 COMPLETIONS: Final = "/v1/completions"
 TOKENS: Final = "/inference/v1/generate"
-_TOOL_METHODS: Final = ("_tokenize_prompts", "_tool_call_loop", "_generate_single_turn")
 
 
 class _Callback(Protocol):
@@ -216,9 +215,9 @@ class FleetRollout:
         """
         if trainer.args.use_vllm:
             raise BadInputError("with use_vllm, TRL generates by itself: turn it off, or use FleetGRPOTrainer")
-        has_tools = bool(getattr(trainer, "tools", None))
-        if has_tools and not all(hasattr(type(trainer), name) for name in _TOOL_METHODS):
-            raise BadInputError("FleetRollout does not know this trainer's tool loop", remedy="use TRL 1.21")
+        check_known(trainer.args)
+        if has_tools := bool(getattr(trainer, "tools", None)):
+            require("trl", {type(trainer): "_tokenize_prompts _tool_call_loop _generate_single_turn"})
         batch = self._begin(prompts, trainer, _sampling(trainer)["max_tokens"])
         prompt_ids = _tokenize(prompts, trainer)
         completion_ids, logprobs = _complete(batch, prompt_ids)

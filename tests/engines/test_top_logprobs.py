@@ -1,22 +1,30 @@
 """The sampler's top logprobs through a gateway, beside the engine's own answer. Run with scripts/suites/engines."""
 
 import asyncio
+import importlib
+import itertools
+import sys
 import uuid
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from cpu_frameworks.cpu_openrlhf import SamplingParams
-from engines.conftest import KEY
+from engines.conftest import HEADERS, KEY
 from engines.generation import SAMPLING, published
+from engines.test_slime_rollout import Arguments, slime  # noqa: F401
 from local_fleet import free_port
 
+from patchswarm.daemon.integrations import slime_rollout
 from patchswarm.daemon.integrations.completion import Completer
 from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError
 from patchswarm.daemon.integrations.engines import VllmResponse
 from patchswarm.daemon.integrations.openrlhf_engine import FleetEngine
+from patchswarm.daemon.integrations.skyrl import FleetClient
 from patchswarm.daemon.integrations.verl_backend.generator import Generator, Policy
 from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
 from patchswarm.daemon.integrations.verl_backend.options import Options
+from patchswarm.daemon.ipc.engine_settings import Declaration
 
 SETUPS = ("sampler",)
 K, PROMPT = 32, list(range(40, 80))
@@ -77,21 +85,25 @@ async def test_each_position_has_the_engines_likeliest_tokens(rig, verl):
     assert max(distances) < 0.25
 
 
-async def test_an_interrupted_turn_has_the_top_logprobs_of_the_weights_that_made_each_token(rig, verl):
+async def interrupted(rig, generate, ledger):
+    """Return the result of a long generation whose gateway stops, and returns with other weights."""
     listen = "127.0.0.1", free_port()
     await rig.restart_gateway(listen=listen, grace_s=0)
     await rig.until(lambda status: status.ready)
-    running = asyncio.create_task(verl(**WARM, max_tokens=900))
+    running = asyncio.create_task(generate())
     await rig.output(None, max_tokens=100)  # the engine generates both in one batch
     await rig.gateway.stop()
     await rig.stack.aclose()
     await rig.head.publish("qwen", rig.checkpoints.other)
-    await published(verl.ledger, 41, 2)
+    await published(ledger, 41, 2)
     await rig.restart_gateway()  # on another port, until the engine has the new weights
     await rig.until(lambda status: status.ready and status.applied.version == 2)
     await rig.restart_gateway(listen=listen)
-    turn = await running
+    return await running
 
+
+async def test_an_interrupted_turn_has_the_top_logprobs_of_the_weights_that_made_each_token(rig, verl):
+    turn = await interrupted(rig, lambda: verl(**WARM, max_tokens=900), verl.ledger)
     assert (turn["extra_fields"]["min_global_steps"], turn["extra_fields"]["max_global_steps"]) == (40, 41)
     for row, token, value in zip(rows_of(turn), turn["token_ids"], turn["log_probs"], strict=True):
         assert row[token] == pytest.approx(value) if token in row else value <= min(row.values())
@@ -121,6 +133,24 @@ class TestVllm:
         if cut:
             np.testing.assert_allclose(np.exp(turn["extra_fields"]["response_topk_log_probs"]).sum(-1), 1, atol=1e-5)
 
+    async def test_skyrl_gets_the_tokens_that_the_engine_could_sample(self, rig, monkeypatch):
+        rows = SimpleNamespace(from_masked_rows=lambda *grids: list(zip(*grids, strict=True)))
+        module = SimpleNamespace(CompactSampleSupport=rows)
+        monkeypatch.setitem(sys.modules, "skyrl.backends.skyrl_train.utils.sample_support", module)
+        engine = SimpleNamespace(enable_return_sample_support_set=True, enable_return_routed_experts=False)
+        completer = Completer(Endpoint.of(rig.gateway.url, KEY, None, 240), VllmResponse)
+        tokenizer = SimpleNamespace(batch_decode=list)
+        client = FleetClient(completer, "model", tokenizer, SimpleNamespace(inference_engine=engine), 0, Declaration())
+        client.has_support_logprobs = True
+        await client.update(lambda: asyncio.sleep(0, 1))
+        sampling = {"top_k": K, "top_p": 0.5, "seed": 3, "ignore_eos": True, **WARM}
+        batch = {"prompt_token_ids": [PROMPT], "sampling_params": sampling | {"max_tokens": 20}}
+        (masks,) = (await client.generate(batch | {"return_sample_support": True}))["rollout_sample_support"]
+        ours = [dict(zip(ids[kept].tolist(), values[kept].tolist(), strict=True)) for ids, kept, values in masks]
+        own = await direct(rig, PROMPT, 20, **sampling)
+        assert ours == [{token: value for token, value in row.items() if value > -9999} for row in own]
+        assert max(map(len, ours)) < K
+
     async def test_a_host_with_a_lower_limit_names_it(self, verl):
         with pytest.raises(RolloutError, match=f"{K + 1}, which is greater than max allowed: {K}"):
             await verl(K + 1)
@@ -133,3 +163,39 @@ class TestVllm:
         (output,) = (await engine.generate(PROMPT, SamplingParams(max_tokens=9, logprobs=4, **sampling))).outputs
         ours = [{token: each.logprob for token, each in row.items()} for row in output.logprobs]
         assert ours == await direct(rig, PROMPT, 9, 4, **sampling)
+
+
+class TestSglang:
+    SETUPS = ("sglang-sampler",)
+
+    async def test_slime_gets_the_masks_of_top_p_through_an_interruption(self, rig, slime, monkeypatch):  # noqa: F811
+        args = Arguments(hf_checkpoint=str(rig.checkpoints.first), sglang_server_concurrency=8, rollout_num_engines=1)
+        http = importlib.import_module("slime.utils.http_utils")
+        monkeypatch.setattr(http, "_http_client", None)
+        http.init_http_client(args)
+        http._http_client.headers.update(HEADERS)
+        cut = {"top_k": K, "top_p": 0.5, **WARM}
+        sampling = {"max_new_tokens": 900, "ignore_eos": True, "custom_params": {"return_top_p_token_ids": True}}
+
+        def generate(**given):
+            args.sglang_router_ip, args.sglang_router_port = rig.gateway.url.removeprefix("http://").split(":")
+            return slime_rollout.generate(args, slime.Sample(prompt="The weights are"), sampling | given)
+
+        with pytest.raises(RolloutError, match="add a --rollout-top-k"):
+            await generate(top_p=0.5, max_new_tokens=2)
+        sample = await interrupted(rig, lambda: generate(**cut), Ledger(0))
+        assert (sample.response_length, len(sample.weight_versions)) == (900, 2)
+        ids, ends = sample.rollout_top_p_token_ids.tolist(), sample.rollout_top_p_token_offsets.tolist()
+        masks, start = [ids[low:high] for low, high in itertools.pairwise(ends)], len(sample.tokens) - 900
+        assert all(token in mask for token, mask in zip(sample.tokens[start:], masks, strict=True))
+        for position in (899, 898, 897, None, 0, 1, 2):
+            if position is None:
+                await rig.update(rig.checkpoints.first)
+                continue
+            body = {"input_ids": sample.tokens[: start + position], "sampling_params": cut | {"max_new_tokens": 1}}
+            meta = (await rig.ask_engine("/generate", body | {"return_sampling_mask": True})).json()["meta_info"]
+            assert len(set(masks[position]) ^ set(meta["output_token_sampling_mask"][0])) <= 2  # a prefill rounds
+            (own,) = await direct(rig, body["input_ids"], k=2 * K, **WARM)
+            total = np.logaddexp.reduce([own[token] for token in masks[position]])
+            expected = own[sample.tokens[start + position]] - total
+            assert sample.rollout_log_probs[position] == pytest.approx(expected, abs=0.1)

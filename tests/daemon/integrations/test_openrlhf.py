@@ -1,6 +1,7 @@
 """OpenRLHF's strategies: save_model(model, tokenizer, output_dir, **kwargs), on all ranks; one is the first."""
 
 import contextlib
+import importlib
 import pickle
 import sys
 from types import SimpleNamespace
@@ -9,7 +10,9 @@ import pytest
 from support.checkpoints import files_of, model, write
 from support.daemons.trainer_head import tensors_of
 
-from patchswarm.daemon.integrations.openrlhf import PublishingSetup, publish_saves
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations import known_settings
+from patchswarm.daemon.integrations.openrlhf import PublishingSetup, publish_saves, publish_updates, train_on_fleet
 from patchswarm.daemon.ipc.errors import BadSourceError
 from patchswarm.daemon.trainer.publisher import Publisher
 
@@ -105,6 +108,57 @@ def test_updates_and_saves_have_the_format_of_the_served_checkpoint(head, tmp_pa
     assert held == wanted
     scales = [each for name, each in quantized.read_tensors(head.path()).items() if "scale" in name]
     assert {mantissa for each in scales for mantissa in each.frexp().mantissa.flatten().tolist()} == {0.5}
+
+
+SCRIPT = """
+import argparse, types
+from openrlhf.utils import get_strategy
+parser = argparse.ArgumentParser()
+parser.add_argument("--vllm.enforce_eager", action="store_true", default=False)
+parser.add_argument("--rollout.top_k", type=int, default=-1)
+given, space = vars(parser.parse_args()), types.SimpleNamespace
+get_strategy(space(
+    data=space(max_images_per_prompt=0, max_len=8), ds=space(lora=space(rank=0)), algo=space(advantage=None),
+    vllm=space(num_engines=1, enforce_eager=given["vllm.enforce_eager"]), rollout=space(top_k=given["rollout.top_k"]),
+))
+"""
+ACTOR = "class ActorPPOTrainer:\n    broadcast_to_vllm = _init_vllm_sync_group = ppo_train = None\n"
+
+
+@pytest.fixture
+def later(tmp_path, monkeypatch):
+    """The trainer class of a later OpenRLHF, which has --rollout.top_k."""
+    files = {"cli/train_ppo_ray.py": SCRIPT, "trainer/ray/ppo_actor.py": ACTOR}
+    files["trainer/ray/__init__.py"] = "create_vllm_engines = None"
+    files["utils.py"] = "import types\nget_strategy = lambda _: types.SimpleNamespace(setup_distributed=None)"
+    for name, text in files.items():
+        (path := tmp_path / "openrlhf" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("openrlhf.trainer.ray.ppo_actor").ActorPPOTrainer
+    known_settings._flags.cache_clear()
+    for name in [name for name in sys.modules if name.partition(".")[0] == "openrlhf"]:
+        del sys.modules[name]
+
+
+def test_an_unknown_rollout_flag_is_refused_unless_it_has_its_default(head, later, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--vllm.enforce_eager"])
+    train_on_fleet("127.0.0.1:1")
+    sys.argv += ["--rollout.top_k", "5"]
+    with pytest.raises(BadInputError, match=r"would ignore --rollout\.top_k=5; set --rollout\.top_k=-1"):
+        train_on_fleet("127.0.0.1:1")
+
+
+def test_a_broadcast_that_is_missing_or_overridden_is_refused_before_training(head, later):
+    setup = publish_updates(SimpleNamespace(setup_distributed=lambda: None)).setup_distributed
+    setup()
+    type("Plain", (later,), {})()
+    with pytest.raises(BadInputError, match=r"Mine\.broadcast_to_vllm overrides"):
+        type("Mine", (later,), {"broadcast_to_vllm": lambda _: None})()
+    del later.broadcast_to_vllm
+    for start in (setup, lambda: train_on_fleet("127.0.0.1:1")):
+        with pytest.raises(BadInputError, match=r"OpenRLHF has no ActorPPOTrainer\.broadcast_to_vllm"):
+            start()
 
 
 def test_a_critic_save_does_not_replace_the_policy(head, tmp_path):

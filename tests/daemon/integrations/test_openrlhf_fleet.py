@@ -22,6 +22,8 @@ from real_engines.models import write_model
 from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet, safetensors
 from support.timing import until
 
+from patchswarm.daemon.integrations.known_settings import flags_of
+from patchswarm.daemon.integrations.openrlhf import KNOWN, ROLLOUT_FLAGS
 from patchswarm.daemon.ipc.engine_settings import Declaration
 
 pytestmark = pytest.mark.timeout(1800)
@@ -119,6 +121,11 @@ async def train(fleet, folder, flags):
     assert Declaration.decode(versions[-1].engine_settings).settings.given() == declared
     files = (safetensors.load_file(folder / name / "model.safetensors") for name in ("model", "final"))
     return [fingerprint(tensors["model.embed_tokens.weight"]) for tensors in files]
+
+
+def test_every_rollout_flag_of_this_release_is_known():
+    flags = {each.name for each in flags_of("openrlhf.cli.train_ppo_ray", None, ROLLOUT_FLAGS)}
+    assert {"--rollout.top_p", "--vllm.enforce_eager"} <= flags <= set(KNOWN.split())
 
 
 async def test_an_agent_trains_on_policy_and_keeps_its_tokens_when_a_host_stops(fleet, tmp_path, capfd):

@@ -6,8 +6,10 @@ import copy
 import io
 import json
 import sys
+from dataclasses import dataclass
 from functools import reduce
 from types import SimpleNamespace
+from typing import TypedDict
 
 import numpy as np
 import pytest
@@ -31,6 +33,7 @@ DEFAULTS = {
     f"{ENGINE}.language_model_only": False,
     "generator.vision_language_generator": False,
     "generator.sampling_params.max_generate_length": 9,
+    "generator.eval_sampling_params": None,
     f"{ENGINE}.num_engines": 1,
     f"{ENGINE}.engine_init_kwargs": {},
     **{f"{ENGINE}.{name}": None for name in ("fp8_weight_sync_mode", "speculative_config", "served_model_name")},
@@ -45,13 +48,18 @@ def _modules(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(remote=lambda **_: lambda worker: worker))
 
 
+def having(**members):
+    """Return an instance of a class with these members."""
+    return type("Part", (), {name: staticmethod(each) if callable(each) else each for name, each in members.items()})()
+
+
 def experiment(settings=None, trainer=None):
     cfg = SimpleNamespace()
     for key, value in (DEFAULTS | (settings or {})).items():
         *path, name = key.split(".")
         setattr(reduce(lambda node, part: vars(node).setdefault(part, SimpleNamespace()), path, cfg), name, value)
     tokenizer = SimpleNamespace(batch_decode=lambda rows: [bytes(ids).decode() for ids in rows])
-    return SimpleNamespace(cfg=cfg, tokenizer=tokenizer, get_trainer=lambda **_: trainer)
+    return having(cfg=cfg, tokenizer=tokenizer, get_trainer=lambda **_: trainer, get_inference_client=None)
 
 
 @pytest.fixture
@@ -160,7 +168,6 @@ async def test_a_request_that_would_lose_something_is_refused(fleet, batch):
         ("trainer.placement.colocate_all", True, "false"),
         ("trainer.policy.model.lora.rank", 8, "LoRA"),
         ("generator.vision_language_generator", True, "text"),
-        (f"{ENGINE}.enable_return_sample_support_set", True, "false"),
         (f"{ENGINE}.fp8_weight_sync_mode", "mxfp8", "quantize_like"),
     ],
 )
@@ -168,6 +175,66 @@ def test_a_setting_that_the_fleet_cannot_honour_is_refused_by_name(key, value, r
     with pytest.raises(BadInputError, match=f"{key}={value}") as caught:
         use_fleet(experiment({key: value}), "127.0.0.1:1", "policy")
     assert remedy in caught.value.remedy
+
+
+MASKS = {
+    f"{ENGINE}.enable_return_sample_support_set": True,
+    "generator.sampling_params.top_k": 50,
+    "trainer.algorithm.enable_score_centering": True,
+}
+
+
+def test_sampling_masks_bind_the_hosts_to_what_they_need():
+    declared = use_fleet(experiment(MASKS), "127.0.0.1:1", "policy").get_inference_client().declaration
+    assert declared.binding
+    assert (declared.settings.logprobs_mode, declared.settings.max_logprobs) == ("processed_logprobs", 50)
+
+
+@pytest.mark.parametrize(
+    ("choice", "text"),
+    [
+        (False, "logprobs_mode=processed_logprobs, but the job does not require"),
+        ({"logprobs_mode": "raw_logprobs"}, "declares raw_logprobs"),
+        ({"max_logprobs": 49}, "max_logprobs=50, but the job declares 49"),
+    ],
+)
+def test_sampling_masks_are_refused_if_a_host_could_give_wrong_ones(choice, text):
+    with pytest.raises(BadInputError, match=text):
+        use_fleet(experiment(MASKS), "127.0.0.1:1", "policy", engine_settings=choice)
+
+
+def test_an_unknown_setting_of_skyrl_must_have_its_default_but_the_users_own_need_not():
+    @dataclass
+    class Later:
+        __module__ = "skyrl.train.config"
+        temperature: float = 1.0
+        return_entropy: bool = False
+
+    @dataclass
+    class Own(Later):
+        mine: int = 0
+
+    use_fleet(experiment({"generator.eval_sampling_params": Own(0.5, mine=1)}), "127.0.0.1:1", "policy")
+    with pytest.raises(BadInputError, match=r"would ignore generator\.eval_sampling_params\.return_entropy=True"):
+        use_fleet(experiment({"generator.eval_sampling_params": Own(return_entropy=True)}), "127.0.0.1:1", "policy")
+
+
+async def test_a_request_for_something_unknown_is_refused(fleet, monkeypatch):
+    later = SimpleNamespace(InferenceEngineInput=TypedDict("Input", {"return_entropy": bool}))
+    monkeypatch.setitem(sys.modules, "skyrl.backends.skyrl_train.inference_servers.base", later)
+    client, batch = await fleet.client(), {"prompt_token_ids": [[1]], "mine": 1}
+    await client.generate(batch | {"return_entropy": False, "sampling_params": {"later": None, "detokenize": False}})
+    with pytest.raises(BadInputError, match="would ignore return_entropy=True"):
+        await client.generate(batch | {"return_entropy": True})
+    with pytest.raises(BadInputError, match="would ignore the sampling setting trace_decode_token_ids"):
+        await client.generate(batch | {"sampling_params": {"trace_decode_token_ids": [1]}})
+
+
+def test_a_release_whose_weight_sync_has_another_name_is_refused():
+    made = use_fleet(experiment(trainer=(trainer := Trainer(None))), "127.0.0.1:1", "policy")
+    trainer.cfg, trainer.dispatch = made.cfg, having(init_weight_sync_state=None)
+    with pytest.raises(BadInputError, match=r"SkyRL has no Part\.save_weights_for_sampler"):
+        made.get_trainer().build_models(SimpleNamespace(__ray_actor_class__=object), None, None)
 
 
 def test_a_misspelled_option_is_refused_before_the_models_load():
@@ -228,7 +295,11 @@ class Trainer:
 
     def __init__(self, model):
         self.global_step, self.all_metrics, self.model = 0, {}, model
-        self.generator, self.convert_to_training_input = SimpleNamespace(generate=print), lambda *_: None
+        self.generator = SimpleNamespace(generate=print)
+        self.dispatch = having(init_weight_sync_state=None, save_weights_for_sampler=None)
+
+    def convert_to_training_input(self, *_):
+        pass
 
     def build_models(self, policy, _critic, _reference):
         worker = policy()
@@ -237,7 +308,7 @@ class Trainer:
         def call(_dispatch, name, *arguments):
             return [asyncio.to_thread(getattr(worker, name), *arguments)]
 
-        self.policy_model, self.dispatch = SimpleNamespace(async_run_ray_method=call), SimpleNamespace()
+        self.policy_model = SimpleNamespace(async_run_ray_method=call)
 
 
 def built(base, settings=None, **options):

@@ -56,6 +56,12 @@ ASYNC = """
     trainer.fully_async.enabled=true trainer.fully_async.max_staleness_steps=1
     trainer.fully_async.num_parallel_generation_workers=4 trainer.algorithm.policy_loss_type=rollout_is
 """
+TOP_K = 32
+CENTERING = f"""
+    generator.inference_engine.enable_return_sample_support_set=true trainer.algorithm.enable_sample_support_replay=true
+    trainer.algorithm.enable_score_centering=true trainer.algorithm.policy_loss_type=rollout_is
+    generator.sampling_params.top_k={TOP_K} generator.sampling_params.top_p=0.9
+"""
 
 
 @pytest.fixture(scope="module")
@@ -127,7 +133,8 @@ class Job:
         self.labels = {version: label for version, label in self._labels().items() if version not in self._earlier}
         assert "patchswarm/patch_bytes" in log.read_text(errors="replace")
         signed = Declaration.decode(self.cluster.head.client.versions(STREAM)[0].engine_settings)
-        assert (signed.binding, signed.settings.given()) == (True, SETTINGS)
+        needed = {"max_logprobs": TOP_K} if CENTERING in settings else {}
+        assert (signed.binding, signed.settings.given()) == (True, SETTINGS | needed)
         self._check_metrics()
 
     def _check_metrics(self):
@@ -254,4 +261,15 @@ def test_the_fully_async_trainer_gets_no_staler_weights_than_it_allows(cluster, 
     behind = {step - 1 - (turns[0]["start"] - min(job.labels)) for step, turns in job.trained()}
     assert behind == {0, 1}
     check_logprobs(job, before)
+    check_hosts(job)
+
+
+def test_score_centering_trains_on_the_samplers_masks_from_hosts_that_restart_to_give_them(cluster, tmp_path):
+    job = Job(cluster, tmp_path / "job")
+    job.run(f"{CENTERING} trainer.max_training_steps=2")
+
+    gaps = [row["gap"] for row in job.journal("gaps")]
+    print(f"\nover the masks, the trainer's logprobs differ from the sampler's by {gaps} on average")
+    assert len(gaps) == 2
+    assert max(gaps) < 0.05
     check_hosts(job)

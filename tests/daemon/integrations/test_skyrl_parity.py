@@ -1,13 +1,14 @@
 """SkyRL's own client and ours, under its generator, on one recording engine. Run `scripts/suites/skyrl parity`."""
 
 import asyncio
+import dataclasses
 import importlib
 import json
 import os
 import subprocess
 import sys
 from argparse import Namespace
-from types import SimpleNamespace
+from operator import attrgetter
 from unittest import mock
 
 import pytest
@@ -33,11 +34,14 @@ from support.engines.recording_engine import VERSION, RecordingEngine, assert_sa
 from transformers import AutoTokenizer
 
 from patchswarm.daemon.integrations.endpoint import RolloutError
+from patchswarm.daemon.integrations.skyrl import KNOWN
 from patchswarm.daemon.ipc.engine_settings import read_options
 from patchswarm.integrations.skyrl import use_fleet
 
 SERVERS, CONTEXT = "skyrl.backends.skyrl_train.inference_servers", 200
 EXPERTS = "inference_engine.enable_return_routed_experts=true"
+MASKS = "inference_engine.enable_return_sample_support_set=true sampling_params.top_k=5"
+CENTERING = f"{MASKS} trainer.algorithm.enable_sample_support_replay=true trainer.algorithm.policy_loss_type=rollout_is"
 
 
 class Echo(BaseTextEnv):
@@ -80,11 +84,15 @@ async def engine(tokenizer):
         return await engine.handle(request)
 
     async def clients(settings="", engine_settings=True):
-        overrides = [f"generator.{each}" for each in f"sampling_params.max_generate_length=50 {settings}".split()]
+        given = f"sampling_params.max_generate_length=50 {settings}".split()
+        overrides = [each if each.startswith("trainer.") else f"generator.{each}" for each in given]
         engine.cfg = SkyRLTrainConfig.from_cli_overrides(["trainer.placement.colocate_all=false", *overrides])
-        url, experts = f"http://127.0.0.1:{server.port}", EXPERTS in settings
-        opened.append(RemoteInferenceClient(url, [url], 1, enable_return_routed_experts=experts, tokenizer=tokenizer))
-        experiment = SimpleNamespace(cfg=engine.cfg, tokenizer=tokenizer, get_trainer=None)
+        url = f"http://127.0.0.1:{server.port}"
+        returned = {"routed_experts": EXPERTS, "sample_support_set": MASKS, "sample_support_logprobs": CENTERING}
+        options = {f"enable_return_{name}": each in settings for name, each in returned.items()}
+        opened.append(RemoteInferenceClient(url, [url], 1, **options, tokenizer=tokenizer))
+        experiment = type("Experiment", (), {"get_trainer": None, "get_inference_client": None})()
+        experiment.cfg, experiment.tokenizer = engine.cfg, tokenizer
         ours = use_fleet(experiment, url, "policy", engine_settings=engine_settings).get_inference_client()
         await ours.update(lambda: asyncio.sleep(0, VERSION))
         return opened[-1], ours
@@ -127,6 +135,10 @@ async def trajectories(engine, client, phase="train"):
         ("max_turns=3 step_wise_trajectories=true", "stop"),
         (f"max_turns=3 {EXPERTS}", "stop"),
         (f"batched=true {EXPERTS}", "stop"),
+        (f"max_turns=3 {MASKS}", "stop"),
+        (f"max_turns=3 {CENTERING} {EXPERTS}", "stop"),
+        (f"batched=true {CENTERING}", "stop"),
+        (f"max_turns=2 step_wise_trajectories=true {CENTERING}", "stop"),
     ],
 )
 async def test_a_batch_is_sampled_and_reported_as_by_skyrl(engine, settings, reason, phase):
@@ -138,9 +150,10 @@ async def test_a_batch_is_sampled_and_reported_as_by_skyrl(engine, settings, rea
     if phase == "train":
         assert set(ours["stop_reasons"]) == {reason}
         assert bool(ours["rollout_expert_indices"]) == (EXPERTS in settings)
+        assert bool(ours["rollout_sample_support"]) == (MASKS in settings)
 
 
-@pytest.mark.parametrize("settings", [EXPERTS, "sampling_params.stop=[yz]"])
+@pytest.mark.parametrize("settings", [EXPERTS, CENTERING, "sampling_params.stop=[yz]"])
 async def test_a_preempted_turn_ends_as_one_that_skyrl_only_paused(engine, settings):
     own, fleet = await engine.clients(f"max_turns=2 {settings}")
     theirs, their_calls = await trajectories(engine, own)
@@ -171,6 +184,7 @@ async def test_a_prompt_that_fills_the_context_fails_both(engine):
     "settings",
     [
         "",
+        MASKS,
         f"{EXPERTS} inference_engine.model_dtype=float16 inference_engine.language_model_only=true",
         "inference_engine.engine_init_kwargs.kv_cache_dtype=fp8 inference_engine.engine_init_kwargs.max_model_len=99",
     ],
@@ -186,6 +200,11 @@ async def test_the_declared_settings_are_those_with_which_skyrl_starts_vllm(engi
     started = read_options("vllm", vars(module.build_vllm_cli_args(engine.cfg)))
     assert ours.declaration.binding
     assert ours.declaration.settings.given() == {name: each for name, each in started.items() if each}
+
+
+def test_every_rollout_setting_of_this_release_is_known():
+    for section, names in KNOWN.items():
+        assert {each.name for each in dataclasses.fields(attrgetter(section)(SkyRLTrainConfig()))} == set(names.split())
 
 
 PARSE = """

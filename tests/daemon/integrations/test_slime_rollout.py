@@ -1,13 +1,22 @@
 """The loop around slime's `generate`. tests/engines/test_slime_rollout.py runs it with slime's own code."""
 
 import sys
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from patchswarm.daemon.errors import DaemonError
+from patchswarm.daemon.errors import BadInputError, DaemonError
+from patchswarm.daemon.integrations.endpoint import RolloutError
+from patchswarm.daemon.integrations.slime_rollout import generate as our_generate
 
 STATUS = SimpleNamespace(ABORTED="abort")
+
+
+def install(monkeypatch, *, aborted=False, **members):
+    rollout = ModuleType("slime.rollout.sglang_rollout")
+    vars(rollout).update(members, GenerateState=lambda _: SimpleNamespace(aborted=aborted))
+    monkeypatch.setitem(sys.modules, rollout.__name__, rollout)
+    return rollout
 
 
 @pytest.fixture
@@ -25,10 +34,7 @@ def run(monkeypatch, load):
             sample.response_length += count
             return sample
 
-        rollout = SimpleNamespace(
-            generate=generate, post=post, GenerateState=lambda _: SimpleNamespace(aborted=aborted)
-        )
-        monkeypatch.setitem(sys.modules, "slime.rollout.sglang_rollout", rollout)
+        rollout = install(monkeypatch, aborted=aborted, generate=generate, post=post)
         sample = SimpleNamespace(Status=STATUS, status=None, response_length=0, multimodal_inputs={"images": images})
         sample.session_id = session
         sample = await load("patchswarm.integrations.slime_rollout.generate")(None, sample, {"max_new_tokens": 9})
@@ -48,6 +54,54 @@ async def test_a_sample_continues_until_it_ends_or_slime_aborts_the_rollout(run)
 @pytest.mark.parametrize("images", [None, ["picture"]])
 async def test_each_request_names_the_samples_session(run, images):
     assert await run([(0, "abort"), (4, "stop")], images, session="a1") == (4, "stop")
+
+
+LOGPROBS = {"output_token_logprobs": [[-2.0, 5, None], [-3.0, 6, None]]}
+STOCK = LOGPROBS | {"output_token_sampling_mask": [[5, 7], [6]], "output_token_sampling_logprobs": [-0.5, 0.0]}
+PATCHED = LOGPROBS | {"top_p_token_ids": "BQAAAA==", "top_p_token_offsets": "AAAAAA=="}
+
+
+@pytest.fixture
+def with_top_p(monkeypatch):
+    """Return whether a host was asked for masks, and what slime got of its answer."""
+
+    async def run(meta, top_k):
+        async def post(_url, payload, headers):
+            sample.asked = payload.get("return_sampling_mask", False)
+            return {"meta_info": dict(meta)}
+
+        async def generate(_args, sample, parameters):
+            sample.meta = (await rollout.post("url", {"sampling_params": parameters}, headers=None))["meta_info"]
+            return sample
+
+        rollout = install(monkeypatch, generate=generate, post=post)
+        sample = SimpleNamespace(Status=STATUS, status=None, response_length=0, multimodal_inputs=None)
+        await our_generate(None, sample, {"top_k": top_k, "custom_params": {"return_top_p_token_ids": True}})
+        return sample.asked, sample.meta
+
+    return run
+
+
+async def test_stock_sglangs_masks_become_slimes_top_p_tokens(with_top_p):
+    asked, meta = await with_top_p(STOCK, 50)
+    assert (asked, meta["top_p_token_ids"], meta["top_p_token_offsets"]) == (True, [5, 7, 6], [0, 2, 3])
+    assert meta["output_token_logprobs"] == [[-0.5, 5, None], [0.0, 6, None]]
+
+
+@pytest.mark.parametrize("meta", [PATCHED, {"output_token_logprobs": []}])
+async def test_an_answer_of_slimes_own_sglang_or_without_tokens_is_left_alone(with_top_p, meta):
+    assert await with_top_p(meta, -1) == (False, meta)
+
+
+async def test_top_p_without_masks_says_what_to_change(with_top_p):
+    with pytest.raises(RolloutError, match="add a --rollout-top-k"):
+        await with_top_p(LOGPROBS, -1)
+
+
+async def test_a_release_that_posts_in_another_way_is_refused(monkeypatch):
+    install(monkeypatch, generate=None)
+    with pytest.raises(BadInputError, match=r"slime has no slime\.rollout\.sglang_rollout\.post"):
+        await our_generate(None, None, {})
 
 
 async def test_endless_aborts_are_an_error(run):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import random
 import threading
@@ -13,6 +14,7 @@ import numpy as np
 import pytest
 
 from patchswarm import BadInputError
+from patchswarm.daemon.integrations.trl_requirements import KNOWN, check_known, rollout_settings
 from patchswarm.daemon.trainer.publisher import declarer_of
 from patchswarm.integrations import trl_async, trl_grpo
 from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback, RolloutError
@@ -265,6 +267,43 @@ def test_what_trl_refuses_with_vllm_or_a_fleet_cannot_do_is_refused(server, conf
         options = {"peft_config": pytest.importorskip("peft").LoraConfig(task_type="CAUSAL_LM")}
     with pytest.raises((BadInputError, ValueError), match=text):
         grpo(trl_grpo.FleetGRPOTrainer, server, config, stream="qwen", **options)
+
+
+@pytest.mark.parametrize("name", ["GRPOConfig", "AsyncGRPOConfig"])
+def test_every_rollout_setting_of_this_release_is_known(server, name):
+    names = {each.name for each in rollout_settings(getattr(trl, name)(**server.config))}
+    assert {"min_p", "vllm_server_timeout", "vllm_importance_sampling_clip_max"} <= names <= set(KNOWN.split())
+    assert "epsilon" not in names
+
+
+def test_a_later_rollout_setting_must_have_its_default_but_others_need_not(server):
+    doc = "> Parameters that control generation\n typical_p (`float`):\n> Parameters that control it\n gamma (`int`):\n"
+    fields = [(name, int, 0) for name in ("typical_p", "gamma", "vllm_beams")]
+    later = dataclasses.make_dataclass("GRPOConfig", fields, bases=(trl.GRPOConfig,), namespace={"__doc__": doc})
+    later.__module__ = "trl.trainer.grpo_config"
+    own = dataclasses.make_dataclass("Own", [("my_rollouts", int, 0)], bases=(later,))
+    check_known(own(**server.config, gamma=1, my_rollouts=1, vllm_gpu_memory_utilization=0.5))
+    args = own(**server.config, typical_p=1, vllm_beams=2)
+    rollout = FleetRollout(server.url, PatchswarmCallback("qwen"))
+    for start in (
+        lambda: trl_grpo.FleetGRPOTrainer(server.model, reward, args, stream="qwen"),
+        lambda: trl_async.FleetAsyncGRPOTrainer(server.model, reward, args, stream="qwen"),
+        lambda: rollout([], mock.Mock(args=args)),
+    ):
+        with pytest.raises(BadInputError, match="would ignore typical_p=1, vllm_beams=2; set typical_p=0"):
+            start()
+
+
+def test_a_method_that_is_missing_or_that_a_subclass_hides_is_refused(server, monkeypatch):
+    hiding = type("Mine", (trl_grpo.FleetGRPOTrainer,), {"_generate": lambda *_: None})
+    with pytest.raises(BadInputError, match=r"Mine\._generate overrides FleetGRPOTrainer\._generate"):
+        grpo(hiding, server, {}, stream="qwen")
+    loop = type("Loop", (trl_async.FleetRolloutLoop,), {"_score_group": lambda *_: None})
+    with pytest.raises(BadInputError, match=r"Loop\._score_group overrides"):
+        type("Mine", (trl_async.FleetAsyncGRPOTrainer,), {"loop_cls": loop})(server.model)
+    monkeypatch.delattr(trl.trainer.async_grpo_trainer, "WeightTransferClient")
+    with pytest.raises(BadInputError, match=r"TRL has no .*WeightTransferClient"):
+        trl_async.FleetAsyncGRPOTrainer(server.model)
 
 
 async def async_step(trainer):

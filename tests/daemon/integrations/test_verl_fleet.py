@@ -303,7 +303,7 @@ async def test_an_abort_at_the_token_limit_still_ends_in_a_finished_answer(job):
     assert job.bodies[0]["seed"] != job.bodies[1]["seed"]
 
 
-@pytest.mark.parametrize("sampling", [{"stop": ["</a>"]}, {"presence_penalty": 1}, {"seed": 0}, {"regex": "a+"}])
+@pytest.mark.parametrize("sampling", [{"stop": ["</a>"]}, {"presence_penalty": 1}, {"seed": 0}, {"bad_words": "a+"}])
 async def test_a_turn_whose_sampling_depends_on_its_output_starts_again(job, sampling):
     generate = await job.start()
     job.next = [{"reason": "abort", "count": 3}]

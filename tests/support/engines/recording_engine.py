@@ -49,6 +49,7 @@ NEUTRAL = {
 
 def sampling_params(**given):
     """vLLM's SamplingParams."""
+    given = {name: each for name, each in given.items() if name not in {"flat_logprobs", "detokenize"}}
     assert given.keys() <= NEUTRAL.keys()
     return SimpleNamespace(**NEUTRAL | given | {"stop": given.get("stop") or []})
 
@@ -58,6 +59,13 @@ def completion_params(body):
     given = {name: body[name] for name in NEUTRAL if body.get(name) is not None}
     given |= {"extra_args": body.get("vllm_xargs"), "max_tokens": body.get("max_tokens", 16)}
     return sampling_params(**GENERATION_CONFIG | given)
+
+
+def candidates(token, logprob, k):
+    """Return the sampled token and the k likeliest. Some rows end in -inf, and some have it tied beyond the k."""
+    top = [(token + 1, logprob / 2), (token + 2 if token % 5 == 0 else token, logprob)]
+    top += [(token + rank, -np.inf if token % 2 else logprob - rank) for rank in range(3, k + 1)]
+    return [(token, logprob), *top]
 
 
 class RecordingEngine:
@@ -98,6 +106,9 @@ class RecordingEngine:
         """vLLM's AsyncLLM."""
         ids, values, experts, reason = self._sample(prompt["prompt_token_ids"], sampling_params)
         logprobs = values and [{token: SimpleNamespace(logprob=each)} for token, each in zip(ids, values, strict=True)]
+        if (k := sampling_params.logprobs or 0) > 1:  # vLLM's FlatLogprobs
+            pairs = [pair for each in zip(ids, values, strict=True) for pair in candidates(*each, k)]
+            logprobs = SimpleNamespace(token_ids=[pair[0] for pair in pairs], logprobs=[pair[1] for pair in pairs])
         output = SimpleNamespace(token_ids=ids, logprobs=logprobs, routed_experts=experts, finish_reason=reason)
         yield SimpleNamespace(outputs=[output])
 
@@ -128,6 +139,9 @@ class RecordingEngine:
             params = sampling_params(**{"max_tokens": None} | body["sampling_params"])
             ids, values, experts, reason = self._sample(body["token_ids"], params)
             logprobs = {"content": [{"logprob": each} for each in values or ()]}
+            for entry, token in zip(logprobs["content"], ids, strict=False):
+                top = dict(candidates(token, entry["logprob"], params.logprobs)) if params.logprobs > 1 else {}
+                entry["top_logprobs"] = [{"token_id": each, "logprob": max(top[each], -9999)} for each in top]
         np.save(file := io.BytesIO(), experts)
         choice = {"token_ids": ids, "finish_reason": reason, "logprobs": None if values is None else logprobs}
         choice["routed_experts"] = base64.b64encode(file.getvalue()).decode()
@@ -153,6 +167,8 @@ def plain(value):
     """Return a value that `==` can compare, with the dtypes of its arrays."""
     if isinstance(value, np.ndarray):
         return value.dtype.name, value.tolist()
+    if hasattr(value, "row_lengths"):  # SkyRL's sampling masks
+        return plain([value.top_k, value.row_lengths, value.token_ids, value.logprobs])
     if isinstance(value, dict):
         return {name: plain(each) for name, each in value.items()}
     return [plain(each) for each in value] if isinstance(value, list) else value

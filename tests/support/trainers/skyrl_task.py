@@ -50,6 +50,8 @@ def convert(self, output, uids, original=RayPPOTrainer.convert_to_training_input
 
 def log(self, data, step, original=Tracking.log, **options):
     ours = {name.removeprefix("patchswarm/"): each for name, each in data.items() if name.startswith("patchswarm/")}
+    if gaps := [each for name, each in data.items() if name.endswith("logprobs_abs_diff_mean")]:
+        note("gaps", gap=max(gaps))
     if ours:
         note("metrics", step=step, **ours)
     return original(self, data, step, **options)
