@@ -518,6 +518,7 @@ class AsyncClient:
             except BarrierTimeoutError as error:
                 if not barrier.continues(error.context):
                     raise
+                barrier.log(error)
 
     async def register_gateway(self, name: str, registration: Registration | None) -> None:
         """Report what an engine on this host serves, or remove it with None. Needs the publish right."""

@@ -356,7 +356,8 @@ class Client:
 
         `hosts` is "all", a share such as "90%", a count, or "most", which is 90% of the hosts that are not down, stuck
         or overdue. `until` is "serving" or "committed". An empty fleet never succeeds.
-        Raises BarrierTimeoutError, which names the stragglers, after `timeout_s` (None: no limit).
+        Raises BarrierTimeoutError, which names the stragglers, after `timeout_s` (None: no limit). Meanwhile, it logs
+        why hosts cannot load a version, to the logger "patchswarm".
         """
         barrier = BarrierCall(stream, version, hosts, until, timeout_s)
         while True:
@@ -365,6 +366,7 @@ class Client:
             except BarrierTimeoutError as error:
                 if not barrier.continues(error.context):
                     raise
+                barrier.log(error)
 
     def register_gateway(self, name: str, registration: Registration | None) -> None:
         """Report what an engine on this host serves, or remove it with None. Needs the publish right."""

@@ -17,9 +17,9 @@ from ..ipc.fleet import (
     Until,
     Vouches,
 )
-from ..ipc.schemas import LONG_POLL_S
 from .calls import ApiCall
 from .connection import stream_path
+from .fleet_log import POLL_S, FleetLog
 
 
 def fleet_call(stream: str) -> ApiCall[FleetStatus]:
@@ -65,7 +65,7 @@ def witness_call(witness: str, *, granted: bool) -> ApiCall[dict[str, Any]]:
 
 
 class BarrierCall:
-    """A barrier as a series of long polls, each short enough to notice a dead daemon."""
+    """A barrier as a series of short polls, between which it logs what holds the hosts up."""
 
     def __init__(
         self, stream: str, version: int | None, hosts: int | str, until: Until, timeout_s: float | None
@@ -73,10 +73,12 @@ class BarrierCall:
         self._path = stream_path(stream, "barrier")
         self._query = {"version": version, "hosts": hosts, "until": until}
         self._deadline_s = float("inf") if timeout_s is None else time.monotonic() + timeout_s
+        self.log = FleetLog(stream).barrier()
+        """Takes the timeout of each poll but the last."""
 
     def turn(self) -> ApiCall[BarrierResult]:
         """Return the next poll."""
-        wait_s = max(0.0, min(LONG_POLL_S, self._deadline_s - time.monotonic()))
+        wait_s = max(0.0, min(POLL_S, self._deadline_s - time.monotonic()))
         return ApiCall("GET", self._path, BarrierResult, {**self._query, "wait": wait_s}, wait_s=wait_s)
 
     def continues(self, context: dict[str, Any]) -> bool:

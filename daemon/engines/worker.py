@@ -14,6 +14,7 @@ from functools import partial
 import msgspec
 import torch
 
+from ...protocol.text import shorten
 from ..client import calls
 from ..client.connection import DaemonAddress, read_json
 from ..client.daemon_address import find_daemon
@@ -783,9 +784,9 @@ def failure(command: Command, error: Exception) -> Reply:
     """Return the reply for a command that raised. A refusal is not logged: the gateway reports what it does instead."""
     kind = error.kind if isinstance(error, UpdateRefusedError) else ErrorKind.OTHER
     if isinstance(error, UpdateRefusedError | NotRelativeError | DaemonError):
-        return Reply(error=error.args[0][:500], error_kind=kind.value)
+        return Reply(error=shorten(error.args[0], 500), error_kind=kind.value)
     _log.error("patchswarm: %s failed", type(command).__name__, exc_info=error)
-    return Reply(error=f"{type(error).__name__}: {error}"[:500], error_kind=kind.value)
+    return Reply(error=shorten(f"{type(error).__name__}: {error}", 500), error_kind=kind.value)
 
 
 def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap | str:

@@ -10,7 +10,8 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from ...protocol.wire.reports import UpdateCall, gateway_id
+from ...protocol.text import shorten
+from ...protocol.wire.reports import MAX_FAILURE, UpdateCall, gateway_id
 from ..client.aio_client import AsyncClient
 from ..ipc.errors import InvalidRequestError, LocalError, NotRunningError
 from ..ipc.fleet import Registration, ServedVersion
@@ -37,10 +38,10 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
                 streams[each.stream] = last.streams.get(each.stream)
         # Routers drop a gateway that has a problem, so the note of a ready one goes where the refusals go.
         if why := each.refusal or ("" if each.reasons or each.adapter else status.note):
-            refusals[each.stream] = why[:1000]
+            refusals[each.stream] = shorten(why, MAX_FAILURE)
 
     def problem(reasons: list[str]) -> str:
-        return "; ".join(filter(None, [*reasons, status.note]))[:1000] if reasons else ""
+        return shorten("; ".join(filter(None, [*reasons, status.note])), MAX_FAILURE) if reasons else ""
 
     return msgspec.structs.replace(
         last,
@@ -48,6 +49,7 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
         problem=problem(status.faults),
         problems={each.stream: problem(each.reasons) for each in status.streams if each.reasons != status.faults},
         refusals=refusals,
+        failures={each.stream: shorten(each.failure, MAX_FAILURE) for each in status.streams if each.failure},
         held={each.stream: each.hold for each in status.streams if each.hold is not None},
         worker=status.engine == "none",
         restarting=status.restarting,
@@ -61,7 +63,7 @@ async def _register(client: AsyncClient, name: str, current: Registration) -> No
     """Register with the daemon. If an older daemon rejects unknown fields, retry without them, newest first."""
     later: dict[str, Any]
     for later in (
-        {"traffic": None},
+        {"traffic": None, "failures": {}},
         {"held": {}, "settings": {}},
         {"calls": []},
         {"problems": {}, "check": None},
@@ -120,4 +122,6 @@ async def keep_registered(
     finally:
         with contextlib.suppress(LocalError, TimeoutError):  # the registration then expires
             async with asyncio.timeout(RENEW_S):
+                if (last := registration(status(), current, blocked=True)).failures != current.failures:
+                    await _register(client, name, last)  # the failure for which `serve` gives up
                 await client.register_gateway(name, None)

@@ -16,6 +16,7 @@ from ..engines.plugin_protocol import LayoutInfo
 from ..ipc.errors import LocalError
 from ..ipc.fleet import Turn
 from .admission import AdmissionGate, Drain
+from .core import planning
 from .update.checks.verification import VerificationInfo
 from .update.follower import Follower
 from .update.switch import MoveInfo
@@ -62,6 +63,8 @@ class StreamInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The version at which it is held. It then has no lag."""
     settings_problem: str = ""
     """The one of `reasons` that concerns the settings that this stream declares. It reaches no other stream."""
+    failure: str = ""
+    """Why the engine has failed to start, or to load this stream or the model under it. It may still be ready."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -230,6 +233,7 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
         hold=stream.hold,
         on_its_way=follower.view.on_its_way(),
         refusal=mover.refusal(follower),
+        failure=planning.failure(mover.state, stream),
         state=stream.phase.value,
         settings_problem=refusal.args[0] if refusal else "",
         reasons=stream.reasons(stale if applied else follower.view.failure, is_blocked=bool(mover.state.blocked)),

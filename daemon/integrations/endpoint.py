@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 
+from ...protocol.text import shorten
 from ..errors import Exit, InProcessError
 from ..runtime.keepalive import CONNECT_S, keep_alive
 from ..trainer.outage import Outage, outage_limit_s
@@ -27,6 +28,8 @@ from .settings import global_rank, is_set
 T = TypeVar("T")
 
 SESSION_HEADER: Final = "X-Session-Id"
+MAX_SHOWN: Final = 1500
+"""How many characters of an error response are shown. A gateway's may quote its engine's."""
 _PARTIAL_HEADER: Final = "X-Patchswarm-Partial"
 _REQUIRE_ROUTER: Final = "PATCHSWARM_REQUIRE_ROUTER"
 _RETRIED: Final = frozenset({409, 429, 499, 502, 503, 504})
@@ -320,7 +323,7 @@ class Connection:
         async with self.session.request(method, url, **options) as response:
             data = await response.read()
         if response.status != 200:
-            failure = f"HTTP {response.status}: {data[:500].decode(errors='replace')}"
+            failure = f"HTTP {response.status}: {shorten(data.decode(errors='replace'), MAX_SHOWN)}"
             if response.headers.get("X-Should-Retry") == "false":  # for example, the request kills engines
                 raise RolloutError(f"{url}: {failure}", remedy="see the engines' logs")
             has_passed = response.status == 409 and "Retry-After" not in response.headers

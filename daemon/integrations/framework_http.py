@@ -19,10 +19,11 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from ...protocol.text import shorten
 from ..errors import BadInputError
 from ..runtime.keepalive import CONNECT_S, SOCKET_OPTIONS
 from ..trainer.outage import PAUSE_S
-from .endpoint import Endpoint
+from .endpoint import MAX_SHOWN, Endpoint
 from .patching import require
 from .router_watch import RouterFrozenError, RouterWatch
 from .settings import global_rank
@@ -135,7 +136,7 @@ class _Attempts:
 
     def ends_with(self, response: Any) -> bool:
         if _is_unavailable(response):
-            return not self.allows_retry(f"HTTP {response.status_code}: {response.text[:500]}")
+            return not self.allows_retry(f"HTTP {response.status_code}: {shorten(response.text, MAX_SHOWN)}")
         self._endpoint.answered = self._router
         self._endpoint.outage.end()
         return True

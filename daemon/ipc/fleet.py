@@ -1,7 +1,8 @@
 """Define the bodies of the fleet API: host list, barrier and gateway registration."""
 
+import re
 from collections.abc import Set as AbstractSet
-from typing import Annotated, Literal, cast
+from typing import Annotated, Final, Literal, cast
 
 import msgspec
 
@@ -12,6 +13,7 @@ from .public_paths import by_field_names, use_public_paths
 
 Until = Literal["committed", "serving"]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_FAILED: Final = re.compile("the last update failed|cannot be loaded")
 
 
 class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,6 +85,8 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     """What has reached it through tunnels in that time, as it crossed the link: after compression."""
     tunnel_sent_bytes: int | None = None
     """The same in the other direction."""
+    failure: str = ""
+    """Why it cannot get or load the version that it should serve, in more words than `problem` has room for."""
 
     __reduce__ = by_field_names
 
@@ -194,11 +198,14 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """By stream, the version at which the engine is held. It may still be on its way there."""
     traffic: tuple[_Number, _Number] | None = None
     """The bytes of rollouts that the gateway has received and sent since its last registration."""
+    failures: dict[str, str] = {}
+    """By stream, why the engine has failed to load the version that it should serve, or to start."""
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Leave out an unset `traffic`, which a process of an earlier release would refuse."""
+        """Leave out the newest fields while they are unset, since a process of an earlier release would refuse them."""
         rebuild, (kind, fields) = cast("tuple[object, tuple[type, dict[str, object]]]", super().__reduce__())
-        return rebuild, (kind, {name: each for name, each in fields.items() if (name, each) != ("traffic", None)})
+        unset: tuple[object, ...] = ("traffic", None), ("failures", {})
+        return rebuild, (kind, {name: each for name, each in fields.items() if (name, each) not in unset})
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):
@@ -279,10 +286,15 @@ class Vouches(msgspec.Struct, frozen=True, kw_only=True):
     """How many keys the cluster has revoked. If this has risen, a vouch that is gone may be a revoked issuer's."""
 
 
+def failure_of(host: FleetHost) -> str:
+    """Return why a host cannot load a version, or "". Up to 0.5.0, only the wording of its problem shows that."""
+    return host.failure or (host.problem if _FAILED.search(host.problem) else "")
+
+
 def unfit_hosts(result: BarrierResult) -> dict[str, str]:
     """Describe the stragglers that have a problem, by node."""
     unfit = (each for each in result.stragglers if each.problem)
-    return {each.node: printable(f"{each.name} ({each.node[:10]}, {each.problem})") for each in unfit}
+    return {each.node: printable(f"{each.name} ({each.node[:10]}, {each.failure or each.problem})") for each in unfit}
 
 
 def printable(text: str) -> str:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable
 from typing import IO, Final
 
+from ...protocol.text import shorten
 from ..engines.probe_log import without_probes
 
 _TAIL_BYTES: Final = 256 << 10
@@ -94,7 +95,7 @@ def find_cause(output: str, secrets: Iterable[str] = ()) -> str:
     """Return the error that ended an engine as one short, printable line without the `secrets`, or ""."""
     for secret in filter(None, secrets):
         output = output.replace(secret, "(hidden)")
-    lines = (_ESCAPE.sub("", line[:_LINE_CHARACTERS]) for line in re.split(r"[\r\n]", output))
+    lines = (_ESCAPE.sub("", shorten(line, _LINE_CHARACTERS)) for line in re.split(r"[\r\n]", output))
     bare = [text for line in lines if (text := _PREFIX.sub("", line).rstrip())]
     errors = [
         (number, found[1] or found[2])
@@ -108,7 +109,7 @@ def find_cause(output: str, secrets: Iterable[str] = ()) -> str:
         cause = "".join(bare[number + 1 : number + 2]).strip().removeprefix("Value error, ") or cause
     if "tokeniz" not in cause.lower() and any("/tokenization_" in line for line in _frames_before(bare, number)):
         cause = f"in the tokenizer: {cause}"
-    return "".join(each if each.isprintable() else "?" for each in " ".join(cause.split())[:_CAUSE_CHARACTERS])
+    return "".join(each if each.isprintable() else "?" for each in shorten(" ".join(cause.split()), _CAUSE_CHARACTERS))
 
 
 def _was_survived(lines: list[str], number: int) -> bool:

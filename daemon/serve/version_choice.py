@@ -176,6 +176,7 @@ class VersionChoice:
         failure = replace(failure, fingerprint=self._survey.fingerprint, has_nan=self._survey.has_nan)
         if failure.has_nan:
             failure = replace(failure, why=f"{failure.why}; its weights contain NaN")
+        self._updater.gate.dispatch(events.start_ended(failure.why))
         starts.failed(failure, await self._ask_fleet(failure.version), time.monotonic())
         if starts.failure is None or not starts.blames_host:
             self._report(starts.failure)
@@ -185,6 +186,7 @@ class VersionChoice:
     def came_up(self, lease: AsyncLease, files: StartupFiles) -> None:
         """Record that the gateway has taken the engine over."""
         self._unproven, self._last = version_of(lease), (files, self._survey)
+        self._updater.gate.dispatch(events.start_ended())
         if self._starts.failure and self._starts.failure.version.order <= self._unproven.order:
             self._report(None)
 

@@ -1,4 +1,4 @@
-"""Keep what a publisher declares of its engines, and warn of the hosts that do not follow it or are left out."""
+"""Keep what a publisher declares of its engines, and warn of the hosts that differ, fail or are left out."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import contextlib
 import logging
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
+from ..client.fleet_log import FleetLog
 from ..config.units import format_names
 from ..ipc.engine_settings import Declaration, confirmed
-from ..ipc.errors import LocalError
+from ..ipc.errors import BarrierTimeoutError, LocalError
 from ..ipc.fleet import BarrierResult, FleetStatus, printable, unfit_hosts
 from ..ipc.schemas import PublishResult
 from .outage import Patience
@@ -38,6 +40,7 @@ class Declarer:
         """The argument that makes the declaration binding, as warnings suggest it to the user."""
         self._stream, self._patience = stream, patience
         self._told: deque[object] = deque(maxlen=_REMEMBERED)
+        self._fleet_log = FleetLog(stream)
         self._next_look_s = 0.0
         self._left_out: dict[str, float] = {}  # node -> when it was last named
         self._declared_since: tuple[str | None, float] = None, 0.0
@@ -61,6 +64,7 @@ class Declarer:
         self._next_look_s = time.monotonic() + _LOOK_S
         is_new = time.monotonic() < self._declared_since[1] + _LOOK_S
         status = self._patience.client.fleet(self._stream)
+        self._fleet_log.failures(status.hosts)
         found: dict[tuple[str, str], dict[str, None]] = {}
         for host in (each for each in status.hosts if each.online):
             findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
@@ -82,6 +86,16 @@ class Declarer:
         if self.encoded and time.monotonic() >= self._next_look_s:
             with contextlib.suppress(LocalError):  # the trainer's next call reports an outage
                 self.fleet()
+
+    def barrier(self) -> Callable[[BarrierTimeoutError], None]:
+        """Return what a barrier that begins now does between its polls."""
+        log = self._fleet_log.barrier()
+
+        def polled(timeout: BarrierTimeoutError) -> None:
+            log(timeout)
+            self.look()
+
+        return polled
 
     def passed(self, barrier: BarrierResult) -> None:
         """Name the unfit hosts that a barrier has opened without: when they are new, and then every ten minutes."""

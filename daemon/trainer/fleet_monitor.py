@@ -1,12 +1,14 @@
 """Count a stream's serving hosts and time its versions on a thread, so that a silent daemon holds up no trainer.
 
 It polls the host list. A barrier would change what it measures, because engines then reload at once, not in turns.
+Each listing also logs the hosts that cannot load a version, whatever the trainer is waiting for at that time.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -19,12 +21,14 @@ _ANSWER_S: Final = 0.25
 """How long `collect` waits for the list. After that, it returns what was seen since its last call."""
 _LATE_S: Final = 5.0
 """A slower answer does not tell when a version came to be served."""
+_WATCH_S: Final = 3.0
+"""The longest pause between two listings of a small fleet."""
 _GIVE_UP_S: Final = 4 * 3600.0
 _MAX_PENDING: Final = 64
 
 
 class FleetMonitor:
-    """Polls the host list on a thread that runs only while a version is not yet served or `collect` has asked."""
+    """Polls the host list on a thread that runs only while it watches, times a version or `collect` has asked."""
 
     def __init__(self, fleet: Callable[[], FleetStatus]) -> None:
         self._fleet = fleet
@@ -33,7 +37,7 @@ class FleetMonitor:
         self._values: dict[str, float] = {}
         self._awaited: set[str] = set()
         """The hosts that serve, or did until their engine began to restart or reload."""
-        self._published_s = 0.0
+        self._published_s = self._watched_until_s = 0.0
         self._asked = self._answered = 0
         self._is_late = False
         self._thread: threading.Thread | None = None
@@ -44,6 +48,16 @@ class FleetMonitor:
             self._pending.append((version, began_s))
             self._published_s = time.monotonic()
             self._ask()
+
+    def watch(self) -> None:
+        """Poll every few seconds for the next hours, because a host may fail, or arrive, long after a publish."""
+        with self._changed:
+            self._watched_until_s = time.monotonic() + _GIVE_UP_S
+            self._start()
+
+    def stop(self) -> None:
+        """End the polls. It takes no lock, because the garbage collector calls it."""
+        self._watched_until_s = self._published_s = -math.inf
 
     def hurry(self) -> None:
         """Poll at once if a published version is not yet served."""
@@ -64,13 +78,17 @@ class FleetMonitor:
     def _ask(self) -> None:
         self._asked += 1
         self._changed.notify_all()
+        self._start()
+
+    def _start(self) -> None:
         if self._thread is None or not self._thread.is_alive():  # a fork leaves it behind
             self._thread = threading.Thread(target=self._run, name="patchswarm-metrics", daemon=True)
             with contextlib.suppress(RuntimeError):  # no thread is left, or the interpreter is exiting
                 self._thread.start()
 
     def _run(self) -> None:
-        while True:
+        hosts = 0
+        while self._rest(hosts):
             asked, asked_s = self._asked, time.monotonic()
             try:
                 status = self._fleet()
@@ -84,15 +102,24 @@ class FleetMonitor:
                 self._values.pop("serving_hosts", None)
                 if status is not None:
                     self._read(status, now_s)
+                    hosts = len(status.hosts)
                 self._answered, self._is_late = asked, False
                 self._changed.notify_all()
-                if status is not None and self._pending:
-                    # A long wait needs less precision, and a long list costs the daemon and this process more.
-                    pause_s = max(0.05, (now_s - self._published_s) / 10, len(status.hosts) / 1000)
-                    self._changed.wait_for(lambda: self._asked > self._answered, pause_s)
-                elif self._asked == self._answered:
-                    self._thread = None
-                    return
+
+    def _rest(self, hosts: int) -> bool:
+        """Wait for the next poll, and return whether there is one."""
+
+        def is_needed() -> bool:
+            return bool(self._asked > self._answered or self._pending or time.monotonic() < self._watched_until_s)
+
+        with self._changed:
+            if is_needed():
+                # A long wait needs less precision, and a long list costs the daemon and this process more.
+                pause_s = min((time.monotonic() - self._published_s) / 10, _WATCH_S) if self._pending else _WATCH_S
+                self._changed.wait_for(lambda: self._asked > self._answered, max(0.05, pause_s, hosts / 1000))
+            if not is_needed():
+                self._thread = None
+            return self._thread is not None
 
     def _read(self, status: FleetStatus, now_s: float) -> None:
         online = [host for host in status.hosts if host.online]

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
 from ..ipc.fleet import FleetStatus
 from ..ipc.schemas import PublishResult
+from . import collective
 from .fleet_monitor import FleetMonitor
 from .retry import first_number
 
@@ -29,7 +31,10 @@ class TrainerMetrics:
 
     def __init__(self, fleet: Callable[[], FleetStatus] | None = None) -> None:
         self._fleet = fleet
-        self._monitor: FleetMonitor | None = None
+        self._monitor = None if fleet is None else FleetMonitor(fleet)
+        self._is_timed = False
+        if self._monitor:
+            weakref.finalize(self, self._monitor.stop)
         self._lock = threading.RLock()
         self._values: dict[str, float] = {}
         self._seconds: dict[str, float] = {}
@@ -41,9 +46,7 @@ class TrainerMetrics:
 
     def watch(self) -> None:
         """Time how long later versions take to be served, as the first `collect` also does. Call it on one rank."""
-        with self._lock:
-            if self._monitor is None and self._fleet is not None:
-                self._monitor = FleetMonitor(self._fleet)
+        self._is_timed = True
 
     def publishing(self) -> AbstractContextManager[None]:
         """Count a block as time spent publishing, such as a conversion. Blocks that overlap count once."""
@@ -99,8 +102,10 @@ class TrainerMetrics:
             if (result.seconds or result.patch_bytes) and not base:  # an outage can lose a result's statistics
                 values |= {name: getattr(result, name) for name in _PATCH}
             self._update(values)
-            if self._monitor:
+            if self._monitor and self._is_timed:
                 self._monitor.expect((result.epoch, result.version), began_s)
+            if self._monitor and (collective.world_size() == 1 or collective.distributed().get_rank() == 0):
+                self._monitor.watch()
 
         return record
 

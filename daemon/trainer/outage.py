@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Final, TypeVar
 
+from ..client import fleet_log
 from ..client.client import Client
 from ..config.units import parse_duration_s
 from ..errors import BadInputError
@@ -225,7 +226,9 @@ class Patience:
 
     def wait(self, stream: str, at_least: int, timeout_s: float, epoch: int | None = None) -> VersionInfo | None:
         """Do `Client.wait`. An outage does not count towards the timeout."""
-        polls = (partial(self.client.wait, stream, at_least, poll_s, epoch=epoch) for poll_s in _polls(timeout_s))
+        polls = (
+            partial(self.client.wait, stream, at_least, poll_s, epoch=epoch) for poll_s in _polls(timeout_s, _POLL_S)
+        )
         return next(filter(None, map(self.call, polls)), None)
 
     def wait_fleet(
@@ -235,7 +238,7 @@ class Patience:
         hosts: int | str,
         until: Until,
         timeout_s: float | None,
-        between_polls: Callable[[], None] = lambda: None,
+        between_polls: Callable[[BarrierTimeoutError], None] = lambda _: None,
     ) -> BarrierResult:
         """Do `Client.wait_fleet`. An outage does not count towards the timeout."""
 
@@ -249,16 +252,17 @@ class Patience:
             _warn_of_old_quorum()
             return wait(hosts="90%")
 
-        if self.limit_s <= 0:
-            return poll(version, timeout_s=timeout_s)
         if version is None:
             self.call(self.require_caught_up)
-        for poll_s in _polls(timeout_s):
+        timeout = None
+        for poll_s in _polls(timeout_s, fleet_log.POLL_S):
+            if timeout:
+                between_polls(timeout)
             try:
                 return self.call(partial(poll, version, timeout_s=poll_s))
             except BarrierTimeoutError as error:
                 timeout, version = error, error.context.get("version", version)
-            between_polls()
+        assert timeout is not None
         raise timeout
 
     @property
@@ -271,10 +275,10 @@ def _warn_of_old_quorum() -> None:
     _log.warning("waiting for 90% of the hosts, because the daemon is too old for hosts='most'; upgrade it")
 
 
-def _polls(timeout_s: float | None) -> Iterator[float]:
+def _polls(timeout_s: float | None, poll_s: float) -> Iterator[float]:
     """Split a timeout into polls. One that an outage interrupts begins again."""
     left_s = math.inf if timeout_s is None else timeout_s
-    while left_s > _POLL_S:
-        yield _POLL_S
-        left_s -= _POLL_S
+    while left_s > poll_s:
+        yield poll_s
+        left_s -= poll_s
     yield left_s

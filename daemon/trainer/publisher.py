@@ -348,7 +348,7 @@ class Publisher:
         """
         wanted = self.flush() if version is None else version
         with self._metrics.waiting():
-            result = self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s, self._declarer.look)
+            result = self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s, self._declarer.barrier())
             self._declarer.look()
         self._declarer.passed(result)
         return result

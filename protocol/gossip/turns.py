@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..ids import short
+from ..text import shorten
 from ..wire.manifest import MAX_CAUSE, EngineState, Phase, Reload
 from ..wire.reports import Order
 
@@ -310,5 +311,5 @@ class Restarts:
     def _fail(self, restart: Restart, cause: str, now_s: float) -> None:
         last = self._failure if self._failure and self._failure.restart.setup == restart.setup else None
         count = (last.count + (last.restart is not restart)) if last else 1
-        text = "".join(each if each.isprintable() else " " for each in cause[:MAX_CAUSE])
+        text = "".join(each if each.isprintable() else " " for each in shorten(cause, MAX_CAUSE))
         self._failure = _Failure(restart, text, count, now_s)

@@ -14,6 +14,7 @@ MAX_SUBSCRIBED: Final = 768
 MAX_GATEWAYS: Final = 32
 """Gateways per host. With MAX_TEXT, this keeps one stream's report within a frame."""
 MAX_TEXT: Final = 200
+MAX_FAILURE: Final = 1000
 MAX_REACHED: Final = 8192
 """Gateways per router."""
 REACHED_ID_BYTES: Final = 4
@@ -92,6 +93,8 @@ class StreamReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     aside: Annotated[tuple[GatewayReport, ...], msgspec.Meta(max_length=MAX_GATEWAYS)] = ()
     """The gateways that take no training rollouts. They are not in `gateways`, and a host that has no others is a
     WORKER, so that the barriers and routers of earlier releases leave them out too."""
+    failure: Annotated[str, msgspec.Meta(max_length=MAX_FAILURE)] = ""
+    """Why the host cannot get or load the version that it should serve. Earlier releases see only the problems."""
 
 
 def gateway_id(node: bytes, url: str) -> bytes:

@@ -7,7 +7,7 @@ from support.timing import PATIENCE_S, wait_until
 
 from patchswarm import __version__
 from patchswarm.daemon.ipc.errors import BarrierTimeoutError, InvalidRequestError
-from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
+from patchswarm.daemon.ipc.fleet import Registration, ServedVersion, failure_of
 from patchswarm.daemon.trainer.outage import Patience
 
 pytestmark = pytest.mark.extended
@@ -114,3 +114,21 @@ def test_a_released_head_reads_and_relays_the_reports_that_have_traffic(fleet, t
     assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 3
     with pytest.raises(InvalidRequestError, match="unknown field `traffic`"):  # a gateway then leaves it out
         fleet.head.client.register_gateway("g", Registration(streams=served, traffic=(0, 0)))
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [THIRD, SIXTH])
+@pytest.mark.usefixtures("patient_peers")
+def test_a_release_relays_a_long_failure_and_shows_its_cause(fleet, tmp_path, release):
+    """Neither host can be dialed, so the report passes through the released head."""
+    add(fleet, "head", released_command(release)).start()
+    for name in "ab":
+        add(fleet, name, CURRENT, node={"listen": ""}).start()
+    fleet.head.publish(next(checkpoints(tmp_path)), "qwen")
+    why = "the last update failed: " + "in a worker: " * 60 + "max_lora_rank 16"
+    failing = Registration(streams={"qwen": None}, problem=why, failures={"qwen": why}, ttl_s=600)
+    fleet.nodes["a"].client.register_gateway("g", failing)
+    fleet.nodes["b"].client.wait("qwen", 1, PATIENCE_S)
+    wait_until(lambda: why in [each.failure for each in fleet.nodes["b"].client.fleet("qwen").hosts])
+    wait_until(lambda: any(failure_of(each).endswith("rank 16") for each in fleet.head.client.fleet("qwen").hosts))
+    assert [(peer.connected, peer.strikes) for peer in fleet.head.client.peers()] == [(True, 0)] * 2

@@ -79,9 +79,10 @@ def _holds(host: FleetHost) -> list[str]:
 
 def _state(host: FleetHost) -> str:
     if not host.online:
-        return "publisher, offline" if host.role == "publisher" and not host.gateways else "offline"
-    if host.problem:
-        return host.problem
+        is_publisher = host.role == "publisher" and not host.gateways
+        return "publisher, offline" if is_publisher else ", ".join(filter(None, ["offline", host.failure]))
+    if host.failure or host.problem:
+        return host.failure or host.problem
     if host.source == "pending":
         return "no report yet"
     if host.role == "publisher" and not host.gateways:

@@ -247,11 +247,15 @@ class UpdateCalls:
         has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
         late = f"{repr(label[:80]) if label else 'the latest version'} is not served after {timeout_s:.5g} s"
         late += f": the engine has {has}"
-        if why := (self._gate.restarting and self._gate.blocked) or self._delay():
+        if why := (self._gate.restarting and self._gate.blocked) or self._failure(stream) or self._delay():
             raise UpdateTimeoutError(f"{late}; {why}", remedy="try again, or see patchswarm fleet")
         if step_of(label, SLIME) == 0:
             raise UpdateTimeoutError(late, remedy=f"publish the trainer's --hf-checkpoint with --label {label[:80]}")
         raise UpdateTimeoutError(late)
+
+    def _failure(self, stream: str) -> str:
+        found = self._gate.state.streams.get(stream)
+        return planning.failure(self._gate.state, found) if found else ""
 
     def _is_stuck(self, follower: Follower) -> bool:
         """Return whether a stream has a problem with its next version, or has loaded nothing since it missed a call."""

@@ -168,6 +168,12 @@ def starts_failed(state: GatewayState, causes: Mapping[str, str]) -> None:
     state.failed_starts = causes
 
 
+@_event
+def start_ended(state: GatewayState, failure: str = "") -> None:
+    """The engine has come up, or has failed to for this reason."""
+    state.start_failure = failure
+
+
 def _set_fault(state: GatewayState, fault: Fault, why: str) -> None:
     found = state.faults.get(fault)
     if why and not (found and fault in STUCK):  # its first cause stays, because an engine's errors may differ each time
@@ -436,7 +442,7 @@ def failed(state: GatewayState, version: VersionInfo, error: Exception) -> Effec
     if isinstance(error, GroupRefusedError) and not stream.adapter:
         state.not_held = version.manifest
     is_news = stream.phase in MOVING or not (superseded or (stream.failure and stream.failure.why == why))
-    stream.failure = Finding(why, state.now_s)
+    stream.failure, stream.was_superseded = Finding(why, state.now_s), superseded
     _settle(stream)
     if stream.phase in MOVING:
         stream.phase, stream.failed_moves = after(stream.phase, Step.FAILED), stream.failed_moves + 1

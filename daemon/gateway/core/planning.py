@@ -83,6 +83,18 @@ def refusal(state: GatewayState, stream: Stream) -> str:
     return start if newest is None else state.refusals(stream.name).get(newest.manifest, start)
 
 
+def failure(state: GatewayState, stream: Stream) -> str:
+    """Return why the engine has failed to load a stream's version or the model under it, or to start, or ""."""
+    if why := refusal(state, stream):
+        return why
+    is_due = stream.applied is None or stream.is_behind or stream.hold not in {None, stream.applied.version}
+    if is_due and stream.failure and not stream.was_superseded:
+        return f"the last update failed: {stream.failure.why}"
+    if stream.adapter and state.model.name and state.model.applied is None:
+        return failure(state, state.model)
+    return state.start_failure
+
+
 def delta_start(state: GatewayState) -> Applied | None:
     """Return the version from which the daemon should make a delta before it commits the next one, if any."""
     skips_files = state.uses_sums if state.model.view.on_demand else state.profile.may_skip_files

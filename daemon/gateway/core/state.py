@@ -109,6 +109,8 @@ class Stream:
     awaits_files: bool = False
     failure: Finding | None = None
     """Why the last update failed, until one succeeds."""
+    was_superseded: bool = False
+    """Whether that was only because a newer version had replaced its files."""
     failed_moves: int = 0
     refused: Mapping[str, str] = field(default_factory=dict)
     """Why the engine cannot load a version, by manifest, until it restarts or its availability changes."""
@@ -170,6 +172,8 @@ class GatewayState:
     """Why the files are used instead of the signed sums."""
     failed_starts: Mapping[str, str] = field(default_factory=dict)
     """Why the engine did not start on a version of the model, by manifest."""
+    start_failure: str = ""
+    """Why the engine's last start failed, whether the version or the host is at fault, until one succeeds."""
     postponed: deque[str] = field(default_factory=lambda: deque(maxlen=256))
     """The manifests of the last versions that need a restart. Changed in place, so the attempt ends before a wake."""
     took_relative: bool | None = None

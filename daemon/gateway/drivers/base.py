@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol, Self
 import aiohttp
 import msgspec
 
+from ....protocol.text import shorten
 from ...engines.plugin_protocol import Command, Describe, ErrorKind, Reply, decisive_failure
 from ...engines.probe_log import marked
 from ...engines.refused_options import refusal
@@ -31,7 +32,7 @@ PROBE_S: Final = 5.0
 _REVEAL_S: Final = 120.0
 MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024
 """The checksums of 64 ranks with 3,000 tensors each take half of this."""
-MAX_SAID: Final = 300
+MAX_SAID: Final = 600
 MAX_SALT: Final = 128
 """The longest `cache_salt` that vLLM accepts."""
 NO_PLUGIN: Final = "the engine does not have the patchswarm plugin"
@@ -282,6 +283,16 @@ class Engine(Protocol):
     async def __aexit__(self, *_: object) -> None: ...
 
 
+def _message(answer: str) -> str:
+    """Return the message in an engine's error response, or else the whole response."""
+    found: object = answer
+    with contextlib.suppress(msgspec.DecodeError, RecursionError):
+        found = msgspec.json.decode(answer)
+    while isinstance(found, dict):
+        found = next(filter(None, map(found.get, ("error", "error_message", "message", "detail"))), None)
+    return found if isinstance(found, str) else answer
+
+
 def cache_key(weights: list[Applied], own: str | None) -> str:
     """Combine the weights' identity with the client's own key, in at most MAX_SALT characters."""
     versions = ".".join(f"{each.epoch}.{each.version}.{each.manifest[:8]}{each.salt}" for each in weights)
@@ -425,7 +436,7 @@ class HttpEngine(Engine):
         if not 200 <= response.status < 300:
             for secret in self._keys:
                 answer = answer.replace(secret.encode(), b"[key]")
-            said = " ".join(answer.decode(errors="replace").split())[:MAX_SAID]
+            said = shorten(" ".join(_message(answer.decode(errors="replace")).split()), MAX_SAID)
             raise EngineRefusedError(f"{what} answered {response.status}: {said or 'no reason'}", response.status)
         try:
             return msgspec.json.decode(answer)

@@ -30,6 +30,7 @@ from typing import Annotated, Any, Final, Self, TypeVar
 import aiohttp
 import msgspec
 
+from ....protocol.text import shorten
 from ...client.aio_client import AsyncClient, AsyncLease
 from ...client.lease import REATTACH_S
 from ...ipc.errors import ConnectionLostError, ForbiddenError, LeaseGoneError, LocalError, NotRunningError
@@ -437,7 +438,7 @@ async def _call(
             if response.status == 404 and path == SLOTS_PATH:
                 return None
             if response.status >= 300:
-                said = " ".join(answer.decode(errors="replace").split())[:300] or response.status
+                said = shorten(" ".join(answer.decode(errors="replace").split()), 600) or response.status
                 may_not_hash = response.status == 403 and isinstance(body, SlotQuery) and body.repair
                 raise (ForbiddenError if may_not_hash else GroupRefusedError)(f"{what} {refusal}: {said}")
             return msgspec.json.decode(answer, type=kind)

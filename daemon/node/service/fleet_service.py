@@ -16,6 +16,7 @@ from ....protocol.gossip.fleet_table import HostState, RouterState, Source
 from ....protocol.gossip.report_tree import LocalHost
 from ....protocol.ids import check_stream_name
 from ....protocol.wire.reports import (
+    MAX_FAILURE,
     MAX_GATEWAYS,
     MAX_ROUND_TRIPS,
     ROUTER_ID_BYTES,
@@ -202,15 +203,21 @@ class FleetService:
             problem = failure.detail if (failure := replica.failures.last) else self._driver.peers.chunk_io.problem
             if not (problem or role is Role.PUBLISHER or self._driver.view.is_seeding(stream)):
                 problem = self._stalls.problem(replica, committed, rebuild_s)
-        problem = shortened(problem or self._gateways.refusal(stream))
+        report = StreamReport(
+            stream,
+            role,
+            committed,
+            gateways,
+            shortened(problem or self._gateways.refusal(stream)),
+            aside=aside,
+            failure=shortened(problem or self._gateways.failure(stream), MAX_FAILURE),
+        )
         version, publish_ms = self._publishes.get(stream, (None, None))
         if version == committed or not is_timed:
-            return StreamReport(
-                stream, role, committed, gateways, problem, publish_ms if version == committed else None, aside=aside
-            )
+            return msgspec.structs.replace(report, publish_ms=publish_ms if version == committed else None)
         # A version is announced when its publish ends, so the stages add up although the download starts earlier.
         download_ms = _ms(moments["complete"] - moments.get("announced", min(moments.values())))
-        return StreamReport(stream, role, committed, gateways, problem, None, download_ms, _ms(rebuild_s), aside)
+        return msgspec.structs.replace(report, download_ms=download_ms, rebuild_ms=_ms(rebuild_s))
 
     def _traffic(self) -> TrafficReport | None:
         if self._gateways.is_unused:

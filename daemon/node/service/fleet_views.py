@@ -8,6 +8,7 @@ from typing import Final
 
 from ....protocol.gossip.fleet_table import HostState, RouterState, Source
 from ....protocol.ids import short
+from ....protocol.text import shorten
 from ....protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role, TrafficReport
 from ...config.units import format_names
 from ...ipc.fleet import BarrierResult, FleetGateway, FleetHost, Until, printable
@@ -16,12 +17,9 @@ from .fleet_settings import FleetSettings, summary
 _NAMED: Final = 20
 
 
-def shortened(problem: str) -> str:
-    """Fit a problem into a report. A long one ends after a whole word, with an ellipsis."""
-    text = problem.encode(errors="replace").decode()
-    if len(text) <= MAX_TEXT:
-        return text
-    return (text[:MAX_TEXT].rpartition(" ")[0] or text[: MAX_TEXT - 1]) + "…"
+def shortened(problem: str, limit: int = MAX_TEXT) -> str:
+    """Fit a problem into a report. A long one keeps its end, which has the cause."""
+    return shorten(problem.encode(errors="replace").decode(), limit)
 
 
 def fleet_hosts(
@@ -103,6 +101,7 @@ def _host(
         rollout_sent_bytes=rollouts[1],
         tunnel_received_bytes=tunnels[0],
         tunnel_sent_bytes=tunnels[1],
+        failure=report.failure,
     )
 
 
@@ -138,4 +137,4 @@ def _straggler(host: FleetHost, until: Until) -> str:
             facts.append("no gateway")
         else:
             facts.append(f"serving {'nothing' if host.serving is None else host.serving}")
-    return f"{host.name} ({', '.join(filter(None, [*facts, host.problem]))})"
+    return f"{host.name} ({', '.join(filter(None, [*facts, host.failure or host.problem]))})"

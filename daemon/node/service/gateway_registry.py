@@ -22,6 +22,8 @@ from .fleet_views import shortened
 
 RETURN_S: Final = 3.0
 """A running gateway registers within this time, also with a daemon that has just started."""
+_LAST_WORDS_S: Final = 60.0
+"""How long the failures of a gateway that has gone are still reported. `serve` ends if its engine cannot start."""
 _MAX_COUNT: Final = 2**63 - 1
 """A peer would refuse a report with a larger number."""
 
@@ -32,6 +34,7 @@ class _Gateway:
     worker: bool
     streams: dict[str, GatewayReport]
     refusals: dict[str, str]
+    failures: dict[str, str]
     url: str
     local: LocalGateway | None
     engine: EngineState | None
@@ -55,6 +58,7 @@ class GatewayRegistry:
         self._since_commit_ms = since_commit_ms
         self._clock = clock
         self._gateways: dict[str, _Gateway] = {}
+        self._last_words: tuple[dict[str, str], float] = {}, 0.0
         self.traffic: tuple[int, int] | None = None
         """The bytes of rollouts that all gateways have received and sent, including those that have gone."""
 
@@ -68,6 +72,8 @@ class GatewayRegistry:
         old = self._live().pop(name, None)
         before = old.streams if old else {}
         if registration is None:
+            if old and old.failures:
+                self._last_words = old.failures, self._clock() + _LAST_WORDS_S
             return set(before)
         if len(self._gateways) >= MAX_GATEWAYS:
             raise InvalidRequestError(f"this node already has {MAX_GATEWAYS} gateways", remedy="stop one of them")
@@ -91,6 +97,7 @@ class GatewayRegistry:
             registration.worker,
             streams,
             registration.refusals,
+            registration.failures,
             url,
             _local(registration),
             registration.turn.state if registration.turn else None,
@@ -132,6 +139,12 @@ class GatewayRegistry:
     def refusal(self, stream: str) -> str:
         """Return why a gateway refused the stream's newest version, or ""."""
         return next((each.refusals[stream] for each in self._live().values() if stream in each.refusals), "")
+
+    def failure(self, stream: str) -> str:
+        """Return why an engine has failed to load the stream's version, or ""."""
+        found = [each.failures.get(stream, "") for each in self._live().values() if stream in each.streams]
+        last, until_s = self._last_words
+        return next(filter(None, found), "") if found or self._clock() >= until_s else last.get(stream, "")
 
     def call(self, stream: str) -> UpdateCall | None:
         """Return an update call that waits at one of the stream's gateways."""

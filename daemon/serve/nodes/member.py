@@ -18,6 +18,7 @@ import structlog
 from aiohttp import web
 from aiohttp.connector import Connection
 
+from ....protocol.text import shorten
 from ...client.aio_client import AsyncClient
 from ...config.units import format_address
 from ...errors import BadInputError, DaemonError, reason
@@ -148,11 +149,11 @@ class MemberNode:
                 is_current = status.head is not None and have == (status.head.epoch, status.head.version)
                 if have != self._state.version:
                     self._changed.set()
-                self._update(version=have, state="" if is_current else describe(status)[:MAX_TEXT])
+                self._update(version=have, state="" if is_current else shorten(describe(status), MAX_TEXT))
                 self._update(files=status.files.version if status.files else None)
                 await self._client.wait(stream, have[1] + 1 if have else 0, 1.0, epoch=have[0] if have else None)
             except LocalError as error:
-                self._update(state=error.args[0][:MAX_TEXT])
+                self._update(state=shorten(error.args[0], MAX_TEXT))
                 await asyncio.sleep(REPORT_S)
 
     async def keep_contact(self, port: int) -> None:
@@ -229,7 +230,7 @@ class MemberNode:
                 code, cause = 1, f"version {order.version} could not be copied to {folder}: {error}"
             if code is not None:
                 _log.warning("the engine has ended on this node", reason=cause or f"it {describe_exit(code)}")
-            self._update(running=False, code=code, cause=cause[:MAX_TEXT])
+            self._update(running=False, code=code, cause=shorten(cause, MAX_TEXT))
             self._changed.set()
 
     async def _run_once(self, order: Order, processes: Processes, folder: Path, port: int) -> tuple[int | None, str]:

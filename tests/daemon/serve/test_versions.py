@@ -41,6 +41,7 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
         assert await generated(serve) == (1, 1)
         cause = f"cannot be loaded: vllm exited with code 1: {UNKNOWN} ?"
         await cluster.fleet_says(f"version 2 {cause}")
+        assert f"version 2 {cause}" in cluster.member.node.service.hosts._describe("qwen").failure
         assert f"serving 1, version 2 {cause}" in await printed(cluster.head, "wait", "--timeout", "0")
         assert (UNKNOWN in serve.log, len(cluster.copies())) == (True, 1)
         newer = {"model": "qwen", "prompt": "a", "weight_version": {"min_version": 2, "wait_s": 0}}
@@ -182,6 +183,14 @@ async def test_a_host_that_fails_on_the_last_good_version_too_is_broken(cluster)
         assert await serve.ended() == Exit.ENGINE
     assert "2 times in a row: it exited with code 1: RuntimeError: No CUDA GPUs are available" in serve.log
     assert (starts(serve), cluster.copies()) == ([1, 2, 2, 1, 2, 1], [])
+
+
+async def test_the_fleet_hears_the_failure_for_which_a_host_gives_up(cluster):
+    await cluster.publish()
+    cluster.fail.write_text(json.dumps({"exit": 1, "error": "RuntimeError: No CUDA GPUs are available"}))
+    async with cluster.serve("--max-starts", "1") as serve:
+        assert await serve.ended() == Exit.ENGINE
+    await cluster.fleet_says("version 1 cannot be loaded: vllm exited with code 1: RuntimeError: No CUDA GPUs")
 
 
 async def test_a_version_is_not_restored_without_room_for_it(cluster, monkeypatch):

@@ -49,7 +49,7 @@ async def test_an_empty_fleet_and_bad_arguments_fail(root):
 
 @pytest.mark.extended
 async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypatch):
-    monkeypatch.setattr(fleet_calls, "LONG_POLL_S", 100 * MS)
+    monkeypatch.setattr(fleet_calls, "POLL_S", 100 * MS)
     async with (
         head_of(root) as head,
         member_of(head, root, "a", site="east") as a,
@@ -127,9 +127,14 @@ def test_a_registration_expires_and_a_wildcard_becomes_the_hosts_address():
 
 
 @pytest.mark.parametrize(
-    ("problem", "shown"), [("engine " * 40, "engine " * 27 + "engine…"), ("x" * 201, "x" * 199 + "…")]
+    ("problem", "shown"),
+    [
+        ("engine " * 40 + "cause", "engine " * 7 + "… " + "engine " * 20 + "cause"),
+        ("x" * 200 + "y", "x" * 50 + " … " + "x" * 146 + "y"),
+        ("x" * 200, "x" * 200),
+    ],
 )
-def test_a_long_problem_ends_at_a_word(problem, shown):
+def test_a_long_problem_keeps_its_start_and_its_cause(problem, shown):
     registry = GatewayRegistry("gpu-7", lambda *_: None)
     registry.put("g", serving(1, problem=problem))
     assert registry.of("qwen")[0].problem == shown
@@ -179,7 +184,8 @@ async def test_most_goes_on_without_a_full_and_a_silent_host_and_tells_the_train
             problems = {each.site: each.problem for each in result.stragglers}
             assert "No space left" in problems["full"]
             assert problems["silent"].startswith("it has been behind the other hosts for 1")
-        [warning] = [each.message for each in caplog.records if each.name == "patchswarm"]
+        cause, warning = [each.message for each in caplog.records if each.name == "patchswarm"]
+        assert re.search(r"cannot load a version: .*No space left", cause)
         assert re.search(r"with the 1 of 3 hosts that have version 2, and without .*No space left.*behind", warning)
         assert "left out: " in (await command(head, "wait", "--hosts", "most")).stderr
         with pytest.raises(BarrierTimeoutError, match=r"1 of 3 hosts serve version 3 of qwen, 3 required"):
