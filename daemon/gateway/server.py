@@ -533,7 +533,7 @@ def _add_status(
         if routed and len(now.streams) > 1:
             # A router keeps a gateway that names its stream here. The model's declaration does not bind the adapters.
             body["adapter_streams"] = {
-                each.stream: not each.reasons
+                each.stream: not each.reasons and each.hold is None
                 for each in now.streams
                 if each.adapter or (each.stream == routed and each.settings_problem and each.hold is None)
             }

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import operator
 import os
+import re
 import time
 from typing import Final
 
@@ -36,8 +38,10 @@ def hold(
     host: str,
     version: int,
     *,
+    stream: str | None = None,
     wait: bool = True,
     force: bool = False,
+    future: bool = False,
     timeout_s: float = 1800.0,
     token: str | None = None,
     ca_file: str | os.PathLike[str] | None = None,
@@ -45,10 +49,14 @@ def hold(
     """Keep a host on a version, or move its hold forwards or back. With `wait`, return once it serves that version.
 
     `endpoint` is the address of `patchswarm route`, or several with commas. `host` is a name, a node ID or a gateway's
-    URL, as `patchswarm fleet` shows them. `force` allows a hold that leaves no host for training. The call is safe to
-    repeat, and waits for a router that is down. Raises RolloutError for a refusal or a timeout, which undoes nothing.
+    URL, as `patchswarm fleet` shows them. `stream` is the one that has this version, such as an adapter's; the default
+    is the router's. `force` allows a hold that leaves no host for training. A version that is not published yet needs
+    `future`, if you name the stream or the host serves several.
+
+    The call is safe to repeat, and waits for a router that is down. Raises RolloutError for a refusal or a timeout. A
+    timeout leaves the hold in place.
     """
-    request = HoldRequest(host=host, version=operator.index(version), force=force)
+    request = HoldRequest(host=host, version=operator.index(version), force=force, stream=stream, future=future)
     return run_blocking(change_hold(Endpoint.of(endpoint, token, ca_file, timeout_s), request, wait=wait))
 
 
@@ -56,19 +64,21 @@ def release(
     endpoint: str,
     host: str,
     *,
+    stream: str | None = None,
     wait: bool = True,
     timeout_s: float = 1800.0,
     token: str | None = None,
     ca_file: str | os.PathLike[str] | None = None,
 ) -> HostHold:
     """Let a host follow the latest version again. With `wait`, return once it has caught up. See `hold`."""
-    request = HoldRequest(host=host, version=None)
+    request = HoldRequest(host=host, version=None, stream=stream)
     return run_blocking(change_hold(Endpoint.of(endpoint, token, ca_file, timeout_s), request, wait=wait))
 
 
 async def change_hold(endpoint: Endpoint, request: HoldRequest, *, wait: bool) -> HostHold:
     """Make the call, and with `wait` repeat it until the host has its version. Raises RolloutError."""
-    timeout_s, until_s = endpoint.timeout_s, time.monotonic() + endpoint.timeout_s
+    timeout_s, began_s, reason = endpoint.timeout_s, time.monotonic(), ""
+    until_s = began_s + timeout_s
     async with endpoint.connect() as connection:
 
         async def attempt(url: str) -> HostHold:
@@ -86,6 +96,9 @@ async def change_hold(endpoint: Endpoint, request: HoldRequest, *, wait: bool) -
                 state = "released" if result.version is None else f"held at version {result.version}"
                 problem = f"{result.host} is {state}, but its engine has not followed after {timeout_s:g} s"
                 raise RolloutError(f"{problem}: {result.reason}", remedy="repeat the call to wait longer")
+            if result.reason != reason and time.monotonic() >= began_s + _POLL_S:
+                reason = result.reason
+                logging.getLogger("patchswarm").warning("still waiting for %r: %r", result.host, reason)
             await asyncio.sleep(_PAUSE_S)
 
 
@@ -101,4 +114,7 @@ def _result(url: str, status: int, body: bytes) -> HostHold:
         raise RolloutError(f"{url} cannot hold hosts (HTTP {status})", remedy=remedy) from None
     if error.retryable:
         raise _TryAgainError(error.message)
+    if re.search("unknown field `(stream|future)`", error.message):
+        remedy = "upgrade it, or leave both out and call a router of the stream that you mean"
+        raise RolloutError(f"the router at {url} is too old for `stream` and `future`", remedy=remedy)
     raise RolloutError(error.message, remedy="")

@@ -45,6 +45,7 @@ _REPORT_S: Final = 3.0
 _CONNECT_S: Final = 3.0
 _POLL_S: Final = 0.25
 _MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
+_HEALTH_BYTES: Final = 256 * 1024
 
 T = TypeVar("T")
 
@@ -73,6 +74,13 @@ class Target:
     """Whether it is stuck because its daemon lacks the latest version, unlike an engine that waits for its turn."""
 
 
+class Health(msgspec.Struct):
+    """A gateway's answer to a router's health check. `adapter_streams` is empty unless it has several streams."""
+
+    ready: bool = False
+    adapter_streams: dict[str, bool] = {}
+
+
 @dataclass(frozen=True, slots=True)
 class Reply:
     """One gateway's response."""
@@ -94,6 +102,10 @@ class Reply:
             return msgspec.json.decode(self.body, type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError):
             return None
+
+    def health(self) -> Health:
+        """Return what this answer to a health check says."""
+        return (self.decode(Health) if len(self.body) <= _HEALTH_BYTES else None) or Health()
 
     def response(self) -> web.Response:
         """Return this reply as a response for the router's client."""

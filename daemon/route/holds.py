@@ -2,12 +2,14 @@
 
 The hosts store their holds and report them, so every router knows them and none has anything to remember. A held
 gateway is no server of HAProxy, where a session or a retry could lead to it. `placement` forwards its requests.
+One that is held in another stream than the router's stays a server, and counts as unable to serve that stream.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 import random
 import statistics
@@ -19,13 +21,15 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from ...protocol.ids import digest
+from ...protocol.errors import MessageError
+from ...protocol.ids import check_stream_name, digest
 from ..config.units import format_names
 from ..gateway.constraint import Constraint
 from ..gateway.control.control_right import refuse_routers_guest
 from ..gateway.control.hold_call import HOLD_PATH, HoldCall, HoldState
 from ..gateway.errors import GatewayError, HoldRefusedError, InvalidRequestError
 from ..gateway.proxy.request_body import read_call
+from ..ipc import errors
 from ..ipc.fleet import FleetHost, FleetStatus
 from ..ipc.holds import HoldRequest, HostHold
 from ..runtime.threads import within
@@ -39,6 +43,11 @@ ARRIVAL_S: Final = 2.0
 _REPORT_S: Final = 10.0
 """How long a call waits for the fleet's list to show what the gateway has confirmed."""
 _POLL_S: Final = 0.05
+GOSSIP_S: Final = 2.0
+"""How long news may take to reach the router's daemon, such as that of a version which was published just now."""
+_FRESH_S: Final = 0.25
+"""How long the list of another stream's hosts is used."""
+_IDLE_S: Final = 60.0
 _HELD_ATTEMPTS: Final = 4
 _VOTERS: Final = 3
 _VOTE_S: Final = 5.0
@@ -53,12 +62,30 @@ class UnknownHostError(GatewayError):
     status = 404
 
 
+class UnknownStreamError(GatewayError):
+    """The cluster has no such stream, or the host does not serve it."""
+
+    remedy = "name the stream that the trainer publishes to, as in the host's --stream or --lora NAME=STREAM"
+    status = 404
+
+
 class Holds:
-    """The holds of one router's stream. Call `note` after each selection. `resync` makes one."""
+    """The holds of one router's stream. Call `note` after each selection. `resync` makes one.
+
+    `fleet` lists the hosts of any other stream.
+    """
 
     def __init__(
-        self, stream: str, selector: WorkerSelector, fan_out: FanOut, resync: Callable[[], Awaitable[None]]
+        self,
+        stream: str,
+        selector: WorkerSelector,
+        fan_out: FanOut,
+        resync: Callable[[], Awaitable[None]],
+        fleet: Callable[[str], Awaitable[FleetStatus]],
     ) -> None:
+        self._fleet = fleet
+        self._others: dict[str, _OtherHolds] = {}
+        self._latest: int | None = None
         self._stream = stream
         self._selector = selector
         self._fan_out = fan_out
@@ -76,6 +103,31 @@ class Holds:
         """The gateways to which HAProxy may still send training requests."""
         self._requests: Counter[str] = Counter()
 
+    @property
+    def _gateways(self) -> list[Gateway]:
+        return self._selector.gateways
+
+    async def of(self, stream: str | None) -> Holds:
+        """Return a stream's holds, or with None these. Raises LocalError if its hosts cannot be listed."""
+        if not stream or stream == self._stream:
+            return self
+        try:
+            check_stream_name(stream)
+        except MessageError as error:
+            raise errors.UnknownStreamError(str(error)) from None
+        self._others = {name: each for name, each in self._others.items() if each.is_in_use}
+        other = self._others.get(stream) or _OtherHolds(
+            stream, self._selector, self._fan_out, self._resync, self._fleet
+        )
+        self._others[stream] = other
+        await other.refresh(_FRESH_S)
+        return other
+
+    def withhold(self, gateway: Gateway) -> None:
+        """Mark the other streams in which a gateway is about to be held, so that it gets none of their requests."""
+        for other in self._others.values():
+            other.withhold(gateway)
+
     def note(self, fleet: FleetStatus | None) -> None:
         """Take the list behind the last selection, or None if the daemon has not answered."""
         nameless = {each.node for each in fleet.hosts if each.source != "report"} if fleet else set()
@@ -83,13 +135,13 @@ class Holds:
             self._complete_s = time.monotonic() + RETURN_S
         if fleet is None:
             return
-        self._hosts, self._nameless = fleet.hosts, nameless
+        self._hosts, self._nameless, self._latest = fleet.hosts, nameless, fleet.latest
         reported = (each.held_at for host in fleet.hosts if host.online for each in host.gateways)
         self._held = {version: [] for version in reported if version is not None}  # also while the gateway is down
-        for gateway in self._selector.gateways:
+        for gateway in self._gateways:
             if gateway.held_at is not None:
                 self._held.setdefault(gateway.held_at, []).append(gateway)
-        versions = [each.serving[1] for each in self._selector.gateways if each.listed and each.serving]
+        versions = [each.serving[1] for each in self._gateways if each.listed and each.serving]
         self._usual = statistics.median_low(versions) if versions else None
         self._oldest = min(versions, default=None)
 
@@ -146,6 +198,51 @@ class Holds:
         if refusal := await self._refusal_of_caller(request):
             return refusal.response()
         host, gateways = self._find(call.host)
+        until_s = time.monotonic() + GOSSIP_S
+        while True:
+            try:
+                holds, chosen = await self._choose(call, host, gateways)
+                break
+            except (UnknownStreamError, HoldRefusedError):
+                if time.monotonic() >= until_s:
+                    raise
+            await asyncio.sleep(_FRESH_S)
+        return await holds._change(request, call, host, chosen)  # noqa: SLF001
+
+    async def _choose(self, call: HoldRequest, host: FleetHost, gateways: list[Gateway]) -> tuple[Holds, list[Gateway]]:
+        """Return the holds of the call's stream, and those of the gateways that serve it. Raises GatewayError."""
+        try:
+            holds = await self.of(call.stream)
+        except errors.UnknownStreamError as error:
+            raise UnknownStreamError(error.detail) from None
+        except errors.LocalError as error:
+            raise NoGatewayError(f"the hosts of stream {call.stream} cannot be listed: {error.detail}") from None
+        ids, latest = {each.id for each in gateways}, holds._latest  # noqa: SLF001
+        if not (chosen := [each for each in holds._gateways if each.id in ids]):  # noqa: SLF001
+            raise self._final(UnknownStreamError(f"{host.name} does not serve stream {call.stream or self._stream}"))
+        if call.version is None or call.future or (latest is not None and call.version <= latest):
+            return holds, chosen
+        problem = f"stream {call.stream or self._stream} has no version {call.version}"
+        problem += "" if latest is None else f": its latest is {latest}"
+        remedy = "to wait for that version, add --future (future=True)"
+        if call.stream:
+            raise HoldRefusedError(problem, remedy=remedy)
+        # Programs of 0.5.0 name future versions without saying so. Only a host's other streams make that ambiguous.
+        if streams := set().union(*await asyncio.gather(*map(self._adapter_streams, chosen))):
+            others = format_names(sorted(streams - {self._stream}), _NAMED) or "the model's stream"
+            raise HoldRefusedError(problem, remedy=f"for a version of {others}, add --stream (stream=); {remedy}")
+        return holds, chosen
+
+    async def _adapter_streams(self, gateway: Gateway) -> set[str]:
+        """Ask a gateway with several streams for those of its adapters. Raises NoGatewayError."""
+        target = Target(gateway.worker, False, None) if gateway.worker else None
+        if target is None or (reply := await within(_VOTE_S, self._fan_out.check(target, {}, "?held=ok"))) is None:
+            raise NoGatewayError(f"the gateway {gateway.url} does not answer")
+        return set(reply.health().adapter_streams)
+
+    async def _change(
+        self, request: web.Request, call: HoldRequest, host: FleetHost, gateways: list[Gateway]
+    ) -> web.Response:
         ids = [each.id for each in gateways]
         in_use = [
             each
@@ -197,7 +294,7 @@ class Holds:
 
         The router knows no token. A gateway checks it before the body, and an empty call changes nothing.
         """
-        reachable = (each for each in self._selector.gateways if each.worker)
+        reachable = (each for each in self._gateways if each.worker)
         voters = sorted(reachable, key=lambda each: (not each.working, random.random()))[:_VOTERS]  # noqa: S311
         trials = await asyncio.gather(*(self._try(each, request) for each in voters))
         votes = [each for each in trials if each and each.status < 500]
@@ -222,14 +319,14 @@ class Holds:
         host, urls = found[0], _urls(found[0], name)
         if not host.online and host.last_contact_s > RETURN_S:
             raise self._final(UnknownHostError(f"{host.name} is offline", remedy="start it, or choose another host"))
-        gateways = [each for each in self._selector.gateways if each.node == host.node]
+        gateways = [each for each in self._gateways if each.node == host.node]
         if gateways := [each for each in gateways if not urls or each.url in urls]:
             return host, gateways
         problem = f"{host.name} has no gateway for stream {self._stream}"
         raise NoGatewayError(problem) if host.role == "rollout" else self._final(UnknownHostError(problem))
 
     def _require_other(self, host: FleetHost, ids: list[str]) -> None:
-        others = (each for each in self._selector.gateways if each.id not in ids and each.id not in self._leaving)
+        others = (each for each in self._gateways if each.id not in ids and each.id not in self._leaving)
         if not any(each.held_at is None and each.paths and (each.ready or each.restarting) for each in others):
             problem = f"holding {host.name} would leave no host for training"
             raise self._final(HoldRefusedError(problem, remedy="start or release another host, or force the hold"))
@@ -251,14 +348,92 @@ class Holds:
         """Wait for the fleet's list, because the caller's next request or barrier must find the change there."""
         until_s = time.monotonic() + _REPORT_S
         while time.monotonic() < until_s:
-            shown = [each for each in self._selector.gateways if each.id in ids and each.held_at == version]
+            shown = [each for each in self._gateways if each.id in ids and each.held_at == version]
             if is_served and version is not None:
                 shown = [each for each in shown if _serves(each, version)]
             if len(shown) == len(ids):
                 await self._resync()
                 return True
-            await asyncio.sleep(_POLL_S)
+            await self._until_next_list()
         return False
+
+    async def _until_next_list(self) -> None:
+        await asyncio.sleep(_POLL_S)
+
+
+class _OtherHolds(Holds):
+    """The holds of another stream than the router's, such as an adapter's. Its hosts are listed only on demand."""
+
+    def __init__(
+        self,
+        stream: str,
+        selector: WorkerSelector,
+        fan_out: FanOut,
+        resync: Callable[[], Awaitable[None]],
+        fleet: Callable[[str], Awaitable[FleetStatus]],
+    ) -> None:
+        super().__init__(stream, selector, fan_out, self._resync_both, fleet)
+        self._resync_router, self._leaving = resync, Counter()
+        self._seen: list[Gateway] = []
+        self._listed_s, self._listing = -math.inf, asyncio.Lock()
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a call or a request has needed it of late."""
+        return bool(self._leaving) or self._listing.locked() or time.monotonic() < self._listed_s + _IDLE_S
+
+    @property
+    def _gateways(self) -> list[Gateway]:
+        """Copies of the router's gateways that serve this stream, with their state in it."""
+        return self._seen
+
+    def withhold(self, gateway: Gateway) -> None:
+        """Mark this stream as one that a gateway cannot serve, if it is about to be held in it."""
+        if gateway.id in self._leaving and self._stream in gateway.streams:
+            gateway.streams[self._stream] = False
+
+    async def refresh(self, age_s: float) -> None:
+        """List the hosts, unless the last list is at most this old. That one stays while the daemon is down."""
+        oldest_s = time.monotonic() - age_s
+        async with self._listing:
+            if self._listed_s >= oldest_s:
+                return
+            try:
+                fleet = await self._fleet(self._stream)
+            except errors.LocalError as error:
+                if isinstance(error, errors.UnknownStreamError) or not self._seen:
+                    raise
+                self._listed_s = time.monotonic()
+                return
+            self._listed_s = time.monotonic()
+            reported = {(host.node, each.url): each for host in fleet.hosts if host.online for each in host.gateways}
+            self._seen = [
+                dataclasses.replace(
+                    each,
+                    ready=state.ready,
+                    restarting=state.restarting,
+                    held_at=state.held_at,
+                    serving=None if state.serving is None else (fleet.epoch or 0, state.serving),
+                )
+                for each in self._selector.gateways
+                if (state := reported.get((each.node, each.url)))
+            ]
+            self.note(fleet)
+            free = (each for each in self._seen if each.is_used and each.held_at is None)
+            self.routed = {each.id for each in free if each.id not in self._leaving}
+
+    async def _resync_both(self) -> None:
+        for gateway in self._selector.gateways:
+            self.withhold(gateway)
+        await self._resync_router()
+        await self._until_next_list()
+
+    async def _until_next_list(self) -> None:
+        await asyncio.sleep(_POLL_S)
+        try:
+            await self.refresh(0)
+        except errors.LocalError as error:
+            raise NoGatewayError(f"the hosts of stream {self._stream} cannot be listed: {error.detail}") from None
 
 
 def _state(host: FleetHost, reply: Reply | None, call: HoldRequest) -> HoldState:

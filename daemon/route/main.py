@@ -17,6 +17,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ..client.aio_client import AsyncClient
+from ..client.fleet_log import FleetLog
 from ..config.home import Home
 from ..errors import InUseError
 from ..gateway.control.generation_control import pause_mode
@@ -80,6 +81,7 @@ class _Syncer:
         self._asked_s = math.inf
         """Since when the daemon has owed an answer."""
         self._fleet: FleetStatus | None = None
+        self._fleet_log = FleetLog(stream, _log.warning)
         self._steering = Steering()
         self._readiness = Readiness()
         self.outages = Outages()
@@ -98,7 +100,7 @@ class _Syncer:
             redial=self.outages.redial,
             recheck=self._recheck,
         )
-        self._holds = Holds(stream, selector, self.api.fan_out, self._resync)
+        self._holds = Holds(stream, selector, self.api.fan_out, self._resync, client.fleet)
         self._placement = Placement(stream, selector, self.api.fan_out, self._holds)
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
@@ -175,6 +177,7 @@ class _Syncer:
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
                     outdated.clear()  # a call during this sync has made another set, which stays
                     self._holds.note(fleet)
+                    self._fleet_log.failures(fleet.hosts)
                     await self._send_list(self.router)
                 if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
                     return

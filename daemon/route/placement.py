@@ -19,7 +19,6 @@ from typing import Final
 from urllib.parse import quote
 
 import aiohttp
-import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
@@ -29,7 +28,8 @@ from ..gateway.drivers.base import member
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.proxy.request_body import find_constraint
 from ..gateway.sessions import SessionTable, owner_of, session_of
-from ..ipc.holds import HELD_HEADER
+from ..ipc.errors import LocalError
+from ..ipc.holds import HELD_HEADER, HELD_STREAM_HEADER
 from .config import ANYWHERE, ATTEMPTS, PASSED, PLACE_HEADER, held_pattern
 from .fan_out import FanOut, NoGatewayError, Target
 from .forwarding import HeldRequest, Spool, has_passed
@@ -48,7 +48,6 @@ _HELD_TRIES: Final = 3
 _SEARCH_WIDTH: Final = 32
 _LOOKUPS: Final = 256
 """How many gateways all searches together ask at a time."""
-_HEALTH_BYTES: Final = 256 * 1024
 _SURVEY_S: Final = 1.0
 _SURVEYS_PER_S: Final = 100
 _SINGLE_S: Final = 30.0
@@ -60,11 +59,6 @@ class HostGoneError(GatewayError):
 
     remedy = "send the whole conversation again, without that ID"
     status = 404
-
-
-class _Health(msgspec.Struct):
-    ready: bool = False
-    adapter_streams: dict[str, bool] = {}
 
 
 class Placement:
@@ -178,12 +172,15 @@ class Placement:
             raise InvalidRequestError(f"{HELD_HEADER} needs a version", remedy="add X-Weight-Version-Exact")
         began_s = time.monotonic()
         while True:
-            is_named = self._holds.is_named(constraint)
-            if not is_required and (not is_named or self._holds.prefers_others(constraint, made, is_passed=is_passed)):
-                return None
-            named = self._holds.named_by(constraint, session_of(request.headers), made)
-            if (response := await self._first_to_accept(waiting, named[:_HELD_TRIES])) is not None:
-                return response
+            is_named = False
+            with contextlib.suppress(LocalError):  # a caller without the token must not learn which streams exist
+                holds = await self._holds.of(request.headers.get(HELD_STREAM_HEADER) if is_required else None)
+                is_named = holds.is_named(constraint)
+                if not is_required and (not is_named or holds.prefers_others(constraint, made, is_passed=is_passed)):
+                    return None
+                named = holds.named_by(constraint, session_of(request.headers), made)
+                if (response := await self._first_to_accept(waiting, named[:_HELD_TRIES])) is not None:
+                    return response
             # This router may have yet to hear of a hold, if another has set it or a daemon has restarted.
             wait_s = WAIT_S if constraint.wait_s is None else constraint.wait_s
             if time.monotonic() >= began_s + wait_s / attempts(request):
@@ -326,8 +323,9 @@ class Placement:
                 async with asyncio.timeout(_ASK_S):
                     reply = await self._fan_out.check(Target(worker, False, None), {}, "?held=ok")
         if reply is not None:
-            health = (reply.decode(_Health) if len(reply.body) <= _HEALTH_BYTES else None) or _Health()
+            health = reply.health()
             gateway.streams, gateway.serves_any = health.adapter_streams, health.ready
+            self._holds.withhold(gateway)
         elif not gateway.is_used:  # no health check would find that its own address fails
             gateway.wants_tunnel = True
         if gateway.held_at is not None and not gateway.is_used:  # this stands in for HAProxy's check

@@ -9,10 +9,11 @@ from daemon.gateway.drivers.recorded import RecordedVllm
 from daemon.route.routers import require_haproxy
 from daemon.route.storing_fleet import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
 from local_fleet import free_port
-from support.released import FIFTH, FOURTH, THIRD, released_command
+from support.released import FIFTH, FOURTH, SIXTH, THIRD, released_command
 from support.timing import MS, PATIENCE_S, until
 
 from daemon.gateway import host
+from patchswarm import RolloutError, hold
 from patchswarm.daemon.route import haproxy
 
 require_haproxy()
@@ -100,3 +101,29 @@ async def test_a_released_router_avoids_a_contradicting_engine_and_a_released_ga
         assert {(await router.ask("/v1/completions", {"model": "model"})).status for _ in range(8)} == {200}
         (listed,) = (await fleet.client.fleet("qwen")).hosts
         assert (refused.generated, [each.settings for each in listed.gateways]) == ([], ["unchecked", "refused"])
+
+
+@pytest.mark.slow
+async def test_a_released_router_refuses_a_stream_and_a_released_gateway_is_held_in_one(fleet, site, head):  # noqa: F811
+    engine, home = await site.enter(StoringEngine()), head.home_for_releases()
+    await fleet.join(adapters={"a": "a"})
+    options = ("--engine", "vllm", "--engine-url", engine.url, "--stream", "qwen", "--lora", "a=a", "--home", home)
+    old, _ = site.start(released_command(SIXTH), "gateway", *options)
+    old_router, _ = site.start(released_command(SIXTH), "route", "--stream", "qwen", "--home", home)
+    await (router := await fleet.router()).using(2)
+    await fleet.publish("a", 2)
+    await fleet.client.wait_fleet("a", 2, hosts=1, timeout_s=PATIENCE_S)
+    await until_status(old_router, 200, "/v1/completions", {"model": "a"})
+
+    async def holds():
+        return {each["stream"]: each["hold"] for each in (await old.ask("/patchswarm/status")).json()["streams"]}
+
+    with pytest.raises(RolloutError, match="too old for `stream`"):
+        await asyncio.to_thread(hold, old_router.url, old.url, 2, stream="a")
+    with pytest.raises(RolloutError, match="for a version of a, add --stream"):
+        await asyncio.to_thread(hold, router.url, old.url, 2)
+    assert await holds() == {"qwen": None, "a": None}
+    held = await asyncio.to_thread(hold, router.url, old.url, 1, stream="a")
+    assert await holds() == {"qwen": None, "a": 1}
+    assert (await router.ask("/v1/completions", {"model": "a"}, headers=held.headers)).json()["weight_version"] == "1"
+    assert (await asyncio.to_thread(hold, old_router.url, old.url, 1)).reached

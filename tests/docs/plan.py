@@ -61,7 +61,10 @@ SHELL = {
         "cd ": Run(),
         "python - ": Run(),
     },
-    "docs/evaluation.md": {"patchswarm hold": Read("needs a fleet", ("tests/daemon/route/test_holds.py",))},
+    "docs/evaluation.md": {
+        "patchswarm hold gpu-7 --version": Read("needs a fleet", ("tests/daemon/route/test_holds.py",)),
+        "patchswarm hold gpu-7 --stream": Read("needs a fleet", ("tests/daemon/route/test_holds.py",)),
+    },
     "docs/scheduled-trainers.md": dict.fromkeys(
         ("install -m 600", "#!/bin/bash"), Read("needs Slurm", ("tests/scripts/test_slurm_trainer.py",))
     ),

@@ -13,6 +13,7 @@ from .. import console, options, sections
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _SHARED = (
     click.argument("host"),
+    click.option("--stream", metavar="NAME", help="The stream, such as an adapter's.  [default: the router's]"),
     click.option("--endpoint", default="127.0.0.1:8100", metavar="URL", help="The router, or several with commas."),
     click.option("--wait/--no-wait", default=True, help="Return only once the host serves its version."),
     click.option("--timeout", "timeout_s", type=options.DURATION, default="30m", help="When to stop waiting."),
@@ -31,10 +32,14 @@ def _shared(command: Callable[..., None]) -> Callable[..., None]:
 @click.command(
     cls=sections.Command,
     example="patchswarm hold gpu-7 --version 40",
-    sections={"Common options": "--version --endpoint --force --wait --timeout", "Access": "--token-file --ca-file"},
+    sections={
+        "Common options": "--version --stream --endpoint --force --future --wait --timeout",
+        "Access": "--token-file --ca-file",
+    },
 )
 @click.option("--version", required=True, type=click.IntRange(0, 2**63 - 1), metavar="N", help="The version to serve.")
 @click.option("--force", is_flag=True, help="Hold it even if no host is left for training.")
+@click.option("--future", is_flag=True, help="The version may be yet to be published. The host follows up to it.")
 @_shared
 def hold(**given: Any) -> None:
     """Keep a host on one version while training goes on.
@@ -45,7 +50,11 @@ def hold(**given: Any) -> None:
     _change(**given)
 
 
-@click.command()
+@click.command(
+    cls=sections.Command,
+    example="patchswarm release gpu-7",
+    sections={"Common options": "--stream --endpoint --wait --timeout", "Access": "--token-file --ca-file"},
+)
 @_shared
 def release(**given: Any) -> None:
     """Let a held host follow the latest version again."""

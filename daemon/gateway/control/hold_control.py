@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections import defaultdict
 from typing import Final
 
 import msgspec
@@ -52,9 +53,8 @@ class HoldControl:
         """By stream, the last call's version and work, until a caller has heard how that ended."""
         self._previous: dict[str, int | None] = {}
         """By stream, the hold before the changes that no caller has seen the engine reach."""
-        self._locks = {each.target.stream: asyncio.Lock() for each in updater.followers}
-        for follower in updater.followers:
-            tasks.create_task(self._keep_stored(follower))
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        tasks.create_task(self._keep_all_stored())
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Add the routes. Call this before adding the proxy's catch-all route."""
@@ -79,7 +79,7 @@ class HoldControl:
         if not await self._is_accepted(follower, call):
             return self._answer(follower, call.version, "the host is fetching or copying the version")
         latest = follower.view.current
-        while follower.view.hold == call.version:
+        while follower.view.hold == call.version and self._follower(follower.target.stream) is follower:
             why = self._delay(follower, latest)
             if why and follower.view.hold_target and (refusal := self._updater.refusal(follower)):
                 raise await self._undo(follower, refusal)
@@ -151,6 +151,23 @@ class HoldControl:
             if not self._gate.stopping:
                 with contextlib.suppress(GroupNotReadyError):
                     await self._group.keep(stream, trial, None)
+
+    async def _keep_all_stored(self) -> None:
+        """Run `_keep_stored` for each stream while the gateway follows it. Adapters come and go."""
+        keeping: dict[str, tuple[Follower, asyncio.Task[None]]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                followers = self._updater.context.followers
+                for stream in [name for name, (each, _) in keeping.items() if followers.get(name) is not each]:
+                    keeping.pop(stream)[1].cancel()
+                    if change := self._changes.pop(stream, None):
+                        change[1].cancel()
+                    self._previous.pop(stream, None)
+                    self._locks.pop(stream, None)
+                for stream, follower in followers.items():
+                    if stream not in keeping:
+                        keeping[stream] = follower, tasks.create_task(self._keep_stored(follower))
+                await self._gate.wait()
 
     async def _keep_stored(self, follower: Follower) -> None:
         """Store the hold with which the gateway was started, and keep the other hosts' holds equal to this one's."""

@@ -260,6 +260,68 @@ async def test_a_host_with_a_held_adapter_still_serves_the_others(fleet):
     assert (await complete(router, held.headers, model="a")).json()["choices"][0]["text"] == "1 1 "
 
 
+@pytest.mark.extended
+async def test_an_adapter_is_held_through_the_router_of_its_base(fleet, monkeypatch):
+    monkeypatch.setattr(holds, "RETURN_S", 0)
+    judge, trainee = [await fleet.join(tunneled=bool(at), adapters={"a": "a", "b": "b"}) for at in (1, 0)]
+    router = await fleet.router()
+    await router.using(2)
+    hold = partial(asyncio.to_thread, patchswarm.hold, router.url)
+
+    async def step(version):
+        await fleet.publish("a", version)
+        return (await fleet.client.wait_fleet("a", version, timeout_s=PATIENCE_S)).total
+
+    assert [await step(2), await step(3)] == [2, 2]
+    held = await hold(judge.url, 2, stream="a")
+    assert (held.stream, held.version, held.reached) == ("a", 2, True)
+    assert await step(4) == 1
+    assert await answers(router, "a", SIZES * 3) == {(trainee.url, "4")}
+    assert [len(await answers(router, name)) for name in ("b", "model")] == [2, 2]
+    for through in router, await fleet.router():  # the second has seen no call
+        await through.using(2)
+        for size in SIZES:
+            answer = await complete(through, held.headers, model="a", prompt="x" * size)
+            assert answer.json()["choices"][0]["text"] == "2 2 "
+    with pytest.raises(RolloutError, match="would leave no host for training"):
+        await hold(trainee.url, 4, stream="a")
+    assert (await hold(trainee.url, 1, stream="b")).reached
+
+    released = await command("release", judge.url, "--stream", "a", "--endpoint", router.url)
+    assert " follows the latest version of a\n" in released
+    line = ("hold", judge.url, "--stream", "a", "--version", 5, "--future", "--no-wait", "--endpoint", router.url)
+    assert " is held at version 5 of a, but does not serve it yet" in await command(*line)
+    assert [await step(5), await step(6)] == [1, 1]
+    assert (await hold(judge.url, 5, stream="a")).reached
+
+
+@pytest.mark.extended
+async def test_a_mistaken_hold_is_refused_and_leaves_nothing_held(fleet, monkeypatch):
+    monkeypatch.setattr(holds, "RETURN_S", 0)
+    monkeypatch.setattr(holds, "GOSSIP_S", 0)
+    judge = await fleet.join(adapters={"a": "a"})
+    await (router := await fleet.router()).using(1)
+    for stream, version in ("a", 2), ("unserved", 1):
+        await fleet.publish(stream, version)
+    for version, stream, message in (
+        (2, None, "stream qwen has no version 2: its latest is 1; for a version of a, add --stream"),
+        (2, "qwen", "stream qwen has no version 2: its latest is 1; to wait for that version, add --future"),
+        (3, "a", "stream a has no version 3: its latest is 2"),
+        (0, "a", "cannot be held at version 0"),
+        (1, "poet", "the cluster has no stream 'poet'; it has: a, qwen, unserved"),
+        (1, "unserved", "does not serve stream unserved"),
+        (1, "../a", "stream"),
+    ):
+        with pytest.raises(RolloutError, match=message):
+            await asyncio.to_thread(patchswarm.hold, router.url, judge.url, version, stream=stream, force=True)
+        assert [each["hold"] for each in (await judge.ask("/patchswarm/status")).json()["streams"]] == [None, None]
+    assert await answers(router, "model") == {(judge.url, "1")}
+    for stream in "poet", "a", "..":
+        headers = {"X-Patchswarm-Held": "true", "X-Patchswarm-Held-Stream": stream}
+        answer = await complete(router, headers, weight_version={"exact_version": 1, "wait_s": 0})
+        assert (answer.status, b"no host is held at" in answer.body) == (503, True)
+
+
 async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
     def held(port, version):
         host = reported.host(port, 9 - version)
@@ -268,7 +330,7 @@ async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
     hosts = [held(1, 3), held(2, 8), reported.host(3), *(reported.host(port, 1) for port in range(4, 1003))]
     status, selector = FleetStatus(stream="s", epoch=1, latest=9, hosts=hosts), reported.selector()
     assert {each.port for each in await selector.select(status)} <= set(range(3, 1003))
-    known = holds.Holds("s", selector, None, None)
+    known = holds.Holds("s", selector, None, None, None)
     known.note(status)
     assert known.passed == [3]
     assert [each.node for each in known.named_by(Constraint(exact_version=3), b"", 0)] == ["1"]
@@ -280,7 +342,7 @@ async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
 async def test_a_request_stops_waiting_for_a_dead_held_host_once_the_others_are_back():
     other, held = reported.host(1), reported.host(2)
     held = replace(held, gateways=[replace(held.gateways[0], held_at=9, url="")])
-    known = holds.Holds("s", selector := reported.selector(), None, None)
+    known = holds.Holds("s", selector := reported.selector(), None, None, None)
 
     async def report(*hosts):
         await selector.select(status := FleetStatus(stream="s", epoch=1, latest=9, hosts=list(hosts)))
@@ -313,7 +375,7 @@ async def holds_of(*engines):
         replace(host, gateways=[replace(host.gateways[0], held_at=hold)])
         for host, (_, hold) in zip(hosts, engines, strict=True)
     ]
-    known = holds.Holds("s", selector := reported.selector(), None, None)
+    known = holds.Holds("s", selector := reported.selector(), None, None, None)
     await selector.select(status := FleetStatus(stream="s", epoch=1, latest=9, hosts=hosts))
     known.note(status)
     return known
