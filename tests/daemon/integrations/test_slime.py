@@ -192,7 +192,7 @@ def test_a_new_updater_in_the_same_process_announces_its_restart(head, run, monk
 
 def test_a_restart_warns_once_of_a_host_that_differs(head, run, monkeypatch, caplog):
     gateway = Namespace(settings="differs", settings_note="--dtype", restarting=False)
-    hosts = [Namespace(name="a", role="rollout", online=True, gateways=[gateway])]
+    hosts = [Namespace(name="a", role="rollout", online=True, gateways=[gateway], problem="", failure="")]
     monkeypatch.setattr(Client, "fleet", lambda *_: Namespace(hosts=hosts))
     monkeypatch.setattr(Client, "wait_fleet", lambda *_, **__: Namespace(stragglers=[]))
     publisher = slime._publisher(run.args)

@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import numpy as np
 import pytest
 from click.testing import CliRunner
@@ -12,6 +13,7 @@ from daemon.single import head_of, member_of
 from safetensors.numpy import save_file
 from support.timing import PATIENCE_S
 
+from daemon.route import reported
 from patchswarm import BarrierTimeoutError, Client, Declaration, EngineSettings, Publisher
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.errors import BadInputError
@@ -106,6 +108,10 @@ def test_a_hook_translates_engine_options_and_names_those_that_cannot_travel(cap
     assert declarer_of(publisher).declaration.settings.given().items() >= {("rope_type", "yarn"), ("rope_factor", 4)}
 
 
+def listed(**fields):
+    return msgspec.structs.replace(reported.host(1), **fields)
+
+
 def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
     opened = SimpleNamespace(stragglers=[])
 
@@ -115,7 +121,7 @@ def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
         return opened
 
     gateway = SimpleNamespace(settings="refused", settings_note="--dtype", restarting=False)
-    fleet = SimpleNamespace(hosts=[SimpleNamespace(name="a", online=True, gateways=[gateway])])
+    fleet = SimpleNamespace(hosts=[listed(name="a", gateways=[gateway])])
     publisher = offline(engine_settings={"dtype": "half"}, retry_s=60)
     publisher.client.wait_fleet, publisher.client.fleet = wait_fleet, lambda _: fleet
     assert publisher.wait_fleet(1, hosts=2, timeout_s=600) is opened
@@ -124,9 +130,7 @@ def test_a_trainer_hears_of_a_refused_host_while_a_barrier_waits_for_it(caplog):
 def test_a_trainer_looks_again_until_every_gateway_has_a_verdict(caplog):
     gateway = SimpleNamespace(settings="", settings_note="--dtype", restarting=False)
     publisher = offline(engine_settings={"dtype": "half"})
-    publisher.client.fleet = lambda _: SimpleNamespace(
-        hosts=[SimpleNamespace(name="a", online=True, gateways=[gateway])]
-    )
+    publisher.client.fleet = lambda _: SimpleNamespace(hosts=[listed(name="a", gateways=[gateway])])
     declarer_of(publisher).published(SimpleNamespace(engine_settings=declarer_of(publisher).encoded))
     for gateway.settings in "", "differs", "refused":
         declarer_of(publisher).look()
@@ -137,7 +141,7 @@ def test_a_trainer_looks_again_until_every_gateway_has_a_verdict(caplog):
 def test_a_gateway_without_a_verdict_causes_extra_looks_only_for_30_s_after_a_new_declaration(monkeypatch):
     clock, looks = SimpleNamespace(monotonic=lambda: now_s), []
     monkeypatch.setattr("patchswarm.daemon.trainer.declarer.time", clock)
-    host = SimpleNamespace(online=True, gateways=[SimpleNamespace(settings="", settings_note="", restarting=False)])
+    host = listed(gateways=[SimpleNamespace(settings="", settings_note="", restarting=False)])
     publisher = offline()
     publisher.client.fleet = lambda _: looks.append(now_s) or SimpleNamespace(hosts=[host])
     for now_s in 100, 110, 135, 140, 150, 160, 185, 190:
@@ -148,8 +152,8 @@ def test_a_gateway_without_a_verdict_causes_extra_looks_only_for_30_s_after_a_ne
 
 
 def test_a_trainer_hears_of_a_host_without_reports_and_its_name_stays_text(caplog):
-    older = SimpleNamespace(name="a\n\x1b[2J", online=True, gateways=[], warning="settings unchecked")
-    head = SimpleNamespace(name="head", online=True, gateways=[], warning="")
+    older = listed(name="a\n\x1b[2J", gateways=[], warning="settings unchecked")
+    head = listed(name="head", gateways=[], warning="")
     publisher = offline(engine_settings={"dtype": "half"})
     publisher.client.fleet = lambda _: SimpleNamespace(hosts=[head, older])
     declarer_of(publisher).look()
@@ -183,7 +187,7 @@ def test_a_trainer_hears_of_each_finding_once_whenever_its_host_joins(caplog):
     declare(publisher, None, {"dtype": "half"})
     for name, verdict in zip("abcd", ("match", "differs", "differs", "unchecked"), strict=True):
         gateway = SimpleNamespace(settings=verdict, settings_note="--dtype", restarting=False)
-        hosts.append(SimpleNamespace(name=name, online=True, gateways=[gateway]))
+        hosts.append(listed(name=name, gateways=[gateway]))
         publisher.fleet()
     differs, unchecked = caplog.messages
     assert all(part in differs for part in ("to b,", "--dtype", "engine_settings=True"))

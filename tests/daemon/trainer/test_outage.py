@@ -62,6 +62,6 @@ def test_a_barrier_keeps_its_version_and_its_whole_timeout_through_an_outage():
     client.cluster_streams.side_effect = [mock.Mock(catching_up=each) for each in (True, False)]
     client.wait_fleet.side_effect = [timeout, errors.ConnectionLostError("cut"), timeout, timeout]
     with pytest.raises(errors.BarrierTimeoutError):
-        Patience(client, 60).wait_fleet("s", None, "all", "serving", 25)
+        Patience(client, 60).wait_fleet("s", None, "all", "serving", 5)
     polls = [(each.args[1], each.kwargs["timeout_s"]) for each in client.wait_fleet.call_args_list]
-    assert (polls, client.cluster_streams.call_count) == ([(None, 10), (7, 10), (7, 10), (7, 5)], 2)
+    assert (polls, client.cluster_streams.call_count) == ([(None, 2), (7, 2), (7, 2), (7, 1)], 2)
