@@ -7,6 +7,7 @@ descriptions the comments of the file that `init` and `join` write.
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Callable, Mapping
 from enum import IntEnum
 from pathlib import Path
@@ -50,6 +51,7 @@ class _Unset(IntEnum):
     RETAIN_VERSIONS = ANCHOR_EVERY = 16
 
 
+_GLOB: Final = re.compile(r"[*?]|\[!?[\w.-]+\]")
 _UNSET_SHARE: Final = float("0.05")
 """Such a default for `pending_share`. Only its identity tells it from the same number in the file."""
 
@@ -345,7 +347,7 @@ class Gateway(Section, frozen=True):
     ] = "sglang"
     engine_url: Annotated[str, _doc("The engine's URL, for example 'http://127.0.0.1:30000'.")] = ""
     stream: Annotated[str, _doc("The stream of the model's weights; '' when only adapters are followed.")] = ""
-    loras: Annotated[tuple[str, ...], _doc("LoRA adapters, each as NAME=STREAM.")] = ()
+    loras: Annotated[tuple[str, ...], _doc("LoRA adapters, each as NAME=STREAM, STREAM, or a glob of streams.")] = ()
     commit_mode: Annotated[
         Literal["in_place", "quiesce"],
         _doc("A new version waits for the requests that it would break ('in_place'), or for all ('quiesce')."),
@@ -453,20 +455,28 @@ class Gateway(Section, frozen=True):
             parse_address(address)
         if self.stream:
             _check_stream(self.stream)
-        if len(self.adapters) != len(self.loras):
+        if len(self.adapters) + len(self.adapter_patterns) != len(self.loras):
             raise ValueError(f"loras {list(self.loras)} name an adapter twice")
 
     @property
     def adapters(self) -> dict[str, str]:
-        """`loras`, name to stream. Raises ValueError."""
+        """The entries of `loras` that are no globs, name to stream. Raises ValueError."""
         adapters = {}
-        for text in self.loras:
+        for text in (each for each in self.loras if each not in self.adapter_patterns):
             name, equals, stream = text.partition("=")
-            if not (name and equals):
-                raise ValueError(f"{text!r} is not NAME=STREAM")
-            _check_stream(stream)
-            adapters[name] = stream
+            if not name or _GLOB.search(stream):
+                raise ValueError(f"{text!r} is not NAME=STREAM; give a glob without a name, such as 'sweep-*'")
+            adapters[name] = stream if equals else name
+            _check_stream(adapters[name])
         return adapters
+
+    @property
+    def adapter_patterns(self) -> tuple[str, ...]:
+        """The globs among `loras`. Raises ValueError."""
+        patterns = tuple(each for each in self.loras if "=" not in each and _GLOB.search(each))
+        for each in patterns:
+            _check_stream(_GLOB.sub("x", each))
+        return patterns
 
 
 class Limits(Section, frozen=True):

@@ -10,10 +10,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import partial
 from typing import Final, Protocol
 
 import structlog
@@ -64,6 +65,8 @@ class Admission:
     """Why the engine is told to abort it, and its error if that returns nothing."""
     engine_ids: Callable[[], list[str]] = list
     """Returns the IDs by which the engine can abort it."""
+    uses: Mapping[str, Applied | None] = field(default_factory=dict)
+    """By stream, `start` and the versions of the other adapters in its batch."""
 
 
 @dataclass(eq=False, slots=True)
@@ -126,7 +129,7 @@ class AdmissionGate:
         for effect in handle(self.state, event, time.monotonic()):
             match effect:
                 case Cut(why, stream):
-                    those = [each for each in self._inside if stream in {None, each.stream}]
+                    those = [each for each in self._inside if stream in {None, each.stream, *each.uses}]
                     self.cut(those, EngineUnavailableError(why))
                 case Log(level, message, fields) if not quiet:
                     getattr(_log, level)(message, **fields)
@@ -147,9 +150,10 @@ class AdmissionGate:
         """Return the error for a request that uses these streams, if the engine's settings forbid it."""
         return next(filter(None, map(self.screen.refusal, streams)), None) if self.screen else None
 
-    def all_applied(self) -> list[Applied]:
-        """Every stream's weights in the engine, in a fixed order."""
-        return [applied for stream in sorted(self.state.streams) if (applied := self.applied(stream))]
+    def all_applied(self, streams: Iterable[str] | None = None) -> list[Applied]:
+        """Return the weights of these streams, or of all, in a fixed order."""
+        names = self.state.streams if streams is None else set(streams)
+        return [applied for stream in sorted(names) if (applied := self.applied(stream))]
 
     def label(self, stream: str, version: int) -> str:
         """Return the label of a version that the engine has served recently, or ""."""
@@ -250,19 +254,19 @@ class AdmissionGate:
         """
         arrived_s, own_s, task = time.monotonic(), (constraint.wait_s or 0.0) / attempts, asyncio.current_task()
         assert task is not None
-        screened_s = math.inf
+        screened_s, streams = math.inf, (stream, *also)
         try:
             while not self.stopping:
                 if vet:
                     vet()
-                known, applied, held_by = self.state.streams.get(stream), self.applied(stream), None
+                applied, held_by = self.applied(stream), None
                 if (why := self.blocked) and self.state.awaits_first_check and not constraint.is_empty:
                     # Without a constraint, it would only have waited for the engine's start-up weights.
                     self._waiting[task], limit_s = (stream, constraint), patience(constraint, None)
                 elif why:
                     # Only a start is waited for. Without a version or a time, a request is better off elsewhere.
                     limit_s = (own_s if constraint.is_empty else patience(constraint, None)) if self.restarting else 0
-                elif refusal := self.refusal(stream, *also):
+                elif refusal := self.refusal(*streams):
                     screened_s = min(screened_s, time.monotonic())
                     if (left_s := screened_s + refusal.patience_s - time.monotonic()) <= 0:
                         raise refusal
@@ -275,17 +279,18 @@ class AdmissionGate:
                 elif not (constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))):
                     self._waiting[task], limit_s = (stream, constraint), patience(constraint, applied)
                     self.wanted.set()
-                elif known and known.lost:
-                    limit_s, why = own_s, f"adapter {known.adapter} is not loaded: {known.lost}"
+                elif lost := next((each for each in map(self.state.stream, streams) if each.lost), None):
+                    limit_s, why = own_s, f"adapter {lost.adapter} is not loaded: {lost.lost}"
                 elif (update := self.updates.get(stream)) and update.breaks(stream, constraint):
                     limit_s = patience(constraint, Applied(*update.order, ""))
-                elif held_by := self.loading or self._awaiting(stream, constraint):
+                elif held_by := self.loading or self._awaiting(streams, constraint):
                     limit_s = _hold_limit_s(held_by, constraint, attempts, arrived_s)
                 elif self.has_stalled:
                     await self._changed.wait()
                     continue
                 else:
-                    self._inside.add(admission := Admission(stream, constraint, applied, task))
+                    uses = {each: self.applied(each) for each in streams}
+                    self._inside.add(admission := Admission(stream, constraint, applied, task, uses=uses))
                     self.admitted += 1
                     return admission
                 if (left_s := arrived_s + limit_s - time.monotonic()) > 0:
@@ -299,8 +304,9 @@ class AdmissionGate:
         finally:
             self._waiting.pop(task, None)
 
-    def _awaiting(self, stream: str, constraint: Constraint) -> Update | None:
-        return next((each for each in self.updates.values() if each.waits_for(stream, constraint)), None)
+    def _awaiting(self, streams: Collection[str], constraint: Constraint) -> Update | None:
+        updates = self.updates.values()
+        return next((each for each in updates for stream in streams if each.waits_for(stream, constraint)), None)
 
     async def until_cleared(self, admission: Admission | None) -> None:
         """Hold back a request's output while the weights are in doubt. It is cut if they turn out to be unknown."""
@@ -317,7 +323,8 @@ class AdmissionGate:
         """Remove a request once it has ended both in the gateway and in the engine."""
         self._inside.discard(admission)
         has_emptied = not self._inside and (self.state.holds or self.stopping or self.blocked)
-        if has_emptied or self._awaiting(admission.stream, admission.constraint):
+        is_drained = any(each not in self.updates for each in self.state.draining)  # by `drain`
+        if has_emptied or is_drained or self._awaiting(admission.uses, admission.constraint):
             self._wake_tasks()
 
     def stop(self) -> None:
@@ -364,20 +371,20 @@ class AdmissionGate:
     ) -> AsyncIterator[None]:
         """Wait for the requests that `drain` selects, enter `guard`, and close the gate for an update to `order`.
 
-        A flush needs an idle engine, so all requests are drained for one, but an adapter's own come first. Those that
-        have had `drain_s` seconds to generate are preempted with the error `cut`. Raises GatewayStoppingError.
+        A flush needs an idle engine, so all requests are drained for one. Those that have had `drain_s` seconds to
+        generate are preempted with the error `cut`. Raises GatewayStoppingError.
         """
         assert stream not in self.updates, "one move of a stream at a time"
         while self.loading:
             await self.wait()
         try:
             while True:
-                if self.state.needs_flush(stream) and (drain is not Drain.STREAM or stream in self.updates):
+                if self.state.needs_flush(stream):
                     drain = Drain.ALL
                 update = self.updates[stream] = Update(stream, order, drain, drain_s, load_s=load_s)
                 doing = "waiting for running requests before an update"
                 with phase(_log.info, doing, quiet_s=USUALLY_BRIEF_S, stream=stream, version=order[1]):
-                    await self._drain(update, cut)
+                    await self._drain(update, partial(self._conflicting, update), cut)
                 async with guard():
                     if not self.stopping and (drain is Drain.ALL or not self.state.needs_flush(stream)):
                         update.closed_s = time.monotonic()
@@ -390,12 +397,16 @@ class AdmissionGate:
             self.changed()
 
     def _conflicting(self, update: Update) -> list[Admission]:
-        return [each for each in self._inside if update.waits_for(each.stream, each.constraint)]
+        return [each for each in self._inside if any(update.waits_for(name, each.constraint) for name in each.uses)]
 
-    async def _drain(self, update: Update, cut: GatewayError) -> None:
+    async def drain(self, stream: str, those: Callable[[], list[Admission]], drain_s: float, cut: GatewayError) -> None:
+        """Wait for `those` requests of older versions, and preempt them after `drain_s`. New ones enter meanwhile."""
+        await self._drain(Update(stream, (0, 0), Drain.STREAM, drain_s), those, cut)
+
+    async def _drain(self, update: Update, those: Callable[[], list[Admission]], cut: GatewayError) -> None:
         try:
             while not self.stopping:
-                if not (inside := self._conflicting(update)):
+                if not (inside := those()):
                     return
                 self.dispatch(events.draining(update.stream, waits=not all(each.cut for each in inside)))
                 left_s = math.inf if self.loading else update.began_s + update.drain_s - time.monotonic()
@@ -408,17 +419,17 @@ class AdmissionGate:
 
     def preempt(self, those: Iterable[Admission], why: GatewayError) -> None:
         """End requests whose tokens are sound. Those that want a partial result get PARTIAL_S before they are cut."""
-        partial = []
+        spared = []
         for each in those:
             if not each.wants_partial:
                 self.cut([each], why)
             elif each.preempted is None:
                 each.preempted = why
-                partial.append(each)
-        if partial:
+                spared.append(each)
+        if spared:
             self.preempting.set()
             loop = asyncio.get_running_loop()
-            loop.call_later(PARTIAL_S, lambda: self.cut([each for each in partial if each in self._inside], why))
+            loop.call_later(PARTIAL_S, lambda: self.cut([each for each in spared if each in self._inside], why))
 
     def cut_all(self, why: GatewayError) -> None:
         """Cancel every running request, because its version can no longer be guaranteed."""

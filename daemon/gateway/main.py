@@ -44,6 +44,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         socket=socket,
         stream=section.stream,
         adapters=dict(section.adapters),
+        adapter_patterns=section.adapter_patterns,
         quiesce=section.commit_mode == "quiesce",
         staleness=Staleness(section.max_lag_versions, section.max_lag_s),
         patience_s=section.patience_s,

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from ..errors import BadInputError, ConfigError, InUseError, reason
 from ..ipc.errors import LocalError
 from ..runtime.delivery import serve_http
 from ..runtime.segments import limit_segments
-from ..runtime.threads import within
+from ..runtime.threads import together, within
 from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access, has_token
 from .admission import PARTIAL_S, AdmissionGate
 from .control.control_right import ControlRight
@@ -59,6 +59,7 @@ from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status, is_unpublished
 from .traffic import TrafficMeter
+from .update.discovery import Discovery
 from .update.follower import Follower, Target
 from .update.group_lease import (
     KEEP_PATH,
@@ -154,6 +155,8 @@ class GatewayConfig:
     """Logged at the start. They name settings that were given, but have no effect."""
     hold: int | None = None
     """The version at which the model is held from the start."""
+    adapter_patterns: tuple[str, ...] = ()
+    """Globs. Each stream that matches one is served as an adapter under its own name."""
 
     @property
     def holder(self) -> str:
@@ -170,7 +173,7 @@ class GatewayConfig:
         """Raise ConfigError if the settings are invalid or contradict each other."""
         if self.engine != "none" and not self.engine_url.startswith(("http://", "https://")):
             raise ConfigError(f"engine_url {self.engine_url!r}: give the engine's address, like http://127.0.0.1:30000")
-        if self.engine != "none" and not (self.stream or self.adapters):
+        if self.engine != "none" and not (self.stream or self.adapters or self.adapter_patterns):
             raise ConfigError("the gateway needs a stream to follow: give stream, or adapters as NAME=STREAM")
         if (self.group or self.engine == "none") and len(self.token) < _MIN_TOKEN:
             raise ConfigError(
@@ -182,7 +185,7 @@ class GatewayConfig:
             raise ConfigError("give each stream once: it is either the model's weights or one adapter")
         if self.engine == "openai" and self.update == "delta":
             raise ConfigError("--update delta needs vllm or sglang: use --update auto")
-        if self.engine == "openai" and self.adapters:
+        if self.engine == "openai" and (self.adapters or self.adapter_patterns):
             raise ConfigError("an engine of kind 'openai' does not support adapters: leave them out")
 
 
@@ -230,10 +233,11 @@ async def serve_gateway(
         else:
             listeners.append(stack.enter_context(listening(_tunnel_host(listener), 0)))
             guest_port = listeners[1].getsockname()[1]
-            right = ControlRight(client, config.streams, config.access, guest_port)
+            streams = set(config.streams)
+            right = ControlRight(client, streams, config.access, guest_port)
             saved = PauseFile(client.socket, f"gateway {listener.getsockname()[:2]} {config.streams}")
             stack.push_async_callback(saved.until_saved)
-            role = await _leader(config, client, gate, right, saved, stack, updater_type)
+            role = await _leader(config, client, gate, right, streams, saved, stack, updater_type)
         delivered = await stack.enter_async_context(serve_http(role.app, listeners, config.access.tls, role.finished))
         stack.push_async_callback(_end_requests, gate)
         for warning in config.warnings:
@@ -288,6 +292,7 @@ async def _leader(
     client: AsyncClient,
     gate: AdmissionGate,
     right: ControlRight,
+    streams: set[str],
     saved: PauseFile,
     stack: contextlib.AsyncExitStack,
     updater_type: type[Updater],
@@ -367,7 +372,7 @@ async def _leader(
         await proxy.until_answered()
         await gate.until_empty(updates=True)
 
-    app = _app(config, right)
+    app = _app(config, right, streams)
     _add_status(app, gate, status, proxy, client)
     health_headers = app[HEALTH_HEADERS]
     tasks.create_task(report_load(engine, gate, health_headers, updater.health.observe))
@@ -375,7 +380,8 @@ async def _leader(
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
-    HoldControl(updater, tasks).add_routes(app.router)
+    holds = HoldControl(updater, tasks)
+    holds.add_routes(app.router)
     partials = PartialResults(engine, gate, proxy, by_default=config.wait_on_update_calls)
     tasks.create_task(partials.run())
     control = GenerationControl(
@@ -390,6 +396,23 @@ async def _leader(
         calls.add_routes(app.router)
         if engine.name == "sglang" and config.stream:
             calls.add_checker(app.router, updater.verifier, tasks)
+
+    async def follow(target: Target) -> None:
+        follower = followers[target.adapter] = Follower(client, target, updater.wake)
+        follower.view.holder = config.holder
+        streams.add(target.stream)
+        try:
+            with updater.following(follower):
+                await together([follower.run(), updater.keep_current(follower), holds.keep_stored(follower)])
+        finally:
+            streams.remove(target.stream)
+            del followers[target.adapter]
+
+    if config.adapter_patterns:
+        discovery = Discovery(client, engine, config.adapter_patterns, followers, follow)
+        proxy.await_adapters = discovery.wait_for
+        calls.await_adapter = lambda name: discovery.wait_for([name], updater.limits.load_s)
+        tasks.create_task(discovery.run())
     meter = TrafficMeter()
     app.router.add_route("*", "/{path:.*}", meter.counted(control.forward))
     return _Role(app, status, finished, updater, calls, meter)
@@ -485,9 +508,9 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
 # -- answering ------------------------------------------------------------------------------------------------
 
 
-def _app(config: GatewayConfig, right: ControlRight | None = None) -> web.Application:
+def _app(config: GatewayConfig, right: ControlRight | None = None, streams: Collection[str] = ()) -> web.Application:
     # Before the token, because a router retries a wrong address but not a 401.
-    addressed = addressed_to(config.streams, right) if right else addressed_to((), None)
+    addressed = addressed_to(streams, right)
     return web.Application(
         middlewares=[_answer_errors, addressed, config.access.middleware()], client_max_size=config.body_limit_bytes
     )

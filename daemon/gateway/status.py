@@ -138,8 +138,9 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         shared = [gate.unserved, *(why for each in streams if not each.adapter for why in each.reasons)]
         turn = mover.turns.turn() if state.model.name and state.model.hold is None else None
         stopping, holding = _STOPPING if gate.stopping else "", _holding(gate, mover, turn)
-        reasons = _distinct(*shared, *(why for each in streams for why in each.reasons), holding, stopping)
-        reasons = _distinct(*(each.settings_problem for each in streams), *reasons)
+        named = [each for each, follower in zip(streams, mover.followers, strict=True) if not follower.target.matched]
+        reasons = _distinct(*shared, *(why for each in named for why in each.reasons), holding, stopping)
+        reasons = _distinct(*(each.settings_problem for each in named), *reasons)
         streams = [
             msgspec.structs.replace(each, reasons=_distinct(each.settings_problem, *shared, *each.reasons, stopping))
             for each in streams
@@ -208,7 +209,7 @@ def _holding(gate: AdmissionGate, mover: Updater, turn: Turn | None) -> str:
 
 def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> StreamInfo:
     """Describe a stream, with only its own reasons."""
-    stream, status = mover.state.streams[follower.target.stream], follower.view.status
+    stream, status = mover.state.stream(follower.target.stream), follower.view.status
     applied, lag = stream.applied, status.lag if status else 0
     if applied is not None and follower.view.current is not None and follower.view.current > applied.order:
         lag += max(

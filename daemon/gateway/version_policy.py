@@ -30,6 +30,8 @@ class Applied:
     label: str = ""
     salt: str = field(default="", compare=False, repr=False)
     """Sets these weights' cached prefixes apart from those of an earlier load of the same version."""
+    name: str = field(default="", compare=False, repr=False)
+    """The name under which the engine has this version of an adapter."""
 
     @property
     def order(self) -> Order:

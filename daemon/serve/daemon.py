@@ -8,17 +8,20 @@ import fcntl
 import secrets
 import sys
 import time
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
 import structlog
 
 from ...protocol.backoff import doubled
+from ...protocol.gossip.state import MAX_STREAMS
 from ...storage.slots.disk.state import STATE_NAME
 from ..client.aio_client import AsyncClient
 from ..config.home import Home
 from ..config.schema import Config
 from ..errors import DaemonError, Exit, HomeError, InUseError, UnreachableError
+from ..gateway.update.discovery import matching
 from ..ipc.errors import ConnectionLostError, LocalError, NotRunningError
 from ..ipc.fleet import Registration
 from ..runtime import home_holder
@@ -159,12 +162,17 @@ class DaemonSupervisor:
         return True
 
 
-async def keep_following(client: AsyncClient, streams: list[str]) -> None:
-    """Keep the daemon following `streams` until cancelled. A node above rank 0 has no gateway that registers them."""
-    name = f"node-{secrets.token_hex(8)}"
+async def keep_following(client: AsyncClient, streams: list[str], patterns: Collection[str] = ()) -> None:
+    """Keep the daemon following `streams`, and those that match `patterns`, until cancelled.
+
+    A node above rank 0 has no gateway that registers them.
+    """
+    name, matched = f"node-{secrets.token_hex(8)}", list[str]()
     while True:
         with contextlib.suppress(LocalError):  # the daemon is restarting, or is of a release that follows a fixed list
-            await client.register_gateway(name, Registration(worker=True, holds=streams))
+            matched = await matching(client, patterns, matched)
+        with contextlib.suppress(LocalError):
+            await client.register_gateway(name, Registration(worker=True, holds=[*streams, *matched][:MAX_STREAMS]))
         await asyncio.sleep(_POLL_S)
 
 

@@ -30,6 +30,7 @@ from ..ipc.errors import LocalError
 from ..runtime.threads import finish, first
 from ..telemetry.phases import PhaseLog
 from . import keeper, model_folder
+from .adapter_room import AdapterRoom
 from .declared import DeclaredStarts
 from .engine_command import HOST, EngineCommand
 from .older_copy import OlderCopy
@@ -72,6 +73,8 @@ class SupervisorSettings:
     start_timeout_s: float
     hung_s: float
     """How long a running engine may fail to serve before it is restarted."""
+    adapters: int = 0
+    """How many adapters the engine may have to serve."""
 
 
 @dataclass(frozen=True)
@@ -135,8 +138,12 @@ class EngineSupervisor:
         self._next_progress_s = 0.0
         self._starts = Starts(settings.max_starts)
         self._declared = DeclaredStarts(settings.command.kind)
+        self._room = AdapterRoom(settings.command.kind, settings.adapters)
+        updater.adapters.rank_obstacle = lambda rank: self._room.obstacle(
+            rank, updater.adapters.ranks.values(), self._fixed, time.monotonic()
+        )
         self._excused: tuple[Applied, _End] | None = None
-        """The last start, if it failed and its declared settings may be the reason."""
+        """The last start, if it failed and the options that were added may be the reason."""
         self._is_up = False
         self._copy = OlderCopy(processes, client, settings.stream, folder, self._tell)
         self._choice = VersionChoice(
@@ -195,10 +202,10 @@ class EngineSupervisor:
                 end = await self._run_on(lease, files, holds, stack)
                 excused, self._excused = self._excused, None
                 if self._serving_since_s is None and not end.planned:
-                    if self._declared.failed(end.cause or end.why, hopeless=end.code in _HOPELESS):
-                        flags = self._declared.flags(self._declared.added)
-                        _log.error("the engine did not start with the declared settings", flags=flags, reason=end.why)
-                        self._excused = version_of(lease), end
+                    if self._blames_options(end):
+                        self._excused = (
+                            excused if excused and excused[0] == version_of(lease) else (version_of(lease), end)
+                        )
                         return replace(end, planned=True)
                     if excused and excused[0] == version_of(lease):  # the model may not fit without the settings
                         end = excused[1]
@@ -207,6 +214,15 @@ class EngineSupervisor:
             elif not end.planned:
                 self._choice.ended(self._failure(lease, end))
             return end
+
+    def _blames_options(self, end: _End) -> bool:
+        """Record a failed start, and return whether the next one will lack options that may be the reason."""
+        cause, hopeless = end.cause or end.why, end.code in _HOPELESS
+        for trials, what in (self._room, "room for its adapters"), (self._declared, "the declared settings"):
+            if trials.failed(cause, hopeless=hopeless):
+                _log.error(f"the engine did not start with {what}", flags=trials.flags(trials.added), reason=end.why)
+                return True
+        return False
 
     async def _run_on(
         self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack, stack: contextlib.AsyncExitStack
@@ -234,28 +250,37 @@ class EngineSupervisor:
         return self._settings.command.fixed | self._others.fixed
 
     async def _declared_command(self) -> EngineCommand:
-        """Return the command with the declared settings, which the other nodes get too."""
+        """Return the command with the declared settings and the room for adapters, which the other nodes get too."""
         command = await asyncio.to_thread(self._settings.command.loading, self._folder)
         with contextlib.suppress(LocalError):
             await self._updater.context.model.look()
         if added := self._declared.choose(self._updater.settings.declaration(), self._fixed, time.monotonic()):
             _log.info("adding the stream's engine settings", flags=self._declared.flags(added))
         self._others.engine_settings = declaration_of(added).encode()
-        return command.declaring(added)
+        await self._updater.adapters.survey()
+        if room := self._room.choose(self._updater.adapters.ranks.values(), self._fixed, time.monotonic()):
+            _log.info("adding room for adapters", flags=self._room.flags(room))
+        self._others.adapter_room = tuple((name, int(value)) for name, value in room.items())
+        return command.declaring(added).with_room(room)
 
     async def _redeclared(self) -> _End:
-        """Return when the declared settings need a new engine, and this one may stop."""
+        """Return when the declared settings or an adapter's rank need a new engine, and this one may stop."""
         check, declared = self._updater.settings, self._declared
         while True:
             declaration, actual = check.declaration(), check.actual if self._is_up else None
             check.note = declared.problem(declaration, self._fixed)
             check.started_with = declaration if declared.covers(declaration, self._fixed) else None
             flags = "" if actual is None else declared.change(declaration, self._fixed, actual, time.monotonic())
-            if self._is_up and await self._updater.may_restart_with(flags):
-                why = f"the stream's engine settings need a restart with {flags}"
+            rank = self._room.change(self._updater.adapters.ranks.values(), self._fixed, time.monotonic())
+            if self._is_up and await self._updater.may_restart_with(flags, rank):
+                why = (
+                    f"an adapter needs a restart with {rank}"
+                    if rank
+                    else f"the stream's engine settings need a restart with {flags}"
+                )
                 await self._updater.gate.take_down(why, self._updater.switch.drain_s)
                 return _End(why, planned=True)
-            await asyncio.sleep(TURN_POLL_S if flags else _POLL_S)
+            await asyncio.sleep(TURN_POLL_S if flags or rank else _POLL_S)
 
     def _failure(self, lease: AsyncLease, end: _End) -> Failure:
         why = re.sub(r"^it\b", self._settings.command.kind, end.why)
@@ -312,6 +337,7 @@ class EngineSupervisor:
         if served := self._updater.served:
             self._serving_since_s = self._serving_since_s or time.monotonic()
             self._declared.served(time.monotonic())
+            self._room.served(time.monotonic())
             await self._choice.served(served)
         return served
 

@@ -23,6 +23,7 @@ from ..engines.sglang.releases import UPDATABLE, model_options, updatable_option
 from ..engines.vllm.releases import needed_options, needed_variables
 from ..errors import BadInputError, reason
 from ..ipc.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
+from . import adapter_room
 from .engine_support import Support, find_support, may_have_hopper
 from .placement import Placement, is_on
 from .processes import child_environment
@@ -45,6 +46,8 @@ _CONFLICTS: Final = {
 }
 _OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_instance"})
 """Values of --load-format with which the engine does not read the folder."""
+_PRELOADED: Final = "lora-paths"
+"""With this option, SGLang takes the rank and the modules from the adapters that it names."""
 _YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
 _NESTED_KEY: Final = re.compile(r"""([\w.-]+)\\?["']?[ \t]*:(?=\s*\\?["']?([\w.+-]*))""")
 """A key at any depth of JSON or YAML, with the first word of its value."""
@@ -89,6 +92,8 @@ class EngineCommand:
         given = _options(arguments)
         added = [] if "served-model-name" in given else ["--served-model-name", name]
         added += ["--enable-lora"] if adapters and "enable-lora" not in given else []
+        if adapters and kind == "sglang" and not _has_any(given, "lora-target-modules", _PRELOADED):
+            added += ["--lora-target-modules", "all"]
         placement = Placement.of(kind, given)
         if kind == "vllm" and placement.rank:
             added += [] if is_on(given, "headless") else ["--headless"]
@@ -114,7 +119,7 @@ class EngineCommand:
 
     @cached_property
     def fixed(self) -> frozenset[str]:
-        """The engine settings that the user's arguments or environment decide."""
+        """The engine settings, and the limits on adapters, that the user's arguments or environment decide."""
         overrides = self._overrides
 
         def is_fixed(spelling: Spelling) -> bool:
@@ -124,7 +129,17 @@ class EngineCommand:
                 return overrides is None or spelling.path[0] in overrides_in(self._dotted or overrides)
             return any(_abbreviates(name.removeprefix("no-"), spelling.name) for name in self._given)
 
-        return frozenset(name for name, row in SETTINGS.items() if (each := row.on(self.kind)) and is_fixed(each))
+        limits = (each for each in adapter_room.OPTIONS if _has_any(self._given, each, _PRELOADED))
+        settings = (name for name, row in SETTINGS.items() if (each := row.on(self.kind)) and is_fixed(each))
+        return frozenset((*settings, *limits))
+
+    def with_room(self, limits: Mapping[str, Value]) -> EngineCommand:
+        """Return the command with these limits on adapters, which are named by their options."""
+        values = {name: int(limits[name]) for name in adapter_room.OPTIONS if name in limits}
+        if adapter_room.KEPT in values and (slots := "".join(self._given.get(adapter_room.SLOTS, []))).isdecimal():
+            values[adapter_room.KEPT] = max(values[adapter_room.KEPT], int(slots))
+        words = [word for name, value in values.items() for word in (f"--{name}", str(value))]
+        return replace(self, arguments=(*words, *self.arguments))
 
     def declaring(self, settings: Mapping[str, Value]) -> EngineCommand:
         """Return the command with those of these settings that are not `fixed`."""
@@ -225,6 +240,10 @@ class EngineCommand:
 
 def _abbreviates(name: str, option: str) -> bool:
     return len(name) > 1 and option.startswith(f"--{name}")
+
+
+def _has_any(given: Mapping[str, object], *options: str) -> bool:
+    return any(_abbreviates(name, f"--{option}") for name in given for option in options)
 
 
 def _find(kind: str, prefix: Path | None) -> Path:

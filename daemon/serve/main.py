@@ -204,7 +204,7 @@ async def _follow(host: _Host, config: GatewayConfig, port: int, folder: Path, m
     """Run one of an engine's other nodes."""
     async with member.answering(config), serve_gateway(member.gateway(config)) as gateway:
         host.start(gateway)
-        host.own(keep_following(host.client, config.streams))
+        host.own(keep_following(host.client, config.streams, config.adapter_patterns))
         host.own(member.watch_daemon(config.stream))
         host.own(member.keep_contact(gateway.address[1]))
         host.own(member.run_engine(host.processes, folder, port))

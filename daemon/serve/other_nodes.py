@@ -36,6 +36,8 @@ class OtherNodes:
     """The manifest that the engine served last. Nodes may delete their copies of other versions."""
     engine_settings = ""
     """The encoded declaration of the settings that every node adds at the next start."""
+    adapter_room: tuple[tuple[str, int], ...] = ()
+    """The limits on adapters that they add too."""
 
     @property
     def fixed(self) -> frozenset[str]:

@@ -50,7 +50,11 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
 @click.option("--engine-url", "engine_urls", multiple=True, metavar="URL", help="The engine's base URL.")
 @click.option("--stream", metavar="NAME", shell_complete=completers.streams, help="The stream of the model's weights.")
 @click.option(
-    "--lora", "loras", multiple=True, metavar="NAME=STREAM", help="A LoRA adapter and its stream; repeatable."
+    "--lora",
+    "loras",
+    multiple=True,
+    metavar="[NAME=]STREAM",
+    help="A LoRA adapter's stream, or a glob such as 'sweep-*'; repeatable.",
 )
 @click.option("--listen", metavar="HOST:PORT", help="Address to listen on.")
 @click.option(

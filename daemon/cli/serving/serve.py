@@ -164,6 +164,7 @@ def serve(
     whose output goes to standard output. For an engine on several nodes, run this on each, with the engine's --nnodes
     and --node-rank.
     """
+    from ....protocol.gossip.state import MAX_STREAMS
     from ...config.schema import Config, Gateway
     from ...gateway.main import configured
     from ...runtime.ports import require_free
@@ -199,7 +200,8 @@ def serve(
         leftovers.set_aside(home)
     config = connect.config_of(home) if home.is_initialised() else Config()
     early = gateway_config(config, home.root)
-    command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=bool(early.adapters))
+    adapters = MAX_STREAMS if early.adapter_patterns else len(early.adapters)
+    command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=bool(adapters))
     source = parse_base(base, command.program.parent) if base else None
     require_free(early.listen[0], early.listen[1], "--gateway-listen")
     require_free(HOST, engine_port, "--engine-port")
@@ -218,7 +220,7 @@ def serve(
     _report_support(command)
 
     if home.is_initialised():
-        _refresh(home, token, joining, early.streams, reconfigure=reconfigure)
+        _refresh(home, token, joining, [*early.streams, *early.adapter_patterns], reconfigure=reconfigure)
         config = connect.config_of(home)
     elif token:
         token = setup.read_token(token)
@@ -233,7 +235,7 @@ def serve(
     settings = gateway_config(config, daemon)
     if is_ours:
         _refuse_trainer_home(home, config, settings.streams)
-    for name in settings.streams if is_ours else ():
+    for name in (*settings.streams, *settings.adapter_patterns) if is_ours else ():
         if not config.streams.follows(name):
             raise BadInputError(f"this host does not follow {name}", remedy=f"change streams.follow in {home.config}")
     main.run(
@@ -248,6 +250,7 @@ def serve(
                 max_starts=max_starts,
                 start_timeout_s=start_timeout_s,
                 hung_s=_HUNG_STALLS * settings.stall_timeout_s,
+                adapters=adapters,
             ),
             bars=console.paced_bar if console.is_watched(quiet=as_json) else None,
             as_json=as_json,

@@ -17,7 +17,8 @@ import contextlib
 import ipaddress
 import re
 import socket
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 from typing import Final
 
 import structlog
@@ -46,9 +47,9 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 class ControlRight:
     """Checks callers against the daemon's list. While the daemon is down, its last list holds. `run` is its task."""
 
-    def __init__(self, client: AsyncClient, streams: Collection[str], access: Access, guest_port: int) -> None:
+    def __init__(self, client: AsyncClient, streams: AbstractSet[str], access: Access, guest_port: int) -> None:
         self._client = client
-        self._streams = frozenset(streams)
+        self._streams = streams  # the caller keeps it current
         self._access = access
         self._guest_port = guest_port
         self._known: Controllers | None = None

@@ -416,7 +416,7 @@ class GenerationControl:
         applied = self._gate.applied(state.stream) if state else None
         if not (state and state.floor and applied):
             return False
-        return applied.order < state.floor and self._gate.state.streams[state.stream].hold is None
+        return applied.order < state.floor and self._gate.state.stream(state.stream).hold is None
 
 
 async def pause_mode(request: web.Request) -> PauseMode:

@@ -204,7 +204,7 @@ class HoldControl:
 
     def _delay(self, follower: Follower, latest: Order | None) -> str:
         """Return why the engine does not serve its held version or, without a hold, `latest`."""
-        stream, target = self._gate.state.streams[follower.target.stream], follower.view.hold_target
+        stream, target = self._gate.state.stream(follower.target.stream), follower.view.hold_target
         if follower.view.hold is not None and target is None:
             return follower.view.hold_problem or f"version {follower.view.hold} has not arrived"
         if self._gate.unserved:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Final
@@ -113,6 +113,8 @@ class UpdateCalls:
         self._control, self._delay = control, delay
         self._gate = gate
         self._followers = followers
+        self.await_adapter: Callable[[str], Awaitable[object]] = lambda _name: asyncio.sleep(0)
+        """Gives the stream of an adapter that a pattern would match time to appear."""
         self._limits = limits
         self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
         self._waiting: dict[str, _Waiting] = {}  # stream -> the last call that has arrived, while it waits
@@ -162,6 +164,7 @@ class UpdateCalls:
             raise InvalidRequestError(
                 f"{request.path} names no version or folder", remedy="use the trainer's disk or filesystem transport"
             )
+        await self.await_adapter(call.lora_name)
         follower = self._follower(call.lora_name)
         applied = None
         if follower.view.hold is None:
@@ -259,7 +262,7 @@ class UpdateCalls:
 
     def _is_stuck(self, follower: Follower) -> bool:
         """Return whether a stream has a problem with its next version, or has loaded nothing since it missed a call."""
-        stream, status = self._gate.state.streams[follower.target.stream], follower.view.status
+        stream, status = self._gate.state.stream(follower.target.stream), follower.view.status
         if stream.name in self._missed and self._missed[stream.name] == stream.applied:
             return True
         is_starved = status and status.lag and status.last_error

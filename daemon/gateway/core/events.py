@@ -163,6 +163,12 @@ def restart_needed(state: GatewayState, restart: Restart) -> None:
 
 
 @_event
+def postponed(state: GatewayState, version: VersionInfo) -> None:
+    """An adapter's version waits for an engine with other options."""
+    state.postponed.append(version.manifest)
+
+
+@_event
 def starts_failed(state: GatewayState, causes: Mapping[str, str]) -> None:
     """Replace the versions on which the engine fails to start. `causes` has the reason for each, by manifest."""
     state.failed_starts = causes
@@ -220,6 +226,13 @@ def followed(state: GatewayState, name: str, adapter: str = "", view: HostView |
     """The gateway follows a stream, as the model's own weights or as an adapter."""
     stream = state.streams.get(name) or Stream(name)
     state.streams, stream.adapter, stream.view = {**state.streams, name: stream}, adapter, view or stream.view
+
+
+@_event
+def dropped(state: GatewayState, name: str) -> None:
+    """The gateway no longer follows an adapter's stream. Its running requests go on."""
+    state.streams = {each: stream for each, stream in state.streams.items() if each != name}
+    state.unsalted = frozenset("" if each == name else each for each in state.unsalted)
 
 
 @_event
@@ -354,8 +367,8 @@ def _lose(state: GatewayState, stream: Stream, why: str, *, flush: bool = False)
     if not stream.adapter:
         flush |= bool(state.doubters or state.stall)
         _forget_all(state, why)
-    stream.applied, stream.lost = None, why
-    state.unsalted |= {stream.name} if flush else set()
+    stream.applied, stream.lost, stream.losses = None, why, stream.losses + 1
+    state.unsalted |= {stream.name} if flush and not stream.adapter else set()
     message = "adapter unknown" if stream.adapter else "weights unknown"
     return [Cut(why, stream.name if stream.adapter else None), Log("warning", message, _about(stream, why))]
 
@@ -363,6 +376,7 @@ def _lose(state: GatewayState, stream: Stream, why: str, *, flush: bool = False)
 def _forget_all(state: GatewayState, why: str) -> None:
     state.doubters = frozenset()
     for each in state.streams.values():
+        each.losses += 1
         if each.applied:
             each.applied, each.lost = None, why
 

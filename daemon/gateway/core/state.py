@@ -95,6 +95,8 @@ class Stream:
     """What the engine should report: the path of the last full load."""
     lost: str = ""
     """Why its weights are unknown until the next load. It is empty for the engine's start-up weights."""
+    losses: int = 0
+    """How often its weights, or all of the engine's, have become unknown."""
     goal: VersionInfo | None = None
     """The version that it takes after a load, before it is served."""
     least: Order = (0, 0)
@@ -134,7 +136,8 @@ class Stream:
         """Return this stream's own reasons for not being ready. `lag` is the daemon's part of them."""
         why = lag if self.applied else "no weights confirmed yet" + (lag and f" ({lag})")
         found = [f"stream {self.name}: {why}"] if why else []
-        if self.failure and (found or is_blocked or self.phase is State.ERROR):
+        is_intact = self.adapter and self.applied  # the version that failed has not touched the one that is served
+        if self.failure and (found or is_blocked or (self.phase is State.ERROR and not is_intact)):
             found.append(f"the last update failed: {self.failure.why}")
         if self.awaits_files and (found or is_blocked):
             found.append("the files are being rebuilt")
@@ -227,6 +230,10 @@ class GatewayState:
                 return each
         return Stream("")
 
+    def stream(self, name: str) -> Stream:
+        """Return a stream, or a blank one if it has been deleted since the caller learned of it."""
+        return self.streams.get(name) or Stream(name, adapter=name)
+
     @property
     def foremost(self) -> Stream:
         """The stream in the most urgent update phase. The status reports that phase for the whole gateway."""
@@ -291,12 +298,12 @@ class GatewayState:
         return self.pause == self.confirmed == RUNNING and not self.why(Fault.DOWN, Fault.SUSPENDED)
 
     def needs_flush(self, stream: str) -> bool:
-        """Return whether the prefix cache must be emptied before a stream's weights change."""
-        return bool(self.unsalted) and (stream in self.unsalted or not self.streams.get(stream, self.model).adapter)
+        """Return whether the prefix cache must be emptied before an update. An adapter's new name separates it."""
+        return bool(self.unsalted) and not self.streams.get(stream, self.model).adapter
 
     def refusals(self, stream: str) -> Mapping[str, str]:
         """Return why each version of a stream that must not be tried was refused, by manifest."""
-        found = self.streams[stream]
+        found = self.stream(stream)
         return found.refused if found.adapter else {**self.failed_starts, **found.refused}
 
     def may_update(self, version: VersionInfo, now_s: float) -> bool:

@@ -21,7 +21,7 @@ from ...engines.refused_options import refusal
 from ...errors import DaemonError, Exit, UnreachableError
 from ...ipc.actual_settings import ActualSettings
 from ..errors import InvalidRequestError
-from ..response_stamp import Members
+from ..response_stamp import Members, encode
 from ..version_policy import Applied
 from .limits import EngineLimits, Work, work_of
 from .routes import Routes
@@ -143,6 +143,17 @@ class Selection:
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
+@dataclass(frozen=True, slots=True)
+class AdapterLimits:
+    """What an engine has room for. None stands for a limit that it does not reveal."""
+
+    rank: int | None = None
+    count: int | None = None
+    """How many adapters it keeps in memory."""
+    flag: str = "limit on adapters"
+    """The option that sets `count`."""
+
+
 class Engine(Protocol):
     """One running engine. Every method raises EngineError. The defaults suit a server that lacks a feature."""
 
@@ -236,6 +247,23 @@ class Engine(Protocol):
 
     async def adapter_path(self, name: str) -> str | None:
         """Return the folder that an adapter was loaded from, or None if the engine does not have it."""
+        return (await self.adapter_paths()).get(name)
+
+    async def adapter_paths(self) -> dict[str, str]:
+        """Return the folders of the engine's adapters, by name."""
+        return {}
+
+    async def base_names(self) -> list[str]:
+        """Return the names under which the model itself is served."""
+        return []
+
+    async def adapter_limits(self) -> AdapterLimits:
+        """Return what the engine has room for."""
+        return AdapterLimits()
+
+    async def unload_adapter(self, name: str) -> None:
+        """Free an adapter that no request uses. It is no error if the engine does not have it."""
+        del name
 
     async def abort(self, request: Members) -> None:
         """Abort the request with this body, whose connection is already closed. For vLLM, that is enough."""
@@ -277,6 +305,12 @@ class Engine(Protocol):
         """Return what to set so that this route uses `adapter`. Raises InvalidRequestError if it cannot."""
         del request, path, adapter
         return Selection()
+
+    def rename_adapters(self, request: Members, headers: Mapping[str, str], names: Mapping[str, str]) -> Selection:
+        """Return what to set so that a request has the value in `names` wherever it selects an adapter by a key."""
+        del headers
+        model = member(request, "model")
+        return Selection({"model": encode(names[model])} if isinstance(model, str) and model in names else {})
 
     async def __aenter__(self) -> Self: ...
 
@@ -454,14 +488,17 @@ class HttpEngine(Engine):
             )
         return answer
 
-    async def adapter_path(self, name: str) -> str | None:
-        """Where the LoRA adapter `name` was loaded from, as GET /v1/models says, or None without it."""
+    async def adapter_paths(self) -> dict[str, str]:
+        """GET /v1/models."""
+        return {str(each.get("id")): str(each.get("root")) for each in await self._models() if each.get("parent")}
+
+    async def base_names(self) -> list[str]:
+        """GET /v1/models."""
+        return [str(each.get("id")) for each in await self._models() if not each.get("parent")]
+
+    async def _models(self) -> list[dict[str, Any]]:
         models = (await self.table("GET", "/v1/models")).get("data")
-        for model in models if isinstance(models, list) else []:
-            if isinstance(model, dict) and model.get("id") == name:
-                root = model.get("root")
-                return root if isinstance(root, str) else None
-        return None
+        return [each for each in models if isinstance(each, dict)] if isinstance(models, list) else []
 
 
 class PluginEngine(HttpEngine):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import uuid
 from collections.abc import Collection, Mapping
 from typing import Any, Final
@@ -21,6 +22,7 @@ from .base import (
     NO_PLUGIN,
     PROBE_S,
     RANK_HEADER,
+    AdapterLimits,
     EngineAnswerError,
     EngineRefusedError,
     HttpEngine,
@@ -151,13 +153,9 @@ class SglangEngine(PluginEngine):
         return checked_replies([reply for replica in replicas for reply in replica])
 
     async def _load_adapter(self, load: Load) -> None:
-        """Load an adapter, after unloading any of the same name, because SGLang rejects a duplicate name.
-
-        The gate has drained the requests that used the old adapter.
-        """
+        """Load an adapter, after unloading any of the same name, because SGLang rejects a duplicate name."""
         if load.before is not None or await self.adapter_path(load.adapter) is not None:
-            with contextlib.suppress(EngineRefusedError):  # it was not there: loading tells
-                await self.table("POST", "/unload_lora_adapter", {"lora_name": load.adapter}, timeout_s=Work.LOAD)
+            await self.unload_adapter(load.adapter)
         body = {"lora_name": load.adapter, "lora_path": load.path}
         answer = await self.table("POST", "/load_lora_adapter", body, timeout_s=Work.LOAD)
         loaded = answer.get("loaded_adapters")
@@ -167,6 +165,20 @@ class SglangEngine(PluginEngine):
         path = where.get("lora_path") if isinstance(where, dict) else where
         if path != load.path:
             raise EngineAnswerError(f"sglang has adapter {load.adapter} from {path}, not from {load.path}")
+
+    async def unload_adapter(self, name: str) -> None:
+        """POST /unload_lora_adapter."""
+        try:
+            await self.table("POST", "/unload_lora_adapter", {"lora_name": name}, timeout_s=Work.LOAD)
+        except EngineRefusedError as error:
+            if error.status != 400 or name in await self.adapter_paths():
+                raise
+
+    async def adapter_limits(self) -> AdapterLimits:
+        """Read the launch arguments. Without a limit, SGLang keeps every adapter."""
+        settings = await self.optional_table("GET", "/server_info")
+        count = settings.get("max_host_loras") or settings.get("max_loaded_loras") or sys.maxsize
+        return AdapterLimits(settings.get("max_lora_rank"), count if settings else None, "--max-host-loras")
 
     async def confirm(self, load: Load) -> None:
         """Check the reported label and path against `load`. A label alone can be set without loading any weights."""
@@ -242,7 +254,7 @@ class SglangEngine(PluginEngine):
         if path == _VERTEX:
             request = request | _vertex_parameters(request)
         model, paths = str(member(request, "model") or ""), member(request, "lora_path")
-        adapter = model.removeprefix(self._served_name).partition(":")[2].strip()
+        adapter = self._adapter_in(model).strip()
         names = paths if paths and path in _NATIVE_ROUTES | {_VERTEX} else adapter or paths or model
         return {str(each or "") for each in (names if isinstance(names, list) else [names])}
 
@@ -256,6 +268,23 @@ class SglangEngine(PluginEngine):
             parameters = _vertex_parameters(request) | {"lora_path": encode(adapter)}
             return Selection({"parameters": msgspec.Raw(assemble(parameters))})
         raise InvalidRequestError(f"SGLang ignores LoRA adapters on {path}: use /v1/chat/completions")
+
+    def rename_adapters(self, request: Members, headers: Mapping[str, str], names: Mapping[str, str]) -> Selection:
+        """Rename `lora_path`, and the part of `model` after the base model's name."""
+        fields, paths, model = {}, member(request, "lora_path"), str(member(request, "model") or "")
+        if isinstance(paths, list):
+            fields["lora_path"] = encode([names.get(str(each), each) for each in paths])
+        elif isinstance(paths, str) and paths in names:
+            fields["lora_path"] = encode(names[paths])
+        if (adapter := self._adapter_in(model)).strip() in names:
+            fields["model"] = encode(model.removesuffix(adapter) + names[adapter.strip()])
+        if (nested := _vertex_parameters(request)).keys() & {"lora_path", "model"}:
+            inner = {name: value for name, value in nested.items() if name != "parameters"}
+            fields["parameters"] = msgspec.Raw(assemble(nested | self.rename_adapters(inner, headers, names).fields))
+        return Selection(fields)
+
+    def _adapter_in(self, model: str) -> str:
+        return model.removeprefix(self._served_name).partition(":")[2]
 
 
 def _vertex_parameters(request: Members) -> Members:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import re
 from collections.abc import Collection, Mapping
+from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
@@ -22,6 +23,7 @@ from ..response_stamp import Members, encode
 from ..version_policy import Applied
 from .base import (
     NO_PLUGIN,
+    AdapterLimits,
     Condition,
     EngineAnswerError,
     EngineError,
@@ -53,6 +55,8 @@ class VllmEngine(PluginEngine):
     _lora_options: Mapping[str, Any] | None = None
     _extensible: bool | None = None
     """Whether the KV cache is the extensible one. None until that is needed, and again after each probe."""
+    _adapter_ids: Mapping[str, int] = MappingProxyType({})
+    """The workers' number for each adapter that was loaded through this driver."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""
@@ -103,11 +107,13 @@ class VllmEngine(PluginEngine):
         await self.table("POST", "/resume")
 
     async def load(self, load: Load, *, full: bool) -> None:
-        """Reload the weights in every worker and set the label, or load an adapter in place under its name."""
+        """Reload the weights in every worker and set the label, or load an adapter under its name."""
         if load.adapter:
             replaces = full or load.before is not None or await self.adapter_path(load.adapter) is not None
             body = {"lora_name": load.adapter, "lora_path": load.path, "load_inplace": replaces}
             await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=Work.LOAD)
+            if not replaces and (numbers := await self._held_adapters()):  # vLLM numbers them in order
+                self._adapter_ids = {**self._adapter_ids, load.adapter: max(numbers)}
             return
         if self._has_plugin is None:  # a connection has failed, and a reload must not pass the plugin's checks by
             await self.probe_plugin()
@@ -121,6 +127,37 @@ class VllmEngine(PluginEngine):
         # Prefixes are kept apart by cache_salt; this gives their memory back, or does not while requests hold it.
         query = "?reset_running_requests=true" if full else ""
         await self.call("POST", f"/reset_prefix_cache{query}", timeout_s=Work.STEP)
+
+    async def adapter_limits(self) -> AdapterLimits:
+        """Read the LoRA config."""
+        config = await self._config("lora_config")
+        return AdapterLimits(config.get("max_lora_rank"), config.get("max_cpu_loras"), "--max-cpu-loras")
+
+    async def unload_adapter(self, name: str) -> None:
+        """POST /v1/unload_lora_adapter, which only forgets the name, and remove the adapter from the workers.
+
+        Once they are full, they would drop the one that was used longest ago, which may be a served version.
+        """
+        held, named = sorted(await self._held_adapters()), await self.adapter_paths()
+        known = dict(self._adapter_ids)
+        if len(held) == len(named):  # it lists them in the order of their numbers, also those of an earlier gateway
+            known = dict(zip(named, held, strict=True)) | {each: known[each] for each in named if each in known}
+        self._adapter_ids = known
+        try:
+            await self.call("POST", "/v1/unload_lora_adapter", {"lora_name": name}, timeout_s=Work.STEP)
+        except EngineRefusedError as error:
+            if error.status != 404:
+                raise
+        named.pop(name, None)
+        unnamed = set(held) - {known.get(each) for each in named}
+        if not named.keys() <= known.keys():  # a number that is not known may be that of somebody else's adapter
+            unnamed &= set(known.values())
+        for number in sorted(unnamed):
+            await self._rpc("remove_lora", Work.STEP, lora_id=number)
+        self._adapter_ids = {each: number for each, number in known.items() if each in named}
+
+    async def _held_adapters(self) -> set[int]:
+        return {int(each) for each in re.findall(r"\d+", str(await self._rpc("list_loras", Work.STEP)))}
 
     async def confirm(self, load: Load) -> None:
         """Raise EngineAnswerError unless the engine reports the label of `load` or, for an adapter, its path."""
@@ -163,6 +200,11 @@ class VllmEngine(PluginEngine):
         """Set SageMaker's header on /invocations. Without it, vLLM discards `model` and uses the base model."""
         del request
         return Selection(headers={_ADAPTER_HEADER: adapter} if path == "/invocations" else {})
+
+    def rename_adapters(self, request: Members, headers: Mapping[str, str], names: Mapping[str, str]) -> Selection:
+        """Also rename SageMaker's header."""
+        header = {_ADAPTER_HEADER: names[given]} if (given := headers.get(_ADAPTER_HEADER)) in names and given else {}
+        return Selection(super().rename_adapters(request, headers, names).fields, header)
 
     def adapter_problem(
         self, tensors: Collection[str], settings: Mapping[str, Any] | None = None, base: Collection[str] = ()

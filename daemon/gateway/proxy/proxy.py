@@ -8,7 +8,7 @@ import errno
 import re
 import secrets
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any, Final, Self
 from urllib.parse import quote
 
@@ -21,6 +21,7 @@ from multidict import CIMultiDict
 
 from .. import access
 from ..access import CREDENTIALS, attempts, is_preflight
+from ..adapter_names import list_once, public_name
 from ..admission import Admission, AdmissionGate
 from ..constraint import Constraint
 from ..core import events
@@ -32,6 +33,7 @@ from ..errors import (
     GatewayError,
     HostHeldError,
     InvalidConstraintError,
+    InvalidRequestError,
     RouteBlockedError,
     TooManyRequestsError,
     WeightVersionMismatchError,
@@ -42,9 +44,9 @@ from ..sessions import RankPins, session_of, stored_id
 from ..status import stream_info
 from ..update.follower import Follower
 from ..update.updater import Updater
-from ..version_policy import Applied, Staleness, has_passed, patience_s
+from ..version_policy import ANNOUNCE_S, Applied, Staleness, has_passed, patience_s
 from .request import HOP_HEADERS, ProxiedRequest
-from .request_body import find_constraint, foreign_prefix, form_model, is_upload, parse_body
+from .request_body import find_constraint, foreign_prefix, form_model, is_upload, parse_body, with_form_model
 from .trainer_numbers import REPORTING_ROUTES, TrainerNumbers
 
 _log: Final = structlog.get_logger(__name__)
@@ -108,6 +110,8 @@ class Proxy:
         may_control: Callable[[web.Request], bool] = lambda _request: True,
         staleness: Staleness | None = None,
     ) -> None:
+        self.await_adapters: Callable[[Collection[str], float], Awaitable[str]] | None = None
+        """Waits for adapters that a pattern would match, and returns one that has not appeared."""
         self._staleness = staleness or Staleness()
         self._may_control = may_control
         self._numbers = numbers
@@ -181,7 +185,9 @@ class Proxy:
             return await self._forward(exchange)
         path = request.path.rstrip("/")
         named = self._engine.adapters(fields, path, request.headers)
+        await self._require_known(request, named, constraint)
         follower = self._follower(named, constraint)
+        adapters = {name: self._followers[name] for name in sorted(named) if name and name in self._followers}
         changes: Members = {}
         if runs_model and follower is not None and follower.target.adapter:
             selection = self._engine.select_adapter(fields, path, follower.target.adapter)
@@ -192,14 +198,20 @@ class Proxy:
             changes = changes | {field: encode(prefix + stored_id(own_id))}
         is_in_trouble = self._gate.blocked and not self._gate.state.awaits_first_check
         if request.headers.get(access.STREAM_HEADER) and len(self._followers) > 1 and not is_in_trouble:
-            for adapter in filter(None, named & self._followers.keys()):
-                self._check_adapter(request, self._followers[adapter])
+            for each in adapters.values():
+                self._check_adapter(request, each)
         stream = follower.target.stream if follower else ""
 
+        used = [self._followers[name] for name in sorted(named & self._followers.keys())]
+
         def vet() -> None:
+            if gone := [name for name, each in adapters.items() if self._followers.get(name) is not each]:
+                raise InvalidRequestError(f"the stream of adapter {gone[0]} has been deleted", remedy="")
+            if not runs_model:
+                return
             self._check_hold(request, stream, constraint)
             # An update call may go on without this gateway while the request waits, as in a pause.
-            for each in map(self._followers.__getitem__, named & self._followers.keys()):
+            for each in used:
                 if request.headers.get(access.STREAM_HEADER) and self._is_outdated(each):
                     self._check_adapter(request, each)
 
@@ -209,15 +221,19 @@ class Proxy:
                 constraint,
                 lambda asked, applied: self._patience(asked, applied, follower) / attempts(request),
                 attempts=attempts(request),
-                also=[self._followers[name].target.stream for name in named & self._followers.keys()],
-                vet=vet if runs_model else None,
+                also=[each.target.stream for each in used],
+                vet=vet,
             )
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None
         try:
             if runs_model and body and self._engine.name == "sglang" and not self._may_control(request):
                 changes = changes | _longer_ids(body | changes, path, chosen)
+            if adapters:
+                changes = changes | self._name_versions(exchange, fields | changes, adapters, is_form=body is None)
             self._rewrite(exchange, body, changes, kind, mixed=len(named) > 1)
+            if adapters and body and member(body, "background"):
+                self._mover.adapters.keep_for(exchange.admission, str(member(body, "request_id")))
             admitted(exchange)
             return await self._forward(exchange)
         except asyncio.CancelledError:
@@ -268,16 +284,44 @@ class Proxy:
         except (aiohttp.ClientError, TimeoutError) as error:
             raise EngineUnavailableError(f"the engine is not responding ({str(error) or 'timed out'})") from None
 
+    async def _require_known(self, request: web.Request, named: set[str], constraint: Constraint) -> None:
+        """Refuse a name under which the engine would answer with other weights than the label says."""
+        for name in named - self._followers.keys():
+            if public_name(name) != name and (self.await_adapters or any(self._followers)):
+                raise InvalidRequestError(
+                    f"{name[:200]!r} is the engine's own name for a version of an adapter",
+                    remedy="name the adapter, and send a version constraint",
+                )
+        wait_s = max((constraint.wait_s or 0.0) / attempts(request), ANNOUNCE_S)
+        if self.await_adapters and (missing := await self.await_adapters(named, wait_s)):
+            if access.FLOOR_HEADER in request.headers and re.fullmatch(r"[\w.-]{1,128}", missing, re.ASCII):
+                request[access.ADAPTER_STREAM] = missing
+            why = f"adapter {missing[:200]!r} is not loaded: this host knows no such stream"
+            raise EngineUnavailableError(why, remedy="publish it, or check the name")
+
+    def _name_versions(
+        self, exchange: ProxiedRequest, fields: Members, adapters: dict[str, Follower], *, is_form: bool
+    ) -> Members:
+        """Make a request select the versions of its adapters that it was admitted with. Return the changed fields."""
+        assert exchange.admission is not None
+        uses = exchange.admission.uses
+        names = {name: used.name for name, each in adapters.items() if (used := uses[each.target.stream])}
+        selection = self._engine.rename_adapters(fields, exchange.request_headers(), names)
+        exchange.added_headers, exchange.hides_versions = {**exchange.added_headers, **selection.headers}, True
+        if is_form and isinstance(exchange.body, bytes) and (model := member(selection.fields, "model")):
+            exchange.body = with_form_model(exchange.body, model)
+        return selection.fields
+
     def _rewrite(
         self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: RouteKind | None, *, mixed: bool
     ) -> None:
         """Remove the constraint from an admitted request, apply `changes`, and key its caches by the weights.
 
-        A batch of `mixed` adapters is admitted under one stream. It must end before any is updated, and has no session.
+        A batch of `mixed` adapters is admitted under one stream, and has no session.
         """
-        if mixed or kind is None:  # an unknown route may name an adapter in any way
-            self._gate.dispatch(events.cached(self._gate.state.streams))
-        weights, model = self._gate.all_applied(), self._gate.state.model.name
+        assert exchange.admission is not None
+        model = self._gate.state.model.name
+        weights = self._gate.all_applied([model, *exchange.admission.uses])
         if exchange.start is not None:
             exchange.cache_version = exchange.start.version
         if body is not None:
@@ -312,7 +356,7 @@ class Proxy:
                 selection = engine.select_rank(path, rank)  # a client may have named it where this route does not look
                 body |= selection.fields
                 exchange.added_headers = {**exchange.added_headers, **selection.headers}
-        if (self._prefixes.max_age or any(self._followers)) and engine.has_media(body):
+        if self._prefixes.max_age and engine.has_media(body):
             exchange.counts.enter_context(self._prefixes.using_media())
         if began := {} if mixed else self._prefixes.weights(exchange.admission, session, body):
             exchange.cache_version = began[exchange.stream].version
@@ -404,7 +448,7 @@ class Proxy:
             why = "this engine cannot be updated without --reload-path"
         elif delay:
             why = delay
-        elif not (known := self._gate.state.streams[stream]).adapter and (behind := self._mover.delay()):
+        elif not (known := self._gate.state.stream(stream)).adapter and (behind := self._mover.delay()):
             why = behind
         elif known.failure:
             why = f"the last update failed: {known.failure.why}"
@@ -441,6 +485,11 @@ class Proxy:
             original, current = exchange.renamed = self._engine.renamed
             if request.path == f"/v1/models/{original}":
                 path = f"/v1/models/{quote(current)}"
+        if request.path.startswith(_NAMING_ROUTES) and (self.await_adapters or any(self._followers)):
+            exchange.hides_versions = True
+            named = self._followers.get(request.path.removeprefix("/v1/models/"))
+            if named and (applied := self._gate.applied(named.target.stream)) and applied.name:
+                path = f"/v1/models/{quote(applied.name)}"
         try:
             with exchange.listening(self._read_timeout_s):
                 async with self._session.request(
@@ -475,8 +524,11 @@ class Proxy:
             and "Content-Encoding" not in upstream.headers
         )
         renumbered = stamped or (self._numbers is not None and exchange.request.path in REPORTING_ROUTES)
-        if (renumbered or exchange.renamed) and upstream.status == 200 and kind == "application/json":
-            body = exchange.restore_name(await upstream.read())
+        if (renumbered or exchange.is_renamed) and upstream.status == 200 and kind == "application/json":
+            body = await upstream.read()
+            if exchange.hides_versions and exchange.request.path.rstrip("/") == "/v1/models":
+                body = list_once(body, self._mover.adapters.retired())
+            body = exchange.restore_name(body)
             if len(body) >= _LARGE_BYTES:
                 async with self._large_answers:  # dozens that end together would hold up tokens and short requests
                     await asyncio.sleep(_BETWEEN_LARGE_S)
@@ -529,11 +581,15 @@ class Proxy:
     def _renumber(self, exchange: ProxiedRequest, data: bytes) -> bytes:
         return self._numbers.rewrite(data, exchange.request.path, exchange.start) if self._numbers else data
 
+    def _end_of(self, exchange: ProxiedRequest, start: Applied) -> Applied:
+        """Return the weights that a request runs on now. It stays on the version of an adapter that it began with."""
+        return start if start.name else self._gate.applied(exchange.stream) or start
+
     def _judge(self, exchange: ProxiedRequest, label: str | None) -> Mark:
         """Return the `Mark` for a response that ends now. Raises WeightVersionMismatchError if `label` conflicts."""
         start, cache = exchange.start, exchange.cache_version
         assert start is not None
-        now = self._gate.applied(exchange.stream) or start
+        now = self._end_of(exchange, start)
         follower = self._followers.get("")
         if label is None or follower is None or follower.target.stream != exchange.stream:
             return Mark(start.version, now.version, cache)  # the engine's label is that of the model's own weights
@@ -555,6 +611,5 @@ class Proxy:
             headers["X-Weight-Version"] = headers["X-Weight-Version-Start"] = start
             headers["X-Weight-Version-Cache"] = str(exchange.cache_version)
             if ended:
-                now = self._gate.applied(exchange.stream) or exchange.start
-                headers["X-Weight-Version-End"] = str(now.version)
+                headers["X-Weight-Version-End"] = str(self._end_of(exchange, exchange.start).version)
         return headers

@@ -13,6 +13,7 @@ import msgspec
 from aiohttp import web
 from multidict import CIMultiDict
 
+from ..adapter_names import hide_versions
 from ..admission import Admission
 from ..errors import EngineFailedError, EngineTimeoutError, EngineUnavailableError, GatewayError
 from ..response_stamp import Members
@@ -56,6 +57,8 @@ class ProxiedRequest:
         """The answer, once its head has gone out."""
         self.renamed: tuple[str, str] | None = None
         """The original and the current model name, if the response must get the original back."""
+        self.hides_versions = False
+        """Whether the response may have the engine's names of adapters."""
         self.broken = False
         """Whether the request was cancelled or failed before the engine's response was complete."""
         self.heard_s = time.monotonic()
@@ -71,10 +74,15 @@ class ProxiedRequest:
         """The stream under which the request was admitted, or ""."""
         return self.admission.stream if self.admission else ""
 
+    @property
+    def is_renamed(self) -> bool:
+        """Whether `restore_name` may change the response."""
+        return self.hides_versions or self.renamed is not None
+
     def request_headers(self) -> CIMultiDict[str]:
         """The caller's headers, without those that belong to its connection."""
         # A compressed answer could not be written into.
-        dropped = _NOT_SENT | {"accept-encoding"} if self.versioned or self.renamed else _NOT_SENT
+        dropped = _NOT_SENT | {"accept-encoding"} if self.versioned or self.is_renamed else _NOT_SENT
         headers = CIMultiDict(
             (name, value) for name, value in self.request.headers.items() if name.lower() not in dropped
         )
@@ -86,7 +94,8 @@ class ProxiedRequest:
         return headers
 
     def restore_name(self, data: bytes) -> bytes:
-        """Put the original served model name back into a JSON body or event."""
+        """Put the names that the client knows back into a JSON body or event."""
+        data = hide_versions(data) if self.hides_versions else data
         if self.renamed is None:
             return data
         original, current = (msgspec.json.encode(name)[:-1] for name in self.renamed)

@@ -58,6 +58,12 @@ def form_model(data: bytes) -> Members:
     return {"model": encode(match[1].decode(errors="replace"))} if match else {}
 
 
+def with_form_model(data: bytes, model: str) -> bytes:
+    """Return a multipart form with another value in its `model` field."""
+    match = _FORM_MODEL.search(data)
+    return data[: match.start(1)] + model.encode() + data[match.end(1) :] if match else data
+
+
 def find_constraint(request: web.Request, body: Members) -> Constraint:
     """Return the request's constraint. Raises InvalidConstraintError or ContradictoryConstraintError."""
     if any(name.startswith(_FIELD) or name in _BARE_FIELDS for name in request.query):

@@ -43,6 +43,8 @@ class Target:
     stream: str
     adapter: str = ""
     """The LoRA adapter's name; "" for the model's own weights."""
+    matched: bool = False
+    """Whether a pattern has found the stream. The gateway's readiness does not depend on such an adapter."""
 
 
 class Follower:

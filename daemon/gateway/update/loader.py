@@ -226,11 +226,11 @@ class Loader:
         (await self._engine.running()).require("the engine", load)
 
     async def reload(self, load: Load, *, reset: bool) -> None:
-        """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""
-        with contextlib.nullcontext() if load.adapter else self.profile.reloading():
+        """Load a whole version. `reset` also aborts running requests and clears caches."""
+        with self.profile.reloading():
             await self._engine.load(load, full=reset)
             await self._engine.confirm(load)
-            if not (load.adapter or self.profile.plugin_problem):
+            if not self.profile.plugin_problem:
                 loaded = Loaded(load.path, load.applied.manifest, self.profile.sliced, keep=load.on_demand)
                 self.profile.note(await self._engine.call_plugin(loaded))
 

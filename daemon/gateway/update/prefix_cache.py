@@ -20,7 +20,8 @@ class PrefixCache:
     """Chooses the weights by which a request's prefix is keyed in the engine's cache.
 
     Invariant: whatever is cached under some weights' key was computed by those weights or by later ones. All sessions
-    begin again when the served weights change outside `carried`, and after a new doubt.
+    begin again when the served weights change outside `carried`, and after a new doubt. An adapter's prefix never
+    outlives its version or the model's.
     """
 
     def __init__(self, gate: AdmissionGate, followers: Collection[Follower]) -> None:
@@ -31,27 +32,23 @@ class PrefixCache:
         self._gate, self._followers = gate, followers
         self._began: SessionTable[dict[str, Applied]] = SessionTable()
         self._served: dict[str, Applied] = {}
-        """The weights by stream, in the gate's order. It is replaced and never changed, because sessions share it."""
+        """The model's weights, by its stream. It is replaced and never changed, because sessions share it."""
         self._doubts: frozenset[str] = frozenset()
 
     def weights(self, admission: Admission, session: bytes, body: Members) -> Mapping[str, Applied]:
-        """Return each stream's weights at the beginning of a request's session, or {} if it has none.
+        """Return the model's weights at the beginning of a request's session, or {} if it has none.
 
         The client's own salt is a part of the session's name, or all of it.
         """
         salts = [salt for name in _SALTS if name in body and (salt := bytes(body[name])) not in _NO_SALT]
-        if not (self.max_age and admission.start and (session or salts)):
+        if not (self.max_age and admission.start and (session or salts)) or admission.start.name:
             return {}
         self._check_served()
         stream = admission.stream
         oldest = max(admission.start.version - self.max_age, admission.constraint.min_cache_version or 0)
-        # The label of an adapter's response could not tell that its prefix is from an older base model.
-        bases = {each.target.stream for each in self._followers if not each.target.adapter} - {stream}
 
         def choose(began: dict[str, Applied] | None) -> dict[str, Applied]:
-            if began is None or began[stream].version < oldest:
-                return self._served
-            return began if all(began.get(each) == self._served.get(each) for each in bases) else self._served
+            return self._served if began is None or began[stream].version < oldest else began
 
         return self._began.update([stream.encode(), session, *salts], choose)
 
@@ -80,9 +77,10 @@ class PrefixCache:
 
     def _check_served(self) -> None:
         """Compare by identity, because an equal version that was loaded again has another history."""
-        streams = sorted(each.target.stream for each in self._followers)
+        models = [each for each in self._followers if not each.target.adapter]
+        streams = [each.target.stream for each in models]
         served = {stream: applied for stream in streams if (applied := self._gate.applied(stream))}
-        doubts = frozenset[str]().union(*(each.doubts.known() for each in self._followers))
+        doubts = frozenset[str]().union(*(each.doubts.known() for each in models))
         if doubts - self._doubts or any(served.get(each) is not self._served.get(each) for each in streams):
             self._began, self._served = SessionTable(), served
         self._doubts = doubts

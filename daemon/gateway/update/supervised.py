@@ -106,15 +106,15 @@ class SupervisedUpdater(Updater):
         await self.gate.take_down(why, self.switch.drain_s)
         return why
 
-    async def may_restart_with(self, flags: str) -> bool:
-        """Return whether to restart now for these declared flags, if any. Call this repeatedly while the engine runs.
+    async def may_restart_with(self, flags: str, rank: str = "") -> bool:
+        """Return whether to restart now for these declared flags or for an adapter's `rank`. Call this repeatedly.
 
         An engine that still serves a stream takes its turn, and does not stop for settings that have failed before.
         """
         serves = any(each.applied and not self.gate.refusal(name) for name, each in self.state.streams.items())
         self.settings.awaits_restart = bool(flags) and not (serves and self.settings.note)
-        if self.settings.awaits_restart:
-            return await self.turns.begin_settings_restart(flags, serves=serves)
+        if self.settings.awaits_restart or rank:
+            return await self.turns.begin_settings_restart(rank or flags, serves=serves)
         self.turns.end_settings_restart()
         return False
 

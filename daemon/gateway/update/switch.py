@@ -1,4 +1,4 @@
-"""Switch one stream to one version: lease it, stage it, drain, pause, load, check, label and resume.
+"""Switch the model to one version: lease it, stage it, drain, pause, load, check, label and resume.
 
 Invariant: the label changes only while the gate is closed and the engine is paused, after the engine has confirmed the
 load and every host has released its lease in good order, as `Group.holding` judges that. A failed delta or load is
@@ -84,7 +84,7 @@ class MoveInfo(msgspec.Struct, frozen=True):
 
 
 class VersionSwitch:
-    """Carries out the updates of one engine, and keeps their reports."""
+    """Carries out the model's updates, and keeps the reports of all streams."""
 
     def __init__(
         self,
@@ -108,23 +108,22 @@ class VersionSwitch:
         self._state, self._pauses, self._slots, self._monitor = context.gate.state, pauses, slots, monitor
 
     async def to(self, follower: Follower, version: VersionInfo, began_s: float, *, leased: bool) -> MoveInfo:
-        """Switch a stream to `version`. Raises FilesNeededError if that needs its files, and `leased` is False.
+        """Switch the model to `version`. Raises FilesNeededError if that needs its files, and `leased` is False.
 
         Also raises PutOffError, EngineError, GroupNotReadyError, LocalError or GatewayStoppingError.
         """
         stream = self._state.streams[version.stream]
         async with contextlib.AsyncExitStack() as holds:
             lease = await holds.enter_async_context(self._group.holding(version)) if leased else None
-            async with contextlib.nullcontext() if stream.adapter else self._context.model_lock:
+            async with self._context.model_lock:
                 held_s, doubts = time.monotonic(), follower.doubts.known()
                 load = Load(
                     stream.name,
                     self._group.path_of(lease) if lease else "",
                     identity(version),
                     stream.applied,
-                    stream.adapter,
                     on_demand=self._state.began_on_demand,
-                    relative=self._state.uses_sums and not stream.adapter,
+                    relative=self._state.uses_sums,
                     after_doubts=follower.doubts.cleared(stream.applied) if stream.applied else (),
                 )
                 about = {"stream": stream.name, "version": version.version}
@@ -142,7 +141,7 @@ class VersionSwitch:
                     load, plan, loads, lease = await self._load(version, ready, plan, lease, holds)
                     later, leasing = await self._release(version, plan, lease, holds, doubts)
                     self._gate.dispatch(events.stepped(stream.name, Event.CONFIRMED))
-                    if not stream.adapter and (plan.check or not plan.relative or (plan.reload and lease)):
+                    if plan.check or not plan.relative or (plan.reload and lease):
                         fresh = version.version + self.prefixes.max_age
                         self._overwrite = set(self._gate.running), fresh if load.keep_cache else 0
                     # A session that began after a new doubt may have a prefix from weights that nobody can check now.
@@ -166,8 +165,7 @@ class VersionSwitch:
                 self.record(report)
                 self.turns.times.measured(self._state.profile.reloaded_share(plan), report.paused_s)
                 self.turns.end_reload(stream.name)
-                if not stream.adapter:
-                    await self._calibrate(version, holds, leasing)
+                await self._calibrate(version, holds, leasing)
         return report
 
     def on_overwritten_weights(self) -> list[Admission]:
@@ -188,20 +186,20 @@ class VersionSwitch:
     async def _plan(self, load: Load, size_bytes: int) -> LoadPlan:
         """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
         is_outdated = not planning.is_wanted(self._state, load) if load.before else not load.path
-        if is_outdated or self._state.doubters or (self._state.mismatches & {"files", "source"} and not load.adapter):
+        if is_outdated or self._state.doubters or self._state.mismatches & {"files", "source"}:
             raise PutOffError
         try:
             plan = await (self._loader.plan if load.path else self._loader.plan_without_files)(load, size_bytes)
         except (VersionRefusedError, FilesNeededError):
-            async with self._checked(load):  # a sleeping engine refuses every version, and is not worth a rebuild
+            async with self.checked(load):  # a sleeping engine refuses every version, and is not worth a rebuild
                 raise
         if self._state.unavailable:
-            async with self._checked(load):  # nor a drain
+            async with self.checked(load):  # nor a drain
                 pass
         return plan
 
     @contextlib.asynccontextmanager
-    async def _checked(self, load: Load) -> AsyncIterator[None]:
+    async def checked(self, load: Load) -> AsyncIterator[None]:
         """Hold the engine lock. Raises PutOffError unless the engine is still as it was when `load` was planned."""
         until_s = time.monotonic() + self._context.limits.stall_s
         while time.monotonic() < until_s and not self._gate.stopping:
@@ -221,8 +219,6 @@ class VersionSwitch:
 
     async def _may_keep_cache(self, load: Load, plan: LoadPlan) -> bool:
         """Return whether the cached prefixes can outlive this update, if no request prevents it."""
-        if load.adapter and self._state.streams[load.stream].lost:
-            return True  # otherwise each retry would make the other streams' requests prefill again
         if self._state.streams[load.stream].hold is not None or not self.prefixes.may_carry(load.before, load.applied):
             return False
         reloads = plan.method == "full" or plan.reload or plan.check
@@ -232,13 +228,13 @@ class VersionSwitch:
     async def _paused(self, load: Load, plan: LoadPlan, *, may_keep: bool) -> AsyncIterator[tuple[Load, float]]:
         """Drain, close the gate and pause. Yields `load` with `idle` and `keep_cache` set, and the drain's end time."""
         gate, engine = self._gate, self._context.engine
-        drain = Drain.STREAM if load.adapter else Drain.ALL if self._quiesce or not engine.pauses else Drain.BROKEN
+        drain = Drain.ALL if self._quiesce or not engine.pauses else Drain.BROKEN
         # What is cached under an older version's key may come from later weights, and no label can say "9, then 5".
         is_held = self._state.streams[load.stream].hold is not None
         goes_back = load.applied.order < load.before.order if load.before else is_held
         drain = Drain.ALL if goes_back else drain
         cut = WeightVersionMovedError(f"the engine is updating to version {load.applied.version}; retry")
-        load_s, guard = self._context.limits.load_s, partial(self._checked, load)
+        load_s, guard = self._context.limits.load_s, partial(self.checked, load)
         gate.dispatch(events.stepped(load.stream, Event.HELD))
         async with gate.closed(
             load.stream, load.applied.order, drain, drain_s=self.drain_s, cut=cut, load_s=load_s, guard=guard
@@ -281,12 +277,12 @@ class VersionSwitch:
                 self._gate.dispatch(events.stepped(load.stream, Event.RETRY))
                 _log.warning("load failed", **about, attempt=attempt - 1, reason=str(failure))
             differs = isinstance(failure, FilesDifferError)
-            if differs or (full and not load.adapter):  # the requests' tokens may be wrong, or the reset aborts them
+            if differs or full:  # the requests' tokens may be wrong, or the reset aborts them
                 self._gate.cut_all(WeightVersionMovedError(f"loading version {version.version} failed; retry"))
             if differs and await self._slots.finds_damage(follower, version):
                 break  # the leased files are damaged or unchecked
             try:
-                if attempt > 1 and not load.adapter:  # ranks may differ now, so the engine stays paused for a reload
+                if attempt > 1:  # ranks may differ now, so the engine stays paused for a reload
                     plan = LoadPlan("full", f"the delta failed: {failure}") if plan.method == "delta" else plan
                     lease = lease or await self._lease_in_pause(version, plan.reason, holds)
                     load = replace(load, path=self._group.path_of(lease), keep_cache=False)
@@ -346,7 +342,7 @@ class VersionSwitch:
                 if plan.method != "delta":  # a silent daemon may not answer the release either, so it clears nothing
                     limit_s = GLANCE_S if follower.doubts.known() - known else _UNHEARD_S
                     doubts = await within(limit_s, self._slots.latest_doubts(follower))
-                if lease and self._state.profile.calibrating and not follower.target.adapter:
+                if lease and self._state.profile.calibrating:
                     leasing = asyncio.create_task(lease_again())
                     holds.push_async_callback(_end, leasing)
                     await asyncio.wait([leasing], timeout=GLANCE_S)  # or the slot could take the next version
@@ -397,11 +393,11 @@ async def _end(task: asyncio.Task[None]) -> None:
 
 
 def _loading(plan: LoadPlan, load: Load) -> contextlib.AbstractContextManager[None]:
-    """Log a load as a phase. A delta or an adapter is usually too brief for that."""
+    """Log a load as a phase. A delta is usually too brief for that."""
     logged = partial(phase, _log.info, stream=load.stream, version=load.applied.version)
     if plan.method == "full":
         return logged("reloading all weights", reason=plan.reason)
     if plan.check:
         reload = "a reload of some layers" if plan.sample else "a full reload"
         return logged(f"checking a delta against {reload}, so that later deltas can be trusted")
-    return logged("loading an adapter" if load.adapter else "applying a delta", quiet_s=USUALLY_BRIEF_S)
+    return logged("applying a delta", quiet_s=USUALLY_BRIEF_S)

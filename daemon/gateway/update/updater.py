@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import structlog
@@ -33,6 +33,7 @@ from ..core.transitions import Event, State
 from ..drivers.base import Engine, EngineError
 from ..errors import GatewayStoppingError, GroupNotReadyError
 from ..version_policy import identity
+from .adapter_switch import AdapterSwitch
 from .checks.doubt_check import DoubtCheck
 from .checks.engine_health import EngineHealth
 from .checks.engine_settings import SettingsCheck
@@ -80,6 +81,7 @@ class Updater:
         self.settings = gate.screen = SettingsCheck(context)
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
+        self.adapters = AdapterSwitch(context, self.slots, self.switch)
         self.doubt_check = DoubtCheck(context, self.slots, self.switch.on_overwritten_weights)
         self.verifier = EngineVerifier(context, verify_period_s, self.doubt_check)
         self.turns = self.switch.turns
@@ -99,6 +101,22 @@ class Updater:
         for each in followers:
             self.context.followers[each.target.stream] = each
             self.gate.dispatch(events.followed(each.target.stream, each.target.adapter, each.view))
+
+    @contextlib.contextmanager
+    def following(self, follower: Follower) -> Iterator[None]:
+        """Have one more adapter in the block, which must run `keep_current`. Its requests may outlast the block."""
+        self.followers = (follower,)
+        try:
+            yield
+        finally:
+            del self.context.followers[follower.target.stream]
+            self.gate.dispatch(events.dropped(follower.target.stream))
+
+    async def keep_current(self, follower: Follower) -> None:
+        """Update one stream and watch the doubts about it, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._follow(follower))
+            tasks.create_task(self.slots.watch(follower))
 
     def wake(self) -> None:
         """React to a change in a follower's versions, doubts or hold."""
@@ -124,13 +142,18 @@ class Updater:
 
     def refusal(self, follower: Follower) -> str:
         """Return why the version that a stream should load was refused, or ""."""
-        return planning.refusal(self.state, self.state.streams[follower.target.stream])
+        stream = self.state.stream(follower.target.stream)
+        # An adapter whose last version goes on serving is ready, so nothing else would tell of its failed load.
+        is_intact = stream.adapter and stream.applied and stream.hold is None
+        failure = stream.failure if is_intact and stream.failed_moves else None
+        return planning.refusal(self.state, stream) or (failure.why if failure else "")
 
     async def run(self) -> None:
         """Watch and update the engine until cancelled. An engine that this gateway has paused is then resumed."""
+        fixed = [each for each in self.followers if not each.target.matched]
         with contextlib.suppress(TimeoutError):  # without the daemon's versions, the engine could not be adopted
             async with asyncio.timeout(_FIRST_LOOK_S):
-                for follower in self.followers:
+                for follower in fixed:
                     with contextlib.suppress(LocalError):
                         await follower.look()
         try:
@@ -138,9 +161,9 @@ class Updater:
                 tasks.create_task(self.monitor.run())
                 tasks.create_task(self.health.run())
                 tasks.create_task(self.settings.run())
-                for follower in self.followers:
-                    tasks.create_task(self._follow(follower))
-                    tasks.create_task(self.slots.watch(follower))
+                tasks.create_task(self.adapters.run())
+                for follower in fixed:
+                    tasks.create_task(self.keep_current(follower))
                     if not follower.target.adapter:
                         tasks.create_task(self.verifier.run(follower))
                         tasks.create_task(self._await_deltas(follower))
@@ -318,6 +341,8 @@ class Updater:
                     lease = await self.switch.lease(version, reason, holds)
                 with contextlib.suppress(LocalError):  # no commit tells the verifier that rebuilt files are there
                     await follower.look()
+            if follower.target.adapter:
+                return await self.adapters.to(follower, version, began_s)
             move = await self.switch.to(follower, version, began_s, leased=True)
             if is_starved:
                 await self.verifier.catch_up(follower, lease)

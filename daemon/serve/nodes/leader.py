@@ -37,6 +37,7 @@ from ...ipc.engine_settings import SETTINGS
 from ...ipc.errors import LocalError
 from ...ipc.schemas import VersionInfo
 from ...runtime.threads import finish
+from .. import adapter_room
 from ..other_nodes import FOLDER, NodeEnd, OtherNodes
 from ..placement import Placement
 from ..processes import Process, describe_exit
@@ -255,9 +256,10 @@ class Leader(OtherNodes):
 
     @property
     def fixed(self) -> frozenset[str]:
-        """The engine settings that some member would not add."""
-        reported = (seat.report.fixed for seat in self.seats if seat.report)
-        return frozenset(name for each in reported for name in (SETTINGS if each is None else each))
+        """The engine settings and limits on adapters that some member would not add."""
+        reports = [seat.report for seat in self.seats if seat.report]
+        settings = frozenset(name for each in reports for name in (SETTINGS if each.fixed is None else each.fixed))
+        return settings if all(each.adds_room for each in reports) else settings.union(adapter_room.OPTIONS)
 
     def common_files(self, own: int) -> int | None:
         """Return the newest version that any node's files have, since files cannot be rebuilt backwards.
@@ -332,6 +334,7 @@ class Leader(OtherNodes):
                     version=lease.version,
                     manifest=lease.info.manifest,
                     engine_settings=self.engine_settings,
+                    adapter_room=dict(self.adapter_room),
                 )
                 try:
                     yield process

@@ -86,6 +86,7 @@ class MemberNode:
             host=socket.gethostname().encode("ascii", "replace").decode(),
             settings=dict(settings),
             fixed=sorted(command.fixed),
+            adds_room=True,
             port=1,
             token=secrets.token_hex(32),
             proof=proof,
@@ -242,6 +243,7 @@ class MemberNode:
         if declared.unknown:
             return 1, f"its release of patchswarm does not know the engine setting {declared.unknown[0]}"
         command = (await asyncio.to_thread(self._command.loading, folder)).declaring(declared.settings.given())
+        command = command.with_room(order.adapter_room)
         line = command.line(self._links.put(FOLDER, folder), port)
         async with processes.run(line, command.environment(), stop_s=STOP_S, tail=True) as process:
             while self._order.start == order.start:

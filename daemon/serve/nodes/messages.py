@@ -53,6 +53,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The member's `GroupToken.proof`."""
     fixed: list[_Word] | None = None
     """The engine settings that its own options decide. None up to 0.4.0, which adds no declared setting."""
+    adds_room: bool = False
+    """Whether it takes `Order.adapter_room`."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,6 +69,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     """The manifest that the running engine served last."""
     engine_settings: str = ""
     """The encoded declaration of the settings to add."""
+    adapter_room: dict[_Word, int] = {}
+    """The limits on adapters to add, by option."""
 
 
 class Refusal(msgspec.Struct, frozen=True):

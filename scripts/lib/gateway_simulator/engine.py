@@ -69,6 +69,11 @@ class Witness(Protocol):
         """A call may have changed the engine."""
 
 
+def stream_of(adapter: str) -> str:
+    """Return the stream of the adapter that has this name in the engine."""
+    return adapter.partition("@")[0]
+
+
 class Engine:
     """One engine process. It starts on a version's files, or on version 0."""
 
@@ -80,6 +85,10 @@ class Engine:
         self.label, self.path = "default", f"{ROOT}/start"
         self.setup = start.setup if start else 0
         self.adapters: Pass = {}
+        """By name in the engine."""
+        self.numbers: dict[int, str] = {}
+        """The adapters that vLLM's workers keep, which unloading a name does not change."""
+        self.loaded_adapters = 0
         self.cache: dict[tuple[str, str], Pass] = {}
         self.running: list[Generation] = []
         self.paused = self.sick = False
@@ -102,9 +111,12 @@ class Engine:
         """Whether it has released its memory."""
         return self.ranks[0].asleep
 
-    def holds(self, stream: str) -> tuple[Weights, ...]:
-        """Return each rank's weights of a stream, or nothing for a missing adapter."""
-        return tuple(rank.weights for rank in self.ranks) if stream == MODEL else self.adapters.get(stream, ())
+    def holds(self, stream: str, number: int | None = None) -> tuple[Weights, ...]:
+        """Return each rank's weights of a stream. Of an adapter, that is version `number`, the last, or nothing."""
+        if stream == MODEL:
+            return tuple(rank.weights for rank in self.ranks)
+        loaded = [held for name, held in reversed(self.adapters.items()) if stream_of(name) == stream]
+        return next((each for each in loaded if each[0].number == number), loaded[0] if loaded else ())
 
     def submit(self, generation: Generation) -> None:
         """Queue a request."""
@@ -135,7 +147,7 @@ class Engine:
                 generation.call.send(b'data: {"error":{}}\n\n', is_last=True)
             generation.call.answer(500 if self.sick else 404, {"error": {}})
             return
-        used = {stream: self.holds(stream) for stream in (MODEL, adapter) if stream}
+        used = {MODEL: self.holds(MODEL)} | ({stream_of(adapter): self.adapters[adapter]} if adapter else {})
         if generation.prefix is None:
             generation.prefix = self.cache.setdefault((adapter, generation.cache_key), used)
         self.tokens += 1

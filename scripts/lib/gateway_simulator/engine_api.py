@@ -9,11 +9,11 @@ import msgspec
 
 from patchswarm.daemon.engines import plugin_protocol as plugin
 
-from .engine import RANKS, Engine, Generation, Witness
+from .engine import RANKS, Engine, Generation, Witness, stream_of
 from .faults import Fault, Faults
 from .network import Call
 from .rank import RankError
-from .scenario import Trouble
+from .scenario import MODEL, Trouble
 from .world import ROOT, World
 
 _COMMANDS: Final = msgspec.json.Decoder(plugin.Command)
@@ -44,6 +44,8 @@ class EngineApi:
         self._calls: list[Call] = []
         self._world, self._faults, self._witness = world, faults, witness
         self._is_vllm = world.scenario.engine == "vllm"
+        adapters = len(set(world.scenario.streams) - {MODEL})
+        self._room = adapters and adapters + world.scenario.spare_adapters
 
     def kill(self) -> None:
         """End the engine's process."""
@@ -171,15 +173,28 @@ class EngineApi:
                 return 200, {
                     "loads": [{"num_running_reqs": running, "num_used_tokens": engine.tokens // _PAGE * _PAGE}]
                 }
+            case "/server_info" if self._room:
+                return 200, {
+                    "max_host_loras": self._room,
+                    "vllm_config": {"lora_config": {"max_cpu_loras": self._room}},
+                }
             case "/health" | "/server_info" | "/reset_encoder_cache":
                 pass
             case "/get_world_size":
                 return 200, {"world_size": RANKS}
             case "/v1/models":
-                adapters = [{"id": name, "root": path} for name, path in self._adapter_paths(engine).items()]
+                adapters = [
+                    {"id": name, "root": path, "parent": "base"} for name, path in self._adapter_paths(engine).items()
+                ]
                 return 200, {"data": [{"id": "base", "root": f"{ROOT}/start"}, *adapters]}
             case "/collective_rpc" if body["method"] == "__dir__":
                 return 200, {"results": [[plugin.METHOD] * self._world.scenario.plugin] * RANKS}
+            case "/collective_rpc" if body["method"] == "list_loras":
+                return 200, {"results": [str(set(engine.numbers))] * RANKS}
+            case "/collective_rpc" if body["method"] == "remove_lora":
+                if engine.numbers.pop(body["kwargs"]["lora_id"], "") in engine.adapters:
+                    raise AssertionError("the workers have lost an adapter that still has its name")
+                return 200, {"results": ["True"] * RANKS}
             case "/collective_rpc":
                 self._reload(engine, body["kwargs"]["weights_path"])
                 return 200, {"results": [None] * RANKS}
@@ -220,8 +235,18 @@ class EngineApi:
                 if body["lora_name"] in engine.adapters and not body.get("load_inplace"):
                     return 400, "the adapter has already been loaded"
                 self._witness.reloading(self._world.at(body["lora_path"]))
+                if len(engine.adapters) >= self._room:
+                    raise AssertionError(f"the engine has no room for more than {list(engine.adapters)}")
                 engine.adapters[body["lora_name"]] = tuple(rank.read(body["lora_path"]) for rank in engine.ranks)
+                if self._is_vllm:
+                    if len(engine.numbers) >= self._room and engine.numbers.pop(min(engine.numbers)) in engine.adapters:
+                        raise AssertionError("the workers have dropped an adapter that still has its name")
+                    engine.loaded_adapters += 1
+                    engine.numbers[engine.loaded_adapters] = body["lora_name"]
                 return 200, {"success": True, "loaded_adapters": self._adapter_paths(engine)}
+            case "/v1/unload_lora_adapter":
+                if engine.adapters.pop(body["lora_name"], None) is None:
+                    return 404, "no such adapter"
             case "/unload_lora_adapter":
                 if engine.adapters.pop(body["lora_name"], None) is None:
                     return 400, "no such adapter"
@@ -237,7 +262,9 @@ class EngineApi:
             rank.reload(path)
 
     def _adapter_paths(self, engine: Engine) -> dict[str, str]:
-        return {name: self._world.versions[name][held[0].number].path for name, held in engine.adapters.items()}
+        return {
+            name: self._world.versions[stream_of(name)][held[0].number].path for name, held in engine.adapters.items()
+        }
 
 
 def _is_idle_flush(engine: Engine, call: Call) -> bool:

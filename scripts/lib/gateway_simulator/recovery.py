@@ -17,7 +17,7 @@ def unrecovered(host: Host, calm_s: float = NOTICE_S) -> str:
         return f"the engine is {'paused' if engine else 'down'}"
     newest = {stream: versions[-1].number for stream, versions in host.world.versions.items()}
     for stream, number in newest.items():
-        if set(engine.holds(stream)) != {Weights(number)}:
+        if set(engine.holds(stream, number)) != {Weights(number)}:
             return f"the engine has {engine.holds(stream)} instead of {number}-{stream}"
     if MODEL in newest and engine.setup != host.world.versions[MODEL][-1].setup:
         return "the engine has an old config"

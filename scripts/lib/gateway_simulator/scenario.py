@@ -98,6 +98,8 @@ class Scenario:
     fault_rate: float
     """The share of the faulty calls among those that change something."""
     troubles: tuple[Trouble, ...]
+    spare_adapters: int = 8
+    """For how many more versions than one of each adapter the engine has room."""
 
     @classmethod
     def draw(cls, random: Random) -> Scenario:
@@ -126,6 +128,7 @@ class Scenario:
             reload_s=LONG_S + 0.5 if hosts > 1 else random.choice([0.2, 0.2, 0.5, 0.5, 1.2, 1.2, 6.0]),
             fault_rate=random.choice([0.03, 0.1, 0.25]),
             troubles=tuple(sorted(troubles)),
+            spare_adapters=random.choice([0, 1, 8]) if adapters else 0,
         )
 
     def with_stalls(self, random: Random) -> Scenario:

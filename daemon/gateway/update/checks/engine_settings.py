@@ -186,6 +186,9 @@ class SettingsCheck:
         """End the requests that were admitted before a declaration arrived, and announce each new verdict."""
         told: dict[str, tuple[str, str, bool]] = {}
         while True:
+            for stream in told.keys() - self._context.followers.keys():
+                for table in (told, self._verdicts, self._refused_since_s):
+                    table.pop(stream, None)
             for stream in self._context.followers:
                 declaration = self.declaration(stream)
                 verdict, why = self._verdict(stream, declaration)
@@ -193,7 +196,10 @@ class SettingsCheck:
                     self._refused_since_s.pop(stream, None)
                 elif self._is_fresh and self._refused_since_s.get(stream, (None,))[0] != declaration:
                     self._refused_since_s[stream] = declaration, time.monotonic()
-                before, now = told.get(stream, ("", "", False)), (verdict, why, self._is_final(stream, declaration))
+                before, now = (
+                    told.setdefault(stream, ("", "", False)),
+                    (verdict, why, self._is_final(stream, declaration)),
+                )
                 if self._is_fresh and now != before:
                     told[stream] = now
                     if why and now[:2] != before[:2]:

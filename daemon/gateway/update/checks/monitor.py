@@ -128,9 +128,17 @@ class EngineMonitor:
 
     async def _compare_adapters(self) -> None:
         """Notice a restart by the adapters' paths, if there is no version of the base model to notice it by."""
-        for each in () if self._state.model.applied else self._state.streams.values():
-            if each.applied and (path := await self._engine.adapter_path(each.adapter)) != each.path:
-                self._gate.dispatch(events.lost(each.name, f"the engine has adapter {each.adapter} from {path}"))
+        served = [] if self._state.model.applied else [each.applied for each in self._state.streams.values()]
+        paths = await self._engine.adapter_paths() if any(served) else {}
+        for each in self._state.streams.values():
+            # One that was loaded during the call may be missing from its answer.
+            if (
+                (applied := each.applied)
+                and any(applied is one for one in served)
+                and paths.get(applied.name) != each.path
+            ):
+                why = f"the engine no longer has version {applied.version} of adapter {each.adapter}"
+                self._gate.dispatch(events.lost(each.name, why))
 
     async def _adopt(self, running: Running) -> None:
         """Adopt an engine that an earlier gateway updated, if its label is confirmed. Its last load may have failed."""

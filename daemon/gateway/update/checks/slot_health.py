@@ -9,7 +9,6 @@ from typing import Final
 
 import structlog
 
-from .....protocol.ids import digest
 from ....ipc.errors import ForbiddenError, LocalError
 from ....ipc.schemas import Doubt, VersionInfo
 from ...core import events
@@ -31,12 +30,20 @@ class SlotHealth:
         """Whether the model has had neither a delta nor a check by the sums since its last load."""
 
     def label(
-        self, version: VersionInfo, path: str | None, doubts: frozenset[str] = frozenset(), *, by_delta: bool = False
+        self,
+        version: VersionInfo,
+        path: str | None,
+        doubts: frozenset[str] = frozenset(),
+        *,
+        by_delta: bool = False,
+        name: str = "",
     ) -> None:
-        """Label a stream with a version that the engine has confirmed. `doubts` were known before it was loaded."""
-        follower, applied = self._context.followers[version.stream], identity(version)
-        if follower.target.adapter and doubts:  # a flush would have to drain the other streams' requests
-            applied = replace(applied, salt=digest(" ".join(sorted(doubts)).encode()).hex()[:8])
+        """Label a stream with a version that the engine has confirmed. `doubts` were known before it was loaded.
+
+        An adapter's version has `name` in the engine.
+        """
+        follower, applied = self._context.followers[version.stream], replace(identity(version), name=name)
+        self._cut_retired(follower)  # before the doubts count as cleared
         if not follower.target.adapter:
             self.is_as_loaded = not by_delta
         if self._gate.state.doubters and not follower.target.adapter:
@@ -58,7 +65,17 @@ class SlotHealth:
                 self._gate.dispatch(events.lost(stream, why, flush=not known.adapter))
             elif known.adapter and not (applied or known.lost) and follower.doubts.known():
                 self._gate.dispatch(events.lost(stream, "the version that the engine has may be in doubt"))
+            self._cut_retired(follower)
         self._gate.dispatch(events.doubted("daemon", is_open=awaits_sums))
+
+    def _cut_retired(self, follower: Follower) -> None:
+        """End the requests that still run on a version of an adapter that is in doubt."""
+        if follower.target.adapter and follower.doubts.known():
+            for each in self._gate.running:
+                if (used := each.uses.get(follower.target.stream)) and (doubt := follower.doubts.against(used)):
+                    self._gate.cut(
+                        [each], EngineUnavailableError(f"version {used.version} is in doubt: {doubt.reason}")
+                    )
 
     @property
     def may_clear(self) -> bool:

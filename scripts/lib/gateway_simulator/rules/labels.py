@@ -54,6 +54,8 @@ def check_answer(seen: Evidence, request: Request, answer: dict[str, Any], heade
     reached["answer across an update"] += start != end
     reached["answer on an older prefix"] += cache != start
     reached["answer with a constraint"] += bool(request.constraint)
+    if request.stream != MODEL and not cache == start == end:
+        seen.fail("label", f"{what} is for an adapter, and is labelled {start} to {end} with a cache of {cache}")
     reached["answer of an adapter"] += request.stream != MODEL
 
 
@@ -82,7 +84,7 @@ def check_served(seen: Evidence, served: Mapping[str, int]) -> None:
     """Judge the versions of the streams that are ready, unless the engine cannot generate now."""
     if (engine := seen.engine()) and not (engine.paused or engine.asleep):
         for stream, number in served.items():
-            if {each.number for each in engine.holds(stream)} != {number}:
+            if {each.number for each in engine.holds(stream, number)} != {number}:
                 seen.fail("status", f"it reports {number}-{stream}, and the ranks have {engine.holds(stream)}")
 
 

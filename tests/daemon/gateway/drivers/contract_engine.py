@@ -70,6 +70,7 @@ class ContractEngine:
         self.running: dict[str, int] = {}
         """Tokens made so far, by request."""
         self.adapters: dict[str, str] = {}
+        self.adapter_room, self.max_lora_rank = 16, 16
         self.allowed: int | None = None
         """Tokens that may still be made; None for any number."""
 

@@ -15,7 +15,6 @@ class ContractSglang(ContractEngine):
     worker_routes = ("/server_info", "/weights_checker", "/flush_cache", "/update_weights_from_disk")
     options = None
     """More start-up settings."""
-    adapters_listed = True
     retracted = False
     ends_with_connection = False  # it looks for that now and then; /abort_request is what is sure
 
@@ -48,7 +47,9 @@ class ContractSglang(ContractEngine):
 
     async def server_info(self, _request: web.Request) -> web.StreamResponse:
         return web.json_response(
-            {"model_path": str(self.model), "served_model_name": "model", "tp_size": 1} | (self.options or {})
+            {"model_path": str(self.model), "served_model_name": "model", "tp_size": 1}
+            | {"max_host_loras": self.adapter_room, "max_lora_rank": self.max_lora_rank}
+            | (self.options or {})
         )
 
     async def loads(self, _request: web.Request) -> web.StreamResponse:
@@ -181,8 +182,7 @@ class ContractSglang(ContractEngine):
         if await self.fault(request.path) == "unauthorized":  # as with --api-key
             return web.json_response({"error": "Unauthorized"}, status=401)
         cards = [{"id": self.served_name, "object": "model", "root": self.served_name, "parent": None}]
-        if self.adapters_listed:
-            cards += [{"id": k, "object": "model", "root": v, "parent": "model"} for k, v in self.adapters.items()]
+        cards += [{"id": k, "object": "model", "root": v, "parent": "model"} for k, v in self.adapters.items()]
         return web.json_response({"object": "list", "data": cards})
 
     async def echo(self, request: web.Request) -> web.StreamResponse:
@@ -236,6 +236,7 @@ class ContractSglang(ContractEngine):
         if rid in self.aborted:
             reason = '{"type":"abort"}'
         where = body.get("lora_path")
+        where = where[-1] if isinstance(where, list) else where
         weights = read_weights(self.adapters[where]) if where in self.adapters else None
         made = [weights if weights is not None else token for token in made]
         text = json.dumps("".join(f"{token} " for token in made) + '"finish_reason":"x"')

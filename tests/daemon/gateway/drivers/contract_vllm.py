@@ -45,6 +45,9 @@ class ContractVllm(ContractEngine):
         app.router.add_post("/reset_prefix_cache", self.reset_prefix_cache)
         app.router.add_post("/reset_encoder_cache", self.reset_encoder_cache)
         app.router.add_post("/v1/load_lora_adapter", self.load_lora_adapter)
+        app.router.add_post("/v1/unload_lora_adapter", self.unload_lora_adapter)
+        self.in_workers: dict[int, str] = {}
+        """The adapters' names by number. Unloading a name leaves the adapter here."""
         app.router.add_get("/v1/models", self.models)
         app.router.add_post("/v1/completions", self.completions)
         app.router.add_get("/server_info", self.server_info)
@@ -60,7 +63,9 @@ class ContractVllm(ContractEngine):
     async def server_info(self, request: web.Request) -> web.StreamResponse:
         if request.query.get("config_format") == "json":
             cache = {"enable_extensible_kv_cache": self.extensible_cache}
-            config = {"parallel_config": self.parallel, "cache_config": cache, **(self.config or {})}
+            lora = {"max_cpu_loras": self.adapter_room, "max_lora_rank": self.max_lora_rank}
+            config = {"parallel_config": self.parallel, "cache_config": cache, "lora_config": lora}
+            config |= self.config or {}
             return web.json_response({"vllm_config": config})
         return web.json_response({"vllm_config": f"quantization=None, device_config={self.device}"})
 
@@ -129,6 +134,10 @@ class ContractVllm(ContractEngine):
                 await asyncio.Event().wait()
             replies = [worker.handle(**body["kwargs"]) for worker in self.workers]
             return web.json_response({"results": msgspec.to_builtins(replies)})
+        if body.get("method") == "list_loras":
+            return web.json_response({"results": [str(set(self.in_workers))] * 2})
+        if body.get("method") == "remove_lora":
+            return web.json_response({"results": [str(bool(self.in_workers.pop(body["kwargs"]["lora_id"], "")))] * 2})
         if body.get("method") is None:
             return web.json_response({"detail": "Missing 'method' in request body"}, status=400)
         fault = await self.fault(request.path)
@@ -174,8 +183,16 @@ class ContractVllm(ContractEngine):
         if await self.fault(request.path) == "refuse":
             return self._error(f"No adapter found for {body['lora_path']}", 404, "NotFoundError")
         read_weights(body["lora_path"])
+        if name not in self.adapters:
+            self.in_workers[self.count(request.path)] = name
         self.adapters[name] = body["lora_path"]
         return web.Response(text=f"Success: LoRA adapter '{name}' added successfully.")
+
+    async def unload_lora_adapter(self, request: web.Request) -> web.StreamResponse:
+        name = (await self._body(request))["lora_name"]
+        if self.adapters.pop(name, None) is None:
+            return self._error(f"The lora adapter '{name}' cannot be found.", 404, "NotFoundError")
+        return web.Response(text=f"Success: LoRA adapter '{name}' removed successfully.")
 
     async def models(self, _request: web.Request) -> web.StreamResponse:
         cards = [{"id": "model", "object": "model", "root": str(self.model), "parent": None}]

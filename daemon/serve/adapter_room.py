@@ -1,0 +1,72 @@
+"""Give an engine the room that its LoRA adapters need, unless the user's options decide that.
+
+An engine sets GPU memory aside for each adapter that a batch may use, at the highest rank. So it starts with the rank
+of the adapters that exist, and is restarted for a higher one. If it does not start with that, `Trials` falls back.
+
+There is no I/O and no clock here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from ..gateway.update.adapter_switch import SPARE
+from ..ipc.engine_settings import Value
+from .trials import Trials
+
+RANK: Final = "max-lora-rank"
+SLOTS: Final = "max-loras"
+KEPT: Final = "max-cpu-loras"
+OPTIONS: Final = (RANK, SLOTS, KEPT)
+"""vLLM's options. SGLang needs only the first, because it has 8 slots and keeps every adapter."""
+_RANKS: Final = (16, 32, 64, 128, 256, 320, 512)
+"""The values that vLLM accepts, from its default on."""
+_SLOTS_EACH: Final = 4
+"""How many versions of one adapter can generate at a time. The requests of another wait for a slot."""
+_MAX_SLOTS: Final = 8
+_RETRY_S: Final = 600.0
+
+
+class AdapterRoom(Trials):
+    """Chooses the options for up to `count` adapters. `fixed` names those that a node's own options decide."""
+
+    def __init__(self, engine: str, count: int) -> None:
+        super().__init__(_RETRY_S)
+        self._is_vllm, self._count = engine == "vllm", count
+
+    def choose(self, ranks: Collection[int], fixed: Collection[str], now_s: float) -> Mapping[str, Value]:
+        """Return the options for the next start."""
+        wanted = self._wanted(ranks, fixed)
+        least = {name: value for name, value in self._wanted((), fixed).items() if name != SLOTS}  # costs no GPU memory
+        self._good = least | {name: value for name, value in self._good.items() if name in wanted}
+        self.added = self._good if self._avoids(wanted, now_s) else wanted
+        return self.added
+
+    def change(self, ranks: Collection[int], fixed: Collection[str], now_s: float) -> str:
+        """Return the option for which the running engine must start again, or "" if that is needless or useless."""
+        wanted = self._wanted(ranks, fixed)
+        if int(wanted.get(RANK, 0)) <= int(self.added.get(RANK, 0)) or self._avoids(wanted, now_s):
+            return ""
+        return f"--{RANK} {wanted[RANK]}"
+
+    def obstacle(self, rank: int, ranks: Collection[int], fixed: Collection[str], now_s: float) -> str | None:
+        """Return None if a restart will make room for `rank`. Otherwise, return how such a start failed, or ""."""
+        wanted = self._wanted([rank, *ranks], fixed)
+        if int(self.added.get(RANK, 0)) < rank <= int(wanted.get(RANK, 0)) and not self._avoids(wanted, now_s):
+            return None
+        return f"a start with {self.flags(wanted)} failed: {self._cause}" if wanted == self._failed else ""
+
+    @staticmethod
+    def flags(values: Mapping[str, Value]) -> str:
+        """Return options as they are typed, for a message."""
+        return " ".join(f"--{name} {value}" for name, value in values.items())
+
+    def _wanted(self, ranks: Collection[int], fixed: Collection[str]) -> dict[str, Value]:
+        if not self._count:
+            return {}
+        highest = max((each for each in ranks if each <= _RANKS[-1]), default=0)
+        wanted: dict[str, Value] = {RANK: next(each for each in _RANKS if each >= highest)}
+        if self._is_vllm and KEPT not in fixed:  # vLLM refuses more slots than it keeps adapters
+            wanted |= {SLOTS: min(_SLOTS_EACH * self._count, _MAX_SLOTS), KEPT: self._count + SPARE}
+        return {name: value for name, value in wanted.items() if name not in fixed}
