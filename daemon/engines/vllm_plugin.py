@@ -12,7 +12,7 @@ import msgspec
 
 from .plugin_protocol import METHOD, Reply
 from .probe_log import hide_probes
-from .vllm import BACKEND, spinning
+from .vllm import BACKEND, adapter_gauge, spinning
 from .vllm.releases import SUPPORTED
 
 _log = logging.getLogger(__name__)
@@ -22,7 +22,8 @@ _WRITING: Final = ("reload_weights", "reset_weights", "start_weight_update", "up
 
 def register() -> None:
     """Add the gateway's RPC to the workers, and register the weight transfer backend. Safe to call again."""
-    for step in (_extend_workers, _extend_client, _register_backend, spinning.extend_queues, hide_probes):
+    steps = _extend_workers, _extend_client, _register_backend, spinning.extend_queues, adapter_gauge.bound_series
+    for step in (*steps, hide_probes):
         try:
             step()
         except Exception as error:  # it would end the engine's start

@@ -124,6 +124,7 @@ NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py", "test_declare
 NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py", "test_declared_flags.py"]
 NEED_ENGINES += ["test_adapter_forms.py"]
 NEED_ENGINES += ["test_adapter_training.py"]
+NEED_ENGINES += ["test_serve_adapters.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py", "test_layer_sample.py"]
 
 

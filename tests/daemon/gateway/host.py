@@ -21,6 +21,8 @@ from patchswarm.daemon.gateway.status import Status
 from patchswarm.daemon.ipc.errors import LeaseGoneError, UnknownLeaseError, UnknownStreamError, UnknownVersionError
 from patchswarm.daemon.ipc.fleet import Controllers
 from patchswarm.daemon.ipc.schemas import (
+    ClusterStream,
+    ClusterStreams,
     Doubt,
     HeadInfo,
     LeaseInfo,
@@ -59,6 +61,8 @@ class MemoryDaemon:
         self.hosts = SimpleNamespace(register=self.registered.__setitem__, controllers=lambda: self.controllers)
         self.controllers = Controllers(cluster="c" * 32, node="d" * 64, controllers=[])
         self.books: dict[str, Book] = {}
+        self.deleted: set[str] = set()
+        self.lifecycle = SimpleNamespace(cluster_streams=self._cluster_streams)
         self.leases: dict[str, LeaseInfo] = {}
         self.ended: set[str] = set()
         self.log: list[str] = []
@@ -124,6 +128,11 @@ class MemoryDaemon:
             await self.changed.wait_for(condition)
 
     # -- LocalService -------------------------------------------------------------------------------------------
+
+    def _cluster_streams(self) -> ClusterStreams:
+        fields = {"epoch": 1, "version": None, "followed": True, "stored": True}
+        streams = [ClusterStream(stream=name, deleted=name in self.deleted, **fields) for name in self.books]
+        return ClusterStreams(streams=streams, outdated_nodes=[])
 
     def _book(self, stream: str) -> Book:
         if stream not in self.books:

@@ -113,7 +113,8 @@ def run(*arguments):
         (["--listen", "127.0.0.1:0", "--engine-url", "http://a:1"], "needs a stream", Exit.HOME),
         (["--listen", "nowhere"], "not an address", Exit.BAD_INPUT),
         (["--stream", "no/such name"], "stream", Exit.BAD_INPUT),
-        (["--lora", "poet"], "not NAME=STREAM", Exit.BAD_INPUT),
+        (["--lora", "poet=sweep-*"], "give a glob without a name", Exit.BAD_INPUT),
+        (["--lora", "=poet"], "not NAME=STREAM", Exit.BAD_INPUT),
         (["--lora", "poet=a", "--lora", "poet=b"], "twice", Exit.BAD_INPUT),
         (["--listen", "127.0.0.1:0", "--engine", "none"], "token", Exit.HOME),
         (
@@ -157,7 +158,7 @@ def test_the_section_says_what_the_command_line_does(tmp_path):
         engine = "vllm"
         engine_url = "http://127.0.0.1:8000"
         stream = "qwen"
-        loras = ["poet=qwen-poet"]
+        loras = ["poet=qwen-poet", "critic", "sweep-[0-9]*"]
         commit_mode = "quiesce"
         max_lag_versions = 3
         group = ["10.0.0.2:9000"]
@@ -165,13 +166,13 @@ def test_the_section_says_what_the_command_line_does(tmp_path):
         body_limit = "1MiB"
     """
     config = configured(Config.parse(text, Home.at(tmp_path)).gateway, "/socket")
-    assert config.adapters == {"poet": "qwen-poet"}
+    assert (config.adapters, config.adapter_patterns) == ({"poet": "qwen-poet", "critic": "critic"}, ("sweep-[0-9]*",))
     assert (config.quiesce, config.staleness.versions, config.token) == (True, 3, "s" * 32)
     assert (config.listen, config.group, config.body_limit_bytes) == (("127.0.0.1", 9000), ("10.0.0.2:9000",), 2**20)
     config.check()
 
 
-@pytest.mark.parametrize("line", ['group = ["nowhere"]', 'loras = ["x"]', 'engine = "tgi"', "patience_s = -1"])
+@pytest.mark.parametrize("line", ['group = ["nowhere"]', 'loras = ["x/*"]', 'engine = "tgi"', "patience_s = -1"])
 def test_a_section_that_cannot_be_is_refused_by_key(line, tmp_path):
     with pytest.raises(ConfigError, match="gateway"):
         Config.parse(f"[gateway]\n{line}", Home.at(tmp_path))

@@ -228,7 +228,7 @@ async def test_moving_experts_are_allowed_if_only_adapters_are_updated(open_gate
     await node.commit(11, stream="poet")
     gateway = await open_gateway(sglang, stream="", adapters={"poet": "poet"})
     await gateway.until(lambda status: status.ready)
-    assert list(sglang.adapters) == ["poet"]
+    assert [name.partition("@")[0] for name in sglang.adapters] == ["poet"]
 
 
 @pytest.mark.parametrize(("kind", "remedy"), [("vllm", "--enable-lora-embedding-modules"), ("sglang", "every_steps")])

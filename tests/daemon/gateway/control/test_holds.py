@@ -282,7 +282,7 @@ async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(roo
                     "/patchswarm/hold", {"stream": stream, "version": version, "wait_s": PATIENCE_S}
                 )
                 assert answer.json()["reached"]
-                assert (sglang.weights, read_weights(sglang.adapters["poet"])) == expected
+                assert (sglang.weights, read_weights([*sglang.adapters.values()][-1])) == expected
 
 
 async def test_every_host_of_an_engine_keeps_the_version_or_none_changes(root, vllm, monkeypatch):
