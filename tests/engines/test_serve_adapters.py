@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import itertools
+import subprocess
 
 import pytest
 import torch
@@ -10,10 +11,8 @@ from daemon.single import member_of
 from peft import LoraConfig, get_peft_model
 from real_engines import models
 from real_engines.launch import serve_with
-from support.daemons.serving import Serve
+from support.daemons.serving import COMMAND, Serve
 from transformers import AutoModelForCausalLM
-
-from patchswarm import AsyncClient
 
 from .conftest import probe
 
@@ -120,8 +119,8 @@ async def test_several_adapters_train_and_get_rollouts_with_the_defaults(setup, 
 
         await at("sweep-1", await adapters.publish("sweep-1"))
         assert await listed() == ["a", "b", "qwen", "sweep-1"]
-        async with AsyncClient(head.config.local.socket) as client:
-            await client.delete_stream("sweep-1", force=True)
+        deletion = [COMMAND, "stream", "delete", "sweep-1", "--yes", "--home", head.home.root]
+        await asyncio.to_thread(subprocess.run, deletion, check=True)
         await serve.until(lambda: "unloading the adapter of a deleted stream" in serve.log)
         assert await listed() == ["a", "b", "qwen"]
         await at("a", 6)

@@ -130,7 +130,7 @@ class VllmEngine(PluginEngine):
 
     async def adapter_limits(self) -> AdapterLimits:
         """Read the LoRA config."""
-        config = await self._config("lora_config")
+        config = self._lora_options = await self._config("lora_config")
         return AdapterLimits(config.get("max_lora_rank"), config.get("max_cpu_loras"), "--max-cpu-loras")
 
     async def unload_adapter(self, name: str) -> None:

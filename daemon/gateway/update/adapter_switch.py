@@ -150,9 +150,9 @@ class AdapterSwitch:
         """Return the engine's limits. Raises VersionRefusedError for a version that it cannot take, or PutOffError."""
         async with self._switch.checked(load):
             pass
+        limits = await self._engine.adapter_limits()
         await self._context.loader.plan(load, version.size_bytes)
         rank = self.ranks[load.stream] = await asyncio.to_thread(read_rank, Path(load.path))
-        limits = await self._engine.adapter_limits()
         if limits.rank is not None and rank > limits.rank:
             if (obstacle := self.rank_obstacle(rank)) is None:
                 self._gate.dispatch(events.postponed(version))
