@@ -279,8 +279,10 @@ class AdmissionGate:
                 elif not (constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))):
                     self._waiting[task], limit_s = (stream, constraint), patience(constraint, applied)
                     self.wanted.set()
-                elif lost := next((each for each in map(self.state.stream, streams) if each.lost), None):
-                    limit_s, why = own_s, f"adapter {lost.adapter} is not loaded: {lost.lost}"
+                elif absent := next((each for each in map(self.state.stream, streams) if each.is_absent), None):
+                    cause = absent.lost or (absent.failure and absent.failure.why)
+                    limit_s = own_s if cause else patience(constraint, None)
+                    why = f"adapter {absent.adapter} is not loaded" + (f": {cause}" if cause else " yet")
                 elif (update := self.updates.get(stream)) and update.breaks(stream, constraint):
                     limit_s = patience(constraint, Applied(*update.order, ""))
                 elif held_by := self.loading or self._awaiting(streams, constraint):

@@ -128,6 +128,11 @@ class Stream:
         return self.hold is None and head is not None and (self.applied is None or head > self.applied.order)
 
     @property
+    def is_absent(self) -> bool:
+        """Whether requests cannot use it. An adapter from the engine's command line serves until a version is here."""
+        return bool(self.lost or (self.adapter and self.view.held and not self.applied))
+
+    @property
     def catches_up(self) -> bool:
         """Whether its weights are known, but older than its goal."""
         return bool(self.applied and self.goal and self.applied.order < identity(self.goal).order)

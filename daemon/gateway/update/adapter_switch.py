@@ -136,8 +136,8 @@ class AdapterSwitch:
 
     def retired(self) -> list[str]:
         """Return the names in the engine that get no new request, oldest first."""
-        served = {each.applied.name if each.applied else "" for each in self._state.streams.values()}
-        served |= {each.adapter for each in self._state.streams.values() if not (each.applied or each.lost)}
+        served = {each.applied.name for each in self._state.streams.values() if each.applied}
+        served |= {each.adapter for each in self._state.streams.values() if not (each.applied or each.is_absent)}
         return [name for name in self._versions if name not in served]
 
     def keep_for(self, admission: Admission, request_id: str) -> None:

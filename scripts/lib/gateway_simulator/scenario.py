@@ -73,6 +73,7 @@ LOSE_TRACK: Final = frozenset(
     }
 )
 """After these, a call may take effect when its sender has given it up, and a lease may be left to expire."""
+_AMPLE: Final = 32
 _OF_VERSIONS: Final = (Trouble.NO_DELTAS, Trouble.NEW_SETUPS)
 _FREQUENT: Final = (Trouble.ENGINE_CALLS, Trouble.TRAINER_PAUSES, Trouble.LONG_REQUESTS, Trouble.BAD_VERSIONS)
 
@@ -98,8 +99,13 @@ class Scenario:
     fault_rate: float
     """The share of the faulty calls among those that change something."""
     troubles: tuple[Trouble, ...]
-    spare_adapters: int = 8
+    spare_adapters: int = _AMPLE
     """For how many more versions than one of each adapter the engine has room."""
+
+    @property
+    def is_short_of_room(self) -> bool:
+        """Whether an adapter's version may have to make way before its requests have ended."""
+        return self.spare_adapters < _AMPLE
 
     @classmethod
     def draw(cls, random: Random) -> Scenario:
@@ -128,7 +134,7 @@ class Scenario:
             reload_s=LONG_S + 0.5 if hosts > 1 else random.choice([0.2, 0.2, 0.5, 0.5, 1.2, 1.2, 6.0]),
             fault_rate=random.choice([0.03, 0.1, 0.25]),
             troubles=tuple(sorted(troubles)),
-            spare_adapters=random.choice([0, 1, 8]) if adapters else 0,
+            spare_adapters=random.choice([0, 1, _AMPLE]) if adapters else 0,
         )
 
     def with_stalls(self, random: Random) -> Scenario:

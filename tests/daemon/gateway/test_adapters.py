@@ -111,7 +111,7 @@ async def test_an_adapter_that_does_not_fit_is_not_loaded_over_another(open_gate
 
 async def test_a_rank_above_the_engines_is_refused_with_both_numbers(gateway, node, engine):
     (folder := node.slots / "poet" / "v12").mkdir()
-    (folder / "adapter_config.json").write_text(json.dumps({"r": 8, "rank_pattern": {"q_proj": 32}}))
+    (folder / "adapter_config.json").write_text(json.dumps({"r": 32}))
     await node.commit(12, stream="poet")
     status = await gateway.until(lambda s: s.streams[1].refusal)
     assert "version 12 of adapter poet has rank 32, and the engine's --max-lora-rank is 16" in status.streams[1].refusal

@@ -51,14 +51,15 @@ async def test_every_way_to_name_an_sglang_adapter_selects_it_and_its_stream(ope
         assert (answer["output_ids"][0], answer["meta_info"]["weight_version"]) == (7, "7")
     for path in ("/v1/responses", "/v1/rerank", "/v1/classify", "/api/chat"):
         assert (await gateway.ask(path, {"model": "poet"})).status == 400
+    (name,) = sglang.adapters
     for path, body, sent in [
-        ("/v1/score", {"model": "poet"}, {"model": "base:poet"}),
-        ("/v1/embeddings", {"model": "poet"}, {"lora_path": "poet"}),
-        ("/generate", {"text": "a", "model": "model:other", "lora_path": "poet"}, {"lora_path": "poet"}),
+        ("/v1/score", {"model": "poet"}, {"model": f"base:{name}"}),
+        ("/v1/embeddings", {"model": "model:poet"}, {"model": f"model:{name}", "lora_path": name}),
+        ("/generate", {"text": "a", "model": "model:other", "lora_path": "poet"}, {"lora_path": name}),
         (
             "/vertex_generate",
             {"parameters": {"lora_path": "poet", "a": 1}},
-            {"parameters": {"lora_path": "poet", "a": 1}},
+            {"parameters": {"lora_path": name, "a": 1}},
         ),
     ]:
         assert (await gateway.ask(path, body)).headers["X-Weight-Version"] == "7", path

@@ -160,7 +160,7 @@ async def test_a_drain_of_all_requests_holds_new_ones(run):
     assert (run.status.state, run.status.target, run.status.streams[0].lag) == ("idle", None, 0)
 
 
-@drill(streams=ADAPTERS, drain_s=3.0)
+@drill(streams=ADAPTERS, drain_s=3.0, spare_adapters=0)
 async def test_a_long_load_holds_requests_and_does_not_use_up_another_drain(run):
     running = await run.send(6, "a")
     run.publish("a")
@@ -175,8 +175,8 @@ async def test_a_long_load_holds_requests_and_does_not_use_up_another_drain(run)
     assert [await run.result(each) for each in (held, other, running)] == [(3, 3, 3), (2, 2, 2), (2, 2, 2)]
 
 
-@drill(streams=ADAPTERS, engine=ENGINES)
-async def test_an_adapter_drains_and_holds_only_its_own_requests(run):
+@drill(streams=ADAPTERS, engine=ENGINES, spare_adapters=0)
+async def test_an_adapter_without_room_drains_and_holds_only_its_own_requests(run):
     own, other = await run.send(5, "a"), await run.send(9, "b", exact_version=2)
     run.publish("a")
     await sleep(0.2)

@@ -252,6 +252,7 @@ async def test_an_update_call_waits_for_its_own_stream_and_for_an_engine_that_se
     calls.append(run.spawn(run.code("/update_weights", {"weight_dir": "step_1"})))  # step_2 may be an earlier run's
     await sleep(0.1)
     run.always(RESUME)
+    await run.step(label="other")
     await run.step("a", label="step_2")
     assert not any(each.done() for each in calls)
     run.mend()

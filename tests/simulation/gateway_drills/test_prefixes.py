@@ -86,12 +86,12 @@ async def test_media_embeddings_never_outlive_an_update(run, fails):
 
 
 @drill(engine=ENGINES, streams=ADAPTERS, prefix_cache_age=[0, 4])
-async def test_an_adapters_prefix_does_not_outlive_its_base(run):
+async def test_an_adapters_prefix_outlives_neither_its_version_nor_its_base(run):
     await run.ask(session="s")
     await run.step("a")
     assert await run.ask(1, "a", session="s") == (3, 3, 3)
     await run.step("a")
-    assert await run.ask(1, "a", session="s") == (4, 4, 3 if run.world.scenario.prefix_cache_age else 4)
+    assert await run.ask(1, "a", session="s") == (4, 4, 4)
     await run.step()
     request = await run.send(1, "a", session="s")
     assert (await run.result(request), prefix(request)) == ((4, 4, 4), 3)
@@ -136,7 +136,7 @@ async def test_a_request_without_a_key_costs_one_drain_and_flush(run, cause, str
         await run.ask(
             1, "a" if "adapter" in cause else MODEL, **{"body": IMAGE} if cause == "media" else {"keyed": False}
         )
-    flushes = stream == MODEL or cause not in ("score", "media")
+    flushes = stream == MODEL and cause != "mixed batch"
     for drains in (flushes, False):
         other = await run.send(3, "b")
         await run.step(stream, 2)

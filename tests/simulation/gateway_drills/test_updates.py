@@ -115,7 +115,7 @@ async def test_a_report_of_success_is_not_believed(run, lie):
     run.engine.ranks[1].instead[plugin.Reload] = Reply()
     run.publish(stream, has_delta=lie != "Reload")
     assert await run.ask(1, stream, min_version=3, wait_s=2) in (UNAVAILABLE, NOT_READY)
-    assert run.served(stream) == (2 if lie == PAUSE else None)
+    assert run.served(stream) == (2 if lie == PAUSE or stream == "a" else None)
 
 
 @drill(engine="sglang", plugin=False)
@@ -146,8 +146,8 @@ async def test_a_refused_version_is_tried_again_when_another_process_may_answer(
     await run.until(lambda: run.served() == 3, 3)
 
 
-@drill(engine=ENGINES, streams=ADAPTERS)
-async def test_a_bad_adapter_takes_only_itself_out_of_service(run):
+@drill(engine=ENGINES, streams=ADAPTERS, spare_adapters=0)
+async def test_a_bad_adapter_without_room_takes_only_itself_out_of_service(run):
     others = [await run.send(4, stream) for stream in (MODEL, "b")]
     run.publish("a", bad=True)
     assert [await run.result(each) for each in others] == [(2, 2, 2)] * 2
@@ -210,7 +210,7 @@ async def test_a_load_counts_only_if_its_leases_have_held(run):
     run.at((*RELOAD, "/v1/load_lora_adapter"), lambda: void(run))
     run.publish(stream, has_delta=False)
     assert await run.ask(1, stream, min_version=3, wait_s=0.8) in (UNAVAILABLE, NOT_READY)
-    assert run.served(stream) is None
+    assert run.served(stream) == (None if stream == MODEL else 2)
 
 
 @drill(is_voided=BOTH)

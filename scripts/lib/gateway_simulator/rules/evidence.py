@@ -55,7 +55,9 @@ class Evidence:
         newer = self.world.versions[stream][served + 1 :]
         if self.has_unkeyed or self.faults.suffered & _FLUSHING or (stream == MODEL and self.world.scenario.quiesce):
             return bool(newer)
-        return request.stream == stream and any(stream != MODEL or not request.accepts(each.number) for each in newer)
+        if stream != MODEL:  # only for room, which a version of any adapter may have to make
+            return bool(newer) and request.stream != MODEL and self.world.scenario.is_short_of_room
+        return request.stream == stream and any(not request.accepts(each.number) for each in newer)
 
     def admitted(self) -> list[Request]:
         """Return the requests that have reached the engine, and that the gateway may still count as running."""

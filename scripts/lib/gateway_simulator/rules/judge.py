@@ -57,9 +57,10 @@ class Judge:
     def reloading(self, version: Version) -> None:
         """Judge a full load."""
         self._seen.world.reached["full reload" if version.stream == MODEL else "adapter load"] += 1
-        self.pauses.touched("loaded")
         self.service.reloading(version)
-        self.writing()
+        if version.stream == MODEL:  # an adapter's version is loaded beside the weights that are in use
+            self.pauses.touched("loaded")
+            self.writing()
 
     def writing(self) -> None:
         """Judge the moment at which weights change."""

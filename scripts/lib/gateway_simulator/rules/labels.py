@@ -84,7 +84,10 @@ def check_served(seen: Evidence, served: Mapping[str, int]) -> None:
     """Judge the versions of the streams that are ready, unless the engine cannot generate now."""
     if (engine := seen.engine()) and not (engine.paused or engine.asleep):
         for stream, number in served.items():
-            if {each.number for each in engine.holds(stream, number)} != {number}:
+            held = {each.number for each in engine.holds(stream, number)}
+            # Without room, requests are held while the served version of an adapter makes way for the next.
+            makes_way = stream != MODEL and seen.world.scenario.is_short_of_room and all(each > number for each in held)
+            if held != {number} and not makes_way:
                 seen.fail("status", f"it reports {number}-{stream}, and the ranks have {engine.holds(stream)}")
 
 
