@@ -380,8 +380,7 @@ async def _leader(
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, updater.limits)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
-    holds = HoldControl(updater, tasks)
-    holds.add_routes(app.router)
+    HoldControl(updater, tasks).add_routes(app.router)
     partials = PartialResults(engine, gate, proxy, by_default=config.wait_on_update_calls)
     tasks.create_task(partials.run())
     control = GenerationControl(
@@ -403,7 +402,7 @@ async def _leader(
         streams.add(target.stream)
         try:
             with updater.following(follower):
-                await together([follower.run(), updater.keep_current(follower), holds.keep_stored(follower)])
+                await together([follower.run(), updater.keep_current(follower)])
         finally:
             streams.remove(target.stream)
             del followers[target.adapter]

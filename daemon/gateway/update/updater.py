@@ -106,6 +106,7 @@ class Updater:
     def following(self, follower: Follower) -> Iterator[None]:
         """Have one more adapter in the block, which must run `keep_current`. Its requests may outlast the block."""
         self.followers = (follower,)
+        self.gate.changed()
         try:
             yield
         finally:

@@ -24,6 +24,7 @@ from pathlib import Path
 
 TESTS = Path(__file__).parents[2]
 TOO_LONG = "max_model_len is too large"
+NO_ROOM = "CUDA out of memory"
 
 
 def install(prefix, *, forked=False):
@@ -54,6 +55,9 @@ def read_weights(path):
 def fail_as_told(given):
     if given.max_model_len > 2**20:
         print(f"ValueError: {TOO_LONG}", file=sys.stderr, flush=True)
+        os._exit(1)
+    if given.max_lora_rank > 128:
+        print(f"RuntimeError: {NO_ROOM}", file=sys.stderr, flush=True)
         os._exit(1)
     config = Path(given.model_path or given.model, "config.json")
     told = json.loads(config.read_text()).get("fail") if config.exists() else None
@@ -131,7 +135,7 @@ async def run(given):
         await asyncio.Event().wait()
 
     engine = Engine(given.model_path or given.model, os.environ.get("SGLANG_ADMIN_API_KEY", ""))
-    engine.port = given.port
+    engine.port, engine.max_lora_rank = given.port, given.max_lora_rank
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with engine:
@@ -152,6 +156,7 @@ if __name__ == "__main__":
         parser.add_argument(name, default="")
     parser.add_argument("--logprobs-mode")
     parser.add_argument("--max-model-len", type=int, default=2**20)
+    parser.add_argument("--max-lora-rank", type=int, default=16)
     parser.add_argument("--exit", type=int)
     parser.add_argument("--stall", type=int)
     parser.add_argument("--hold", type=Path)
