@@ -102,10 +102,11 @@ class TrainerMetrics:
             if (result.seconds or result.patch_bytes) and not base:  # an outage can lose a result's statistics
                 values |= {name: getattr(result, name) for name in _PATCH}
             self._update(values)
-            if self._monitor and self._is_timed:
-                self._monitor.expect((result.epoch, result.version), began_s)
-            if self._monitor and (collective.world_size() == 1 or collective.distributed().get_rank() == 0):
+            is_first = collective.world_size() == 1 or collective.distributed().get_rank() == 0
+            if self._monitor and (is_first or self._is_timed):  # a hook times on another rank if rank 0 has no daemon
                 self._monitor.watch()
+                if self._is_timed:
+                    self._monitor.expect((result.epoch, result.version), began_s)
 
         return record
 
