@@ -1,6 +1,7 @@
 """Check that each supported release of an engine has what the plugin and the drivers use, by reading its source.
 
-It covers imports, hook targets, attributes and routes, but neither signatures nor behaviour.
+It covers imports, hook targets, attributes and routes, but neither signatures nor behaviour. Without arguments, it
+also fails if an engine or a training framework has a newer release than the tested ones.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from patchswarm.daemon.engines.vllm import releases as vllm
 
 from .install import VERSIONS, InstallError, wheel_sources
 from .launch import ROOT
+from .newer import newer_releases
 
 _MANAGERS, _EXECUTOR = "sglang.srt.managers", "sglang.srt.model_executor"
 OBJECTS = {
@@ -174,8 +176,8 @@ def main() -> int:
     parser.add_argument("releases", nargs="*", metavar="ENGINE-RELEASE", help="a release, or its unpacked wheel")
     supported = {f"vllm-0.{minor}.0" for minor in range(vllm.SUPPORTED.first[1], vllm.SUPPORTED.last[1] + 1)}
     supported |= {f"sglang-{'.'.join(map(str, sglang.SUPPORTED.first))}", *map("-".join, VERSIONS.items())}
-    failed = False
-    for given in map(Path, parser.parse_args().releases or sorted(supported)):
+    failed, named = False, parser.parse_args().releases
+    for given in map(Path, named or sorted(supported)):
         engine, _, release = given.name.partition("-")
         if engine not in VERSIONS or not release:
             parser.error(f"{given} is not named like vllm-0.36.0 or sglang-1.0.1")
@@ -185,6 +187,13 @@ def main() -> int:
             sys.exit(f"error: {error}")
         print(f"{given.name}: {count} names, {len(found)} problems", *found, sep="\n  ", flush=True)
         failed |= bool(found)
+    if not named:
+        try:
+            newer = list(newer_releases())
+        except InstallError as error:
+            sys.exit(f"error: {error}")
+        print(f"engines and frameworks: {len(newer)} newer releases", *newer, sep="\n  ")
+        failed |= bool(newer)
     return int(failed)
 
 
