@@ -42,7 +42,7 @@ class Tested:
 
 TESTED: Final = {
     "trl": Tested("TRL", ("1.20", "1.21")),
-    "verl": Tested("verl", ("0.9.1",)),
+    "verl": Tested("verl", ("0.9.1", "0.10.0")),
     "skyrl": Tested("SkyRL", ("0.5.0",)),
     "openrlhf": Tested("OpenRLHF", ("0.11.2",)),
     "slime": Tested("slime", commits=("624b824",)),

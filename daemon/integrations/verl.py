@@ -23,6 +23,7 @@ from ..trainer.export.side_files import CONFIG, local_copy
 from ..trainer.metrics import PREFIX
 from ..trainer.publisher import Publisher, patience_of
 from ..trainer.tensors.arrays import PIECE_BYTES
+from .patching import require
 from .releases import warn_if_untested
 from .settings import publisher_for, settings_of, wait_s
 from .verl_backend.tracking import unlogged
@@ -49,7 +50,11 @@ class PatchswarmCheckpointEngine:
     which the master waits out an outage.
     """
 
+    # What verl's manager and workers ask of a checkpoint engine. An update ends once the replicas have loaded it.
     wire_format = "named_tensors"
+    support_publish_weights = False
+    send_weights_takes_engine = False
+    needs_rollout_layout = False
 
     def __init__(
         self,
@@ -117,6 +122,9 @@ class PatchswarmCheckpointEngine:
     def init_process_group(self, after: Order | None) -> None:
         """Remember the version that the update must follow. There is no process group."""
         self._after = None if after is None else (after[0], after[1])
+
+    def set_rollout_layout(self, layout: Any) -> None:
+        """Do nothing: each rollout worker gets whole tensors."""
 
     def finalize(self) -> None:
         """End an update."""
@@ -226,13 +234,19 @@ def _pulled(weights: AsyncIterable[T], loop: asyncio.AbstractEventLoop) -> Itera
 
 
 def register() -> bool:
-    """Register the checkpoint engine and the rollout backend. Return False if verl is not installed."""
+    """Register the checkpoint engine and the rollout backend. Return False if verl is not installed.
+
+    Raises BadInputError if this release of verl lacks what that needs.
+    """
     if (engines := _verl_module("checkpoint_engine.base")) is None:
         return False
     engines.CheckpointEngineRegistry.register(BACKEND)(PatchswarmCheckpointEngine)
     if (replicas := _verl_module("workers.rollout.replica")) is not None:
         replicas.RolloutReplicaRegistry.register(BACKEND, _load_rollout)
-        _verl_module("workers.rollout.base")._ROLLOUT_REGISTRY[BACKEND, "async"] = f"{_ROLLOUT}.FleetAdapter"  # noqa: SLF001
+        adapters = importlib.import_module("verl.workers.rollout.base")
+        require("verl", {adapters: "_ROLLOUT_REGISTRY"})
+        adapters._ROLLOUT_REGISTRY[BACKEND, "async"] = f"{_ROLLOUT}.FleetAdapter"  # noqa: SLF001
+        importlib.import_module(f"{__package__}.verl_backend.plugin").accept_top_logprobs()
         # separate_async refuses the name "naive", though with a fleet it never calls the checkpoint engine.
         engines.CheckpointEngineRegistry.register(f"{BACKEND}_fleet")(engines.ColocatedCheckpointEngine)
     return True

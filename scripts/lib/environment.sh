@@ -75,6 +75,13 @@ trainer_packages() {
   fill_environment "$1" frameworks "$(cat "$pins" "$wanted" | cksum)" --constraint "$pins" --requirement "$wanted"
 }
 
+# with_includes FILE: prints a requirements file, and then those that it includes.
+with_includes() {
+  local included
+  cat "$1"
+  sed -n 's/^--requirement //p' "$1" | while read -r included; do with_includes "$(dirname "$1")/$included"; done
+}
+
 # framework_environment NAME VENV: prints a cached environment that adds a training framework to the packages of VENV,
 # which `trainer_packages` has filled. It installs scripts/environments/NAME.txt, and NAME.no-deps.txt without
 # dependencies. Its own packages go before those of VENV, and `patchswarm` is the checkout that last asked for it.
@@ -90,12 +97,23 @@ framework_environment() (
     "$project/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
     realpath "$_locks/../../.tooling"
   } >"$packages/project.new" && mv "$packages"/project.{new,pth} || return
-  fill_environment "$environment" requirements "$(cksum <"$wanted.txt")" \
+  fill_environment "$environment" requirements "$(with_includes "$wanted.txt" | cksum)" \
     --no-compile --requirement "$wanted.txt" >&2 || return
-  fill_environment "$environment" no-deps "$(cksum <"$wanted.no-deps.txt")" \
+  fill_environment "$environment" no-deps "$(with_includes "$wanted.no-deps.txt" | cksum)" \
     --no-compile --no-deps --requirement "$wanted.no-deps.txt" >&2 || return
   echo "$environment"
 )
+
+# verl_environment VENV [megatron|vision]: as framework_environment, for the newest tested verl or for
+# $PATCHSWARM_VERL_RELEASE, which needs its own files in scripts/environments.
+verl_environment() {
+  local name=verl${PATCHSWARM_VERL_RELEASE:+-$PATCHSWARM_VERL_RELEASE}${2:+-$2}
+  if [[ ! -f $_locks/../environments/$name.txt ]]; then
+    echo "there is no scripts/environments/$name.txt: unset PATCHSWARM_VERL_RELEASE" >&2
+    return 1
+  fi
+  framework_environment "$name" "$1"
+}
 
 # compile_kernels VENV: has numba compile all kernels into its cache, once and on all cores, instead of in every daemon.
 compile_kernels() {

@@ -127,7 +127,11 @@ SHELL = {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npatchswarm": Read("needs vLLM", ("scripts/lib/demo_rl/cluster.py",)),
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npython3": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
-        "python3 -m verl.trainer.main_ppo ...": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
+        "python3 -m verl.trainer.main_ppo ... \\\n  trainer": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
+        "patchswarm publish": Read("needs a model", ("scripts/lib/demo_rl/verl_adapter.py",)),
+        "python3 -m verl.trainer.main_ppo ... \\\n  actor": Read(
+            "needs verl", ("scripts/lib/demo_rl/verl_adapter.py",)
+        ),
     },
     "docs/reference/gateway.md": {
         "patchswarm gateway --engine sglang": Run(),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
+import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from typing import Any, Final
@@ -15,6 +16,7 @@ from ...ipc.engine_settings import Declaration
 from ...trainer.export.megatron import MegatronModel
 from ...trainer.export.side_files import local_copy
 from ...trainer.publisher import Publisher, suits_background
+from ..patching import require
 from ..rank_publisher import RankPublisher, Report, numbers_of
 from ..settings import global_rank
 from .options import OPT_IN, Options
@@ -49,8 +51,13 @@ def publish(
     publisher, arguments = rank.publisher, rank.options | {"label": f"step {step}"}
     if background is not None and not hasattr(worker, "patchswarm_copies"):
         worker.patchswarm_copies = options.blocking is False or suits_background(publisher)
-    with publisher.metrics.publishing(), _model_of(engine) as model:
-        if background is not None and worker.patchswarm_copies:
+    with publisher.metrics.publishing(), _model_of(engine, as_adapter=options.adapter is not None) as model:
+        future: Future[int] | None
+        if options.adapter and engine.engine_config.strategy == "megatron":
+            future = _publish_megatron_adapter(engine, publisher, arguments)
+            if background is None:
+                publisher.flush()
+        elif background is not None and worker.patchswarm_copies:
             future = publisher.publish_model_async(model, **arguments)
         else:
             future = Future()
@@ -60,31 +67,53 @@ def publish(
     return rank.report()
 
 
+def _publish_megatron_adapter(engine: Any, publisher: Publisher, arguments: dict[str, Any]) -> Future[int] | None:
+    """Have megatron-bridge gather the adapter in PEFT's format, and begin to publish that on rank 0."""
+    require("verl", {engine: "bridge peft_cls"})
+    shares = getattr(engine.peft_cls, "experts_shared_outer_loras", False)
+    options = {"show_progress": False} | ({"expand_shared_outer": True} if shares else {})
+    with tempfile.TemporaryDirectory() as folder:
+        engine.bridge.save_hf_adapter(engine.module, folder, engine.peft_cls, **options)
+        if global_rank():
+            return None
+        passed = {name: arguments[name] for name in ("label", "dtype", "keep", "layout_change")}
+        return publisher.publish_async(folder, **passed)
+
+
+def has_lora(model_config: Any) -> bool:
+    """Return whether verl's HFModelConfig asks for LoRA, on FSDP or on Megatron."""
+    return bool(model_config.lora_rank > 0 or model_config.lora.get("rank", 0) > 0 or model_config.lora_adapter_path)
+
+
 @contextlib.contextmanager
-def _model_of(engine: Any) -> Iterator[Any]:
-    """Yield what `publish_model` takes. LoRA weights are merged, since the hosts serve whole models."""
-    strategy, model = engine.engine_config.strategy, engine.module
-    has_lora = engine.model_config.lora_rank > 0 or engine.model_config.lora.get("rank", 0) > 0
-    has_lora = has_lora or bool(engine.model_config.lora_adapter_path)
-    has_qat = getattr(engine, "_qat_enabled", False)
-    if strategy not in {"fsdp", "fsdp2", "megatron"} or has_qat or (has_lora and strategy != "fsdp2"):
-        extras = " with LoRA" * has_lora + " with QAT" * has_qat
+def _model_of(engine: Any, *, as_adapter: bool) -> Iterator[Any]:
+    """Yield what `publish_model` takes. LoRA weights are merged into the model, unless they go `as_adapter`."""
+    strategy, model, lora = engine.engine_config.strategy, engine.module, has_lora(engine.model_config)
+    has_qat = getattr(getattr(engine.engine_config, "qat", None), "enable", False)
+    merges = lora and not as_adapter
+    supported = {"fsdp2"} if merges else {"fsdp", "fsdp2", "megatron"}
+    if strategy not in supported or has_qat:
+        extras = " with merged LoRA" * merges + " with QAT" * has_qat
         raise BadInputError(
             f"the patchswarm rollout cannot publish strategy={strategy}{extras}",
-            remedy="use fsdp2 or megatron, LoRA only with fsdp2, and no QAT; or use the patchswarm checkpoint engine",
+            remedy="set engine_kwargs.patchswarm.adapter, or use fsdp2"
+            if merges and not has_qat
+            else "use fsdp2 or megatron without QAT, or use the patchswarm checkpoint engine",
         )
     with contextlib.ExitStack() as stack:
         # FSDP2's shards can be read wherever they are. Merging and the other engines need them on the device.
-        if (has_lora or strategy != "fsdp2") and engine.is_param_offload_enabled:
+        if (merges or strategy != "fsdp2") and engine.is_param_offload_enabled:
             move = functools.partial(engine.to, model=True, optimizer=False, grad=False)
             move(importlib.import_module("verl.utils.device").get_device_name())
             stack.callback(move, "cpu")
-        if has_lora:
-            merged = importlib.import_module("verl.utils.fsdp_utils").merged_lora_context
-            stack.enter_context(merged(model, backup_adapters=True))
+        if merges:
+            require("verl", {(utilities := importlib.import_module("verl.utils.fsdp_utils")): "merged_lora_context"})
+            stack.enter_context(utilities.merged_lora_context(model, backup_adapters=True))
             model = model.get_base_model()
-        if strategy == "megatron" and not engine.vanilla_bridge:  # with mbridge, the publisher opens its own bridge
+        # verl 0.9 can use mbridge instead, for which the publisher opens its own bridge.
+        if strategy == "megatron" and not as_adapter and not getattr(engine, "vanilla_bridge", False):
             if not hasattr(engine, "patchswarm_model"):
+                require("verl", {engine: "bridge"})
                 engine.patchswarm_model = MegatronModel(model, engine.bridge)
             model = engine.patchswarm_model
         yield model

@@ -6,15 +6,17 @@ are wrapped in the process that creates the replicas:
 - `LLMServerManager.get_client`: verl's clients hide the trajectory's ID from the server, and assume that a request is
   answered by one version.
 - `CheckpointEngineManager.update_weights`: it aborts generation, and gives a backend only gathered tensors.
-- `PPOTrainer.on_train_end`: the epochs can run out before the last step, while a publish runs in the background.
+- `PPOTrainer.fit`: the data can run out before the last step, while a publish runs in the background.
+
+A job fails at its start if one of these is missing, or if a manager's subclass would bypass it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import importlib
 import logging
-import sys
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -33,13 +35,17 @@ from verl.workers.rollout.replica import RolloutMode, RolloutReplica, TokenOutpu
 
 from ...errors import BadInputError
 from ..endpoint import Endpoint
+from ..patching import require, require_reached, wrap
 from ..rank_publisher import combined
 from . import actor
 from .generator import Generator, Policy
 from .ledger import Ledger
 from .options import Options, options_of
+from .plugin import accept_top_logprobs
 from .setup import Setup
 from .tracking import unlogged
+
+accept_top_logprobs()  # an agent loop's process imports only this module before it reads the rollout's configuration
 
 
 @dataclass(frozen=True)
@@ -93,9 +99,13 @@ class FleetReplica(RolloutReplica):
         self._last_step = _last_step(config)
         self._is_async = _is_async(config)
         self._rewards = OmegaConf.select(config, "...reward.reward_model", default={})
+        engines = "..actor.fsdp_config", "..ref.fsdp_config", "...critic.fsdp"
+        self._batch_invariant = any(OmegaConf.select(config, f"{each}.batch_invariant") for each in engines)
         self.ledger: Any = None
+        if _is_v1(config):
+            _flush_after_fit()
 
-    async def init_standalone(self) -> None:
+    async def init_standalone(self, resource_pool: Any = None) -> None:  # noqa: ARG002
         """Reserve no GPU."""
         self.rollout_mode = RolloutMode.STANDALONE
         await self.launch_servers()
@@ -109,7 +119,8 @@ class FleetReplica(RolloutReplica):
     @functools.cached_property
     def setup(self) -> Setup:
         """The job's settings. Raises BadInputError."""
-        return Setup(self.config, omega_conf_to_dataclass(self.model_config), self.options)
+        model = omega_conf_to_dataclass(self.model_config)
+        return Setup(self.config, model, self.options, batch_invariant=self._batch_invariant)
 
     def client(self, config: Any, kind: type, ranks: list[int]) -> FleetClient:
         """Return what stands in for verl's client class `kind`, and say where it differs."""
@@ -166,11 +177,16 @@ class FleetAdapter(BaseRollout):
         )
 
 
+def _is_v1(rollout: Any) -> bool:
+    """Return whether the job's trainer is a `PPOTrainer`. Only verl 0.9 has others."""
+    has_section = OmegaConf.select(rollout, "...trainer.v1") is not None
+    return bool(OmegaConf.select(rollout, "...trainer.use_v1", default=has_section))
+
+
 def _is_async(rollout: Any) -> bool:
     """Return whether the job trains on while the fleet generates."""
     mode = OmegaConf.select(rollout, "...trainer.v1.trainer_mode", default="sync")
-    is_v1 = OmegaConf.select(rollout, "...trainer.use_v1", default=False)
-    return bool(is_v1) and mode in {"colocate_async", "separate_async"}
+    return _is_v1(rollout) and mode in {"colocate_async", "separate_async"}
 
 
 def _last_step(rollout: Any) -> int | None:
@@ -194,22 +210,48 @@ def _fleet_in(replicas: list[Any]) -> FleetReplica | None:
     return next((each for each in replicas if isinstance(each, FleetReplica)), None)
 
 
-def _flushing(on_train_end: Callable[[Any], None]) -> Callable[[Any], None]:
-    @functools.wraps(on_train_end)
-    def flush_and_end(trainer: Any) -> None:
-        manager = getattr(trainer, "standalone_checkpoint_manager", None) or trainer.checkpoint_manager
-        if fleet := _fleet_in(manager.replicas):
-            ray.get(fleet.ledger.flush.remote())
-        on_train_end(trainer)
+def _flushing(fit: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(fit)
+    def fit_and_flush(trainer: Any, *arguments: Any, **named: Any) -> Any:
+        result = fit(trainer, *arguments, **named)
+        for each in vars(trainer).values():
+            if isinstance(each, CheckpointEngineManager) and (fleet := _fleet_in(each.replicas)):
+                ray.get(fleet.ledger.flush.remote())
+        return result
 
-    return flush_and_end
+    return fit_and_flush
+
+
+@functools.cache
+def _flush_after_fit() -> None:
+    """Wrap `fit`, and every override of it. The job's trainer exists by now, so its class does too."""
+    trainers = importlib.import_module("verl.trainer.ppo.v1")
+    require("verl", {trainers: "PPOTrainer"})
+    wrap("verl", trainers.PPOTrainer, "fit", _flushing)
+    subclasses = trainers.PPOTrainer.__subclasses__()
+    for each in subclasses:
+        subclasses += each.__subclasses__()
+        if "fit" in vars(each):
+            wrap("verl", each, "fit", _flushing)
 
 
 @functools.cache
 def install() -> type[FleetReplica]:
-    """Wrap verl's methods, which behave as before for other replicas. Returns the class of the replicas."""
+    """Wrap verl's methods, which behave as before for other replicas. Returns the class of the replicas.
+
+    Raises BadInputError if one is missing.
+    """
+    require("verl", {LLMServerManager: "get_client get_replicas", CheckpointEngineManager: "update_weights"})
     get_client: Callable[..., Any] = LLMServerManager.get_client
+    get_replicas: Callable[..., Any] = LLMServerManager.get_replicas
+    create: Callable[..., Any] = CheckpointEngineManager.__init__
     update_weights: Callable[..., Any] = CheckpointEngineManager.update_weights
+
+    @functools.wraps(get_replicas)
+    def get_checked_replicas(manager: Any) -> Any:
+        if _fleet_in(replicas := get_replicas(manager)):
+            require_reached("verl", type(manager), LLMServerManager, "get_client")
+        return replicas
 
     @functools.wraps(get_client)
     def get_fleet_client(manager: Any, client_cls: type | None = None, **named: Any) -> Any:
@@ -218,14 +260,20 @@ def install() -> type[FleetReplica]:
         ranks = [each.replica_rank for each in manager.get_replicas()]
         return fleet.client(manager.config, client_cls or LLMServerClient, ranks)
 
+    @functools.wraps(create)
+    def create_checked(manager: Any, *arguments: Any, **named: Any) -> None:
+        create(manager, *arguments, **named)
+        if _fleet_in(manager.replicas):
+            require_reached("verl", type(manager), CheckpointEngineManager, "update_weights")
+
     @functools.wraps(update_weights)
     async def update_fleet(manager: Any, global_steps: int | None = None) -> Any:
         if (fleet := _fleet_in(manager.replicas)) is None:
             return await update_weights(manager, global_steps)
         return await fleet.update(manager.actor_wg.workers, global_steps)
 
+    LLMServerManager.get_replicas = get_checked_replicas
     LLMServerManager.get_client = get_fleet_client
+    CheckpointEngineManager.__init__ = create_checked
     CheckpointEngineManager.update_weights = auto_await(update_fleet)
-    if trainers := sys.modules.get("verl.trainer.ppo.v1.trainer_base"):
-        trainers.PPOTrainer.on_train_end = _flushing(trainers.PPOTrainer.on_train_end)
     return FleetReplica

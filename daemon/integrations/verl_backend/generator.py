@@ -47,6 +47,7 @@ class Policy:
     `placeholders` are a vision model's tokens for an image and a video. A sampled one would crash the actor.
     `banned` tokens are never sampled. `seeds` has the seed of each of verl's replicas, if requests get a fixed one.
     `is_async` stands for verl's FullyAsyncLLMServerClient, which has another budget and other stop reasons.
+    `completed` are the finish reasons of vLLM that verl calls "completed". `ends` are added to the stop tokens.
     """
 
     prompt_length: int
@@ -59,6 +60,8 @@ class Policy:
     banned: tuple[int, ...] = ()
     seeds: tuple[int, ...] = ()
     is_async: bool = False
+    completed: tuple[str, ...] = ("stop", "length")
+    ends: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +182,7 @@ class Generator:
         reason = tokens.finish_reason
         if policy.is_async and len(tokens.token_ids) >= limit:
             reason = "length"
-        elif self._options.engine == "vllm" and reason in {"stop", "length"}:
+        elif self._options.engine == "vllm" and reason in policy.completed:
             reason = "completed"
         return {
             "token_ids": tokens.token_ids,
@@ -215,6 +218,8 @@ class Generator:
         logprobs = bool(sampling.pop("logprobs", False))
         if top := (sampling.pop("topk_log_probs", 0) or 0) * logprobs:
             _check_top_logprobs(sampling, self._options.engine)
+        if policy.ends and not sampling.get("ignore_eos"):
+            sampling["stop_token_ids"] = list(dict.fromkeys([*(sampling.get("stop_token_ids") or ()), *policy.ends]))
         if policy.seeds:  # verl's balancer picks the replica in this way
             sampling.setdefault("seed", policy.seeds[hash(session) % len(policy.seeds)])
         fitting = max(1, min(limit, room)) if self._options.engine == "vllm" else max(0, min(limit, room - 1))

@@ -21,6 +21,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     engine: Literal["vllm", "sglang"] = "vllm"
     engine_settings: bool | dict[str, Any] | None = None
     model: str | None = None
+    adapter: Annotated[str, msgspec.Meta(min_length=1)] | None = None
     ca_file: str | None = None
     max_lag: Annotated[int, msgspec.Meta(ge=0)] = 0
     blocking: bool | Literal["auto"] = True
@@ -46,4 +47,7 @@ def options_of(given: Mapping[str, Any]) -> Options:
             f"actor_rollout_ref.rollout.engine_kwargs.patchswarm: {error}",
             remedy=f"give endpoint and any of {', '.join(Options.__struct_fields__[1:])}",
         ) from None
-    return msgspec.structs.replace(options, stream=options.stream or settings_of().stream)
+    if options.adapter and options.model not in {None, options.adapter}:
+        raise BadInputError("requests name the adapter instead of the model", remedy="remove patchswarm.model")
+    stream = options.stream or settings_of().stream
+    return msgspec.structs.replace(options, stream=stream, model=options.adapter or options.model)

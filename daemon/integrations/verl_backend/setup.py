@@ -6,48 +6,86 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
+import verl
 from verl.utils.tokenizer.tokenizer import get_processor_token_id
 from verl.workers.rollout.utils import get_max_position_embeddings, get_vision_placeholder_token_ids
 
 from ...client.client import Client
+from ...engines.release_range import numbers
 from ...errors import BadInputError
 from ...ipc.engine_settings import Declaration
 from ...trainer.publisher import Publisher, declarer_of
 from ..host_settings import declare
+from .actor import has_lora
 from .generator import MAX_BIASES, Policy
+from .known_settings import refuse_unknown
 from .options import OPT_IN, Options
 
 _SGLANG_MARGIN: Final = 8
 """SGLang refuses a prompt within a few tokens of its context, which verl leaves at the model's."""
+_IS_OLDEST: Final = () < numbers(verl.__version__) < (0, 10)
+"""verl 0.9 calls a cut answer completed, and sends SGLang neither `ignore_eos` nor the end tokens."""
+
+
+def _quantization(rollout: Any) -> str:
+    """Return the setting that asks for quantized engines, or "". It is a method's name in verl 0.9, then an object."""
+    if isinstance(given := rollout.quantization, str):
+        return given and f"rollout.quantization={given}"
+    names = [name for name in ("linear", "moe", "config_file") if given and given.get(name)]
+    return ", ".join(f"rollout.quantization.{name}={given[name]}" for name in names)
+
+
+def _end_tokens(model: Any) -> tuple[int, ...]:
+    """Return each end token that a model's configurations or its tokenizer name."""
+    parts = model.hf_config, model.hf_config.get_text_config(), model.generation_config, model.tokenizer
+    named = [getattr(each, "eos_token_id", None) for each in parts]
+    return tuple(dict.fromkeys(token for each in named for token in ([each] if isinstance(each, int) else each or ())))
 
 
 class Setup:
     """One job's settings, from verl's RolloutConfig and HFModelConfig. Raises BadInputError.
 
+    `batch_invariant` says that a trainer's engine has that option, which verl also applies to vLLM.
     Whatever would change the samples of a released script needs a binding declaration.
     """
 
-    def __init__(self, rollout: Any, model: Any, options: Options) -> None:
+    def __init__(self, rollout: Any, model: Any, options: Options, *, batch_invariant: bool = False) -> None:
+        refuse_unknown(rollout)
         self._rollout, self._model, self._options = rollout, model, options
+        self._batch_invariant = batch_invariant
         self._is_vllm = options.engine == "vllm"
         self._context = rollout.max_model_len or get_max_position_embeddings(model.hf_config)
         rows = getattr(model.hf_config.get_text_config(), "vocab_size", 0)
         self._padding = range(len(model.tokenizer), rows) if self._is_vllm else range(0)
         self._placeholders = tuple(get_vision_placeholder_token_ids(model.processor))
         self._sampling = {"repetition_penalty": rollout.repetition_penalty, "ignore_eos": rollout.ignore_eos}
-        self._loses_quantization = rollout.quantization and not (options.quantize_like or options.fp8_block)
+        self._lost_quantization = "" if options.quantize_like or options.fp8_block else _quantization(rollout)
+        self._check_adapter()
         self.declaration = self._declared()
-        if self._loses_quantization and self.declaration.binding:
+        # Only a job on verl 0.9, which names a method, may have been written when the setting was ignored.
+        if self._lost_quantization and (self.declaration.binding or not isinstance(rollout.quantization, str)):
             raise BadInputError(
-                f"the hosts do not apply rollout.quantization={rollout.quantization}",
+                f"the hosts do not apply {self._lost_quantization}",
                 remedy="set quantize_like or fp8_block in engine_kwargs.patchswarm",
             )
+
+    def _check_adapter(self) -> None:
+        if self._options.adapter is None:
+            return
+        remedy = "remove engine_kwargs.patchswarm.adapter to publish whole models"
+        if not has_lora(self._model):
+            raise BadInputError("the job trains no adapter", remedy=f"set model.lora_rank, or {remedy}")
+        if self._options.quantize_like or self._options.fp8_block:
+            raise BadInputError("an adapter cannot be quantized", remedy="publish a quantized base model instead")
+        if self._model.lora.get("merge", False):
+            raise BadInputError("model.lora.merge=True asks for merged weights", remedy=f"turn it off, or {remedy}")
 
     def _declared(self) -> Declaration:
         rollout, options = self._rollout, self._options
         settings = {"dtype": rollout.dtype, "routed_experts": rollout.enable_rollout_routing_replay or None}
         if self._is_vllm:
-            settings |= {"logprobs_mode": rollout.logprobs_mode, "deterministic": rollout.full_determinism or None}
+            settings["logprobs_mode"] = rollout.logprobs_mode
+            settings["deterministic"] = rollout.full_determinism or self._batch_invariant or None
             settings["max_model_len"] = self._context
         else:
             context = min(self._context + _SGLANG_MARGIN, get_max_position_embeddings(self._model.hf_config))
@@ -56,7 +94,8 @@ class Setup:
         given: Mapping[str, Any] = rollout.engine_kwargs.get(options.engine) or {}
         given = {"trust_remote_code": self._model.trust_remote_code, **given}
         publisher = Publisher(options.stream, client=Client(options.socket))
-        declare(publisher, options.engine_settings, settings, engine=options.engine, engine_kwargs=given)
+        more = {"engine": options.engine, "engine_kwargs": given, "top_logprobs": rollout.get("topk_log_probs") or 0}
+        declare(publisher, options.engine_settings, settings, opt_in=OPT_IN, **more)
         return declarer_of(publisher).declaration or Declaration()
 
     def policy(self, ranks: Sequence[int], *, is_async: bool = False) -> Policy:
@@ -70,6 +109,11 @@ class Setup:
         vision = get_processor_token_id(self._model.processor, "image"), self._placeholders
         seeds = tuple(rollout.seed + rank for rank in ranks) if rollout.full_determinism else ()
         policy = Policy(*lengths, self._sampling, routing, *vision, seeds=seeds, is_async=is_async)
+        if not _IS_OLDEST:
+            policy = replace(policy, completed=("stop",))
+            if not self._is_vllm:
+                ends = _end_tokens(self._model)
+                return replace(policy, sampling={"ignore_eos": rollout.ignore_eos}, seeds=(), ends=ends)
         if not self.declaration.binding:
             return replace(policy, seeds=(rollout.seed,) if seeds else ())
         if self._is_vllm:
@@ -83,13 +127,19 @@ class Setup:
             yield from (f"{each}; set {OPT_IN}" for each in self._without_binding())
         elif (extra := len(self._placeholders) + len(self._padding) - MAX_BIASES) > 0:
             yield f"the hosts can sample {extra} padding rows of the embedding, as a request bans {MAX_BIASES} at most"
-        if self._loses_quantization:
-            yield f"the hosts do not apply rollout.quantization={rollout.quantization}; set quantize_like"
-        if (model.lora_rank > 0 or model.lora.get("rank", 0) > 0) and not model.lora.get("merge", False):
-            yield "LoRA is merged into the weights and rounded with them, as with model.lora.merge=True"
+        if self._lost_quantization:
+            yield f"the hosts do not apply {self._lost_quantization}; set quantize_like"
+        if has_lora(model) and not model.lora.get("merge", False) and self._options.adapter is None:
+            yield "LoRA is merged into the weights and rounded with them; set engine_kwargs.patchswarm.adapter"
+        if rollout.router_config_path:
+            yield "patchswarm's router picks the host, so rollout.router_config_path is not used"
+        if rollout.limit_images:
+            yield "each host limits the images of a prompt by its own flags, not by rollout.limit_images"
+        if rollout.mtp and rollout.mtp.get("enable") and rollout.mtp.get("enable_rollout"):
+            yield "each host decodes speculatively only by its own flags, not by model.mtp.enable_rollout"
         ends = getattr(model.generation_config, "eos_token_id", None)
         is_end = model.tokenizer.eos_token_id in (ends if isinstance(ends, list) else [ends])
-        if not self._is_vllm and rollout.skip_tokenizer_init and not is_end:
+        if _IS_OLDEST and not self._is_vllm and rollout.skip_tokenizer_init and not is_end:
             yield "the hosts also stop at the tokenizer's end token, as with rollout.skip_tokenizer_init=False"
         if is_async:
             yield "a turn keeps its KV cache through an update, unless the hosts have --commit-mode quiesce"
@@ -99,6 +149,8 @@ class Setup:
     def _without_binding(self) -> Iterator[str]:
         if self._is_vllm and (count := len(self._padding) + len(self._placeholders)):
             yield f"the hosts can sample {count} padding rows and placeholder tokens"
+        if not (self._is_vllm or _IS_OLDEST):
+            return
         if not self._is_vllm and self._sampling != {"repetition_penalty": 1, "ignore_eos": False}:
             yield "SGLang gets rollout.ignore_eos and rollout.repetition_penalty"
         if self._rollout.full_determinism:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from ...trainer.metrics import PREFIX, TrainerMetrics
+from ..patching import require
 
 _STALENESS: Final = "training/off_policy/trajectory_staleness_worst/"
 """verl computes this for each training batch, from the oldest step that we report for each trajectory."""
@@ -17,6 +18,7 @@ _STALENESS: Final = "training/off_policy/trajectory_staleness_worst/"
 def unlogged() -> TrainerMetrics:
     """Return the metrics that this process's next `Tracking.log` adds. The first call wraps that method."""
     tracking, pending = importlib.import_module("verl.utils.tracking").Tracking, TrainerMetrics()
+    require("verl", {tracking: "log"})
     log = tracking.log
 
     @functools.wraps(log)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import importlib
 import json
 import os
@@ -21,7 +22,7 @@ from real_engines.launch import LaunchError, isolate, quick_start
 from patchswarm.daemon.errors import DaemonError
 from patchswarm.daemon.route.haproxy import find_haproxy
 
-from .cluster import run_cluster
+from .cluster import ADAPTER, ADAPTER_STREAM, run_cluster
 from .outages import plan
 from .outages.cluster import run_replaceable_cluster
 
@@ -35,6 +36,7 @@ class Trainer:
 
     With `moe`, the model is always a tiny MoE. With `tools`, it is always a tiny model that has learned to call a tool.
     With `vision`, it is always a tiny vision model. With `outages`, the head fails instead of a host.
+    With `adapter`, one host serves an adapter of the model.
     """
 
     run: str
@@ -42,6 +44,7 @@ class Trainer:
     tools: bool = False
     vision: bool = False
     outages: bool = False
+    adapter: bool = False
 
 
 TRAINERS: Final = {
@@ -51,6 +54,8 @@ TRAINERS: Final = {
     "verl": Trainer("verl_run.SyncRun"),
     "verl-async": Trainer("verl_run.AsyncRun", moe=True),
     "verl-vision": Trainer("verl_run.VisionRun", vision=True),
+    "verl-centering": Trainer("verl_run.CenteringRun"),
+    "verl-lora": Trainer("verl_adapter.AdapterRun", adapter=True),
 }
 OUTAGE_RUNS: Final = {"trl": "outages.runs.TrlRun", "verl": "outages.runs.VerlRun"}
 
@@ -65,7 +70,7 @@ def download() -> Path:
 
 def demo(root: Path, trainer: Trainer, model: Path | None, steps: int) -> Any:
     """Run the loop, with a tiny model if `model` is None. Returns the finished run."""
-    from real_engines.models import write_model
+    from real_engines.models import HEAD, write_model
     from real_engines.vision_model import write_vision_model
 
     module, name = trainer.run.rsplit(".", 1)
@@ -75,10 +80,15 @@ def demo(root: Path, trainer: Trainer, model: Path | None, steps: int) -> Any:
         teach(model := write_tool_model(root / "model"))
     if trainer.vision:
         model = write_vision_model(root / "model")
+    if trainer.adapter and model is None:  # vLLM's LoRA on a CPU needs query and key projections of one size
+        model = write_model(root / "model", hidden=HEAD)
     model = model or write_model(root / "model", moe=trainer.moe)
-    hosts = "a vLLM host" if trainer.outages else "two vLLM hosts"
+    hosts = "a vLLM host" if trainer.outages or trainer.adapter else "two vLLM hosts"
     print(f"starting a head node, a router and {hosts}; logs are in {root}", flush=True)
-    with (run_replaceable_cluster if trainer.outages else run_cluster)(root) as cluster:
+    start: Any = run_replaceable_cluster if trainer.outages else run_cluster
+    if trainer.adapter:
+        start = functools.partial(run_cluster, options=["--lora", f"{ADAPTER}={ADAPTER_STREAM}"], names=["east"])
+    with start(root) as cluster:
         for variable in [variable for variable in os.environ if variable.startswith("PATCHSWARM_")]:
             del os.environ[variable]
         os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)
@@ -137,7 +147,9 @@ def _conclude(run: Any, trainer: Trainer, json_path: Path | None) -> int:
         return 1 if run.failures else code
     if json_path is not None:
         json_path.write_text(json.dumps(document))
-    if not run.failures:
+    if trainer.adapter and not run.failures:
+        print("ok: every rollout has the logprobs that peft computes for its version of the adapter")
+    elif not run.failures:
         print("ok: every rollout met its constraint; both hosts' files and engines equal the trainer's BF16 weights")
     return int(bool(run.failures))
 

@@ -18,6 +18,8 @@ from local_fleet import CommandError, LocalFleet, Node, clean_environment, free_
 from real_engines.launch import serve_with
 
 STREAM: Final = "policy"
+ADAPTER: Final = "tuned"
+ADAPTER_STREAM: Final = "policy-lora"
 
 
 class Host:

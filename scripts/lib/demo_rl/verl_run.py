@@ -24,6 +24,9 @@ TOPICS: Final = ("foxes", "jazz", "the sea", "chess", "volcanoes", "bread", "tra
 ROLLOUT: Final = "actor_rollout_ref.rollout"
 STALENESS_LIMIT: Final = 2
 RESUME_STEP: Final = 3
+TEMPERATURE: Final = 0.7
+TOP_LOGPROBS: Final = 32
+"""More than vLLM returns by default."""
 
 _GRPO: Final = f"""
     algorithm.adv_estimator=grpo data.train_batch_size=2 data.max_prompt_length=96 data.max_response_length=16
@@ -31,7 +34,7 @@ _GRPO: Final = f"""
     {ROLLOUT}.log_prob_micro_batch_size_per_gpu=4 reward.custom_reward_function.path=pkg://demo_rl.verl_task
     trainer.total_epochs=1000 trainer.val_before_train=False trainer.logger=[console,file] trainer.save_freq=1000
     actor_rollout_ref.actor.checkpoint.save_contents=[model,optimizer,extra,hf_model]
-    {ROLLOUT}.max_model_len=1024 {ROLLOUT}.temperature=0.7
+    {ROLLOUT}.max_model_len=1024 {ROLLOUT}.temperature={TEMPERATURE}
 """
 _RECIPE: Final = f"""
     actor_rollout_ref.model.external_lib=patchswarm.integrations.verl actor_rollout_ref.actor.strategy=fsdp2
@@ -42,7 +45,8 @@ _CPU: Final = f"""
     trainer.device=cpu actor_rollout_ref.actor.use_torch_compile=False
     actor_rollout_ref.actor.fsdp_config.use_torch_compile=False actor_rollout_ref.model.use_remove_padding=False
     +actor_rollout_ref.model.override_config.attn_implementation=sdpa
-    actor_rollout_ref.model.enable_gradient_checkpointing=False
+    actor_rollout_ref.model.enable_gradient_checkpointing=False actor_rollout_ref.model.use_fused_kernels=False
+    actor_rollout_ref.actor.use_dynamic_bsz=False
     {ROLLOUT}.agent.num_workers=1 reward.num_workers=1 data.dataloader_num_workers=0
     transfer_queue.backend.SimpleStorage.num_data_storage_units=1
     ray_kwargs.ray_init.num_cpus=16 +ray_kwargs.ray_init.num_gpus=2 +ray_kwargs.ray_init.address=local
@@ -64,10 +68,24 @@ _VISION: Final = f"""
     {ROLLOUT}.multi_turn.format=always_draws {ROLLOUT}.multi_turn.max_assistant_turns=2
     {ROLLOUT}.multi_turn.function_tool_path={HERE}/verl_tool.py
 """
+_CORRECTION: Final = [
+    "bypass_mode=True",
+    "loss_type=reinforce",
+    "score_centering=True",
+    "rollout_is=null",
+    "rollout_is_threshold=2.0",
+]
+CENTERING: Final = f"""
+    {ROLLOUT}.topk_log_probs={TOP_LOGPROBS} {ROLLOUT}.top_k=24 actor_rollout_ref.actor.policy_loss.loss_mode=bypass_mode
+    {" ".join(f"algorithm.rollout_correction.{each}" for each in _CORRECTION)}
+    {" ".join(f"+actor_rollout_ref.actor.policy_loss.rollout_correction.{each}" for each in _CORRECTION)}
+"""
 
 
-class _Run(Job):
+class Run(Job):
     """Runs verl's jobs."""
+
+    _stream = STREAM
 
     def __init__(self, cluster: Cluster, model: Path, steps: int, output: Path) -> None:
         super().__init__(cluster, model, steps, output)
@@ -99,7 +117,7 @@ class _Run(Job):
             *(f"{os.environ['VERL_ENVIRONMENT']}/bin/python", "-P", "-m", "verl.trainer.main_ppo"),
             *f"{_GRPO} {_RECIPE} {_CPU} {overrides}".split(),
             *(f"data.{kind}_files={prompts}" for kind in ("train", "val")),
-            f"+{ROLLOUT}.engine_kwargs.patchswarm.stream={STREAM}",
+            f"+{ROLLOUT}.engine_kwargs.patchswarm.stream={self._stream}",
             f"+{ROLLOUT}.engine_kwargs.patchswarm.endpoint={self._cluster.endpoint}",
             f"actor_rollout_ref.model.path={self._model}",
             f"actor_rollout_ref.model.tokenizer_path={chatml_tokenizer(self._model, self._output / 'tokenizer')}",
@@ -137,7 +155,7 @@ class _Run(Job):
 
         staleness = [each["training/off_policy/trajectory_staleness_worst/max"] for each in logged]
         holds = {
-            "version": column("version")[-1:] == [self._cluster.head.client.versions(STREAM)[0].version],
+            "version": column("version")[-1:] == [self._cluster.head.client.versions(self._stream)[0].version],
             "blocked_seconds": sum(each > 0 for each in column("blocked_seconds")) == len(logged),
             "patch_bytes": any(column("patch_bytes")),
             "changed_fraction": 0 < max(column("changed_fraction"), default=0) <= 1,
@@ -150,7 +168,7 @@ class _Run(Job):
             self.failures += [] if is_right else [line]
 
 
-class SyncRun(_Run):
+class SyncRun(Run):
     """verl's default mode, with the checks of the run with TRL."""
 
     _overrides = ""
@@ -170,6 +188,23 @@ class SyncRun(_Run):
             self.failures.append("the engines' logprobs are not those of the actor")
         if any(each["training/off_policy/trajectory_staleness_worst/max"] for each in logged):
             self.failures.append("verl counted an on-policy rollout as stale")
+
+
+class CenteringRun(SyncRun):
+    """Score centering, for which each token comes with the sampler's top logprobs."""
+
+    _overrides = CENTERING
+
+    def _check_job(self, logged: list[dict[str, float]]) -> None:
+        turns = [turn for session in self._sessions.values() for turn in session]
+        rows = torch.cat([torch.tensor(turn["response_topk_log_probs"]) for turn in turns])
+        print(f"{len(rows)} tokens came with {rows.shape[1]} top logprobs; verl logged {logged[-1]}")
+        checks = {
+            "a token lacks top logprobs": rows.shape == (sum(len(turn["log_probs"]) for turn in turns), TOP_LOGPROBS),
+            "the top logprobs are not all that top_k leaves": (rows.exp().sum(-1) - 1).abs().max() < 1e-3,
+            "verl was not told that they are complete": all(all(turn["response_support_complete"]) for turn in turns),
+        }
+        self.failures += [problem for problem, holds in checks.items() if not holds]
 
 
 class VisionRun(SyncRun):
@@ -199,7 +234,7 @@ class VisionRun(SyncRun):
         self.failures += [problem for problem, holds in checks.items() if not holds]
 
 
-class AsyncRun(_Run):
+class AsyncRun(Run):
     """`separate_async` on two trainer nodes, with a MoE, a tool, background publishes and a resume."""
 
     def train(self) -> None:

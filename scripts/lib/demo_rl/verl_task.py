@@ -28,6 +28,10 @@ def compute_score(solution_str: str, extra_info: dict[str, Any], **_: Any) -> fl
     return reward
 
 
+def _listed(value: Any) -> Any:
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
 def _reporting_turns(generate: Any) -> Any:
     @functools.wraps(generate)
     async def wrapper(self: Any, session: str, prompt_ids: list[int], sampling: Any, **media: Any) -> Any:
@@ -35,8 +39,9 @@ def _reporting_turns(generate: Any) -> Any:
             await asyncio.to_thread(report, "on_requests", count=1)
         output = await generate(self, session, prompt_ids, {**sampling, "max_tokens": TURN_TOKENS}, **media)
         if session:
-            experts = None if output["routed_experts"] is None else output["routed_experts"].tolist()
-            turn = output["extra_fields"] | {"ids": prompt_ids + output["token_ids"], "experts": experts}
+            experts = _listed(output["routed_experts"])
+            turn = {name: _listed(each) for name, each in output["extra_fields"].items()}
+            turn |= {"ids": prompt_ids + output["token_ids"], "experts": experts, "log_probs": output["log_probs"]}
             turn["images"] = len(media.get("image_data") or ())
             await asyncio.to_thread(report, "on_turn", session=session, turn=turn)
         return output

@@ -10,6 +10,8 @@ from argparse import Namespace
 from pathlib import Path
 
 import pytest
+from real_engines import newer
+from real_engines.install import VERSIONS, InstallError
 
 from patchswarm.daemon.integrations import releases
 
@@ -108,4 +110,23 @@ def test_the_table_agrees_with_the_pins_and_the_manual(package):
     files = [ROOT / "scripts/constraints.txt", *ROOT.glob("scripts/environments/*.txt")]
     pins = re.findall(rf"^{package}==(\S+)", "\n".join(each.read_text() for each in files), re.MULTILINE)
     assert bool(pins) == bool(tested.releases)
-    assert all(releases.Tested("", tested.releases[-1:]).includes(each) for each in pins)
+    assert all(map(tested.includes, pins))
+    assert not pins or any(map(releases.Tested("", tested.releases[-1:]).includes, pins))
+
+
+def test_the_release_check_names_each_engine_and_framework_that_has_a_newer_release(monkeypatch):
+    index = VERSIONS | {name: each.releases[-1] for name, each in releases.TESTED.items() if each.releases}
+    index |= {"trl": f"{index['trl']}.7", "skyrl": f"{index['skyrl']}.post1", "verl": "0.100.0", "sglang": "99.0"}
+
+    def pip(command, **_):
+        release = index[command[-1]] if "--ignore-requires-python" in command else "0.1"
+        return subprocess.CompletedProcess(command, 0, f"{command[-1]} ({release})\nAvailable versions: 0.1", "")
+
+    monkeypatch.setattr(subprocess, "run", pip)
+    assert list(newer.newer_releases()) == [
+        f"sglang 99.0 is newer than the tested {VERSIONS['sglang']}",
+        f"verl 0.100.0 is newer than the tested {releases.TESTED['verl'].releases[-1]}",
+    ]
+    monkeypatch.setattr(subprocess, "run", lambda command, **_: subprocess.CompletedProcess(command, 1, "", "offline"))
+    with pytest.raises(InstallError, match="offline"):
+        list(newer.newer_releases())

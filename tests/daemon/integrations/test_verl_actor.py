@@ -1,8 +1,10 @@
 """Publishing from verl's own actor worker, on one gloo rank without Ray. Run scripts/suites/verl."""
 
 import importlib
+import json
 import os
 from concurrent.futures import Future
+from types import SimpleNamespace
 
 import pytest
 
@@ -43,6 +45,8 @@ def megatron_on_cpu(patch):
     importlib.import_module("demo_rl.verl_cpu")
     with cpu_megatron.placeholders("verl", "megatron"):
         from verl.workers.engine.megatron.transformer_impl import MegatronEngine
+
+        importlib.import_module("megatron.bridge.training.config")
     from megatron.bridge.models.gpt_provider import local_layer_spec
     from megatron.core.transformer.enums import AttnBackend
 
@@ -54,6 +58,7 @@ def megatron_on_cpu(patch):
         provider.update(use_cpu_initialization=True, persist_layer_norm=False)
 
     patch.setattr(MegatronEngine, "_build_tf_config", configure)
+    patch.setattr("megatron.bridge.peft.utils.HAVE_TE", False)
     patch.setattr(torch.cuda, "Stream", torch.cpu.Stream)
     patch.setattr(torch.cuda, "stream", torch.cpu.stream)
 
@@ -78,6 +83,7 @@ def make_worker():
                 "rollout.tensor_model_parallel_size=1",
                 "rollout.log_prob_micro_batch_size_per_gpu=1",
                 "actor.ppo_micro_batch_size_per_gpu=1",
+                "model.use_fused_kernels=False",
                 "model.override_config.attn_implementation=sdpa",
                 *SETTINGS[STRATEGY],
                 *overrides,
@@ -93,6 +99,13 @@ def make_worker():
         torch.distributed.destroy_process_group()
 
 
+@torch.no_grad()
+def train(worker):
+    module = worker.actor.engine.module
+    for parameter in (module[0] if STRATEGY == "megatron" else module).parameters():
+        parameter.add_(0.01 * parameter.requires_grad)
+
+
 def gathered(worker):
     """What verl itself would send to an engine."""
     return {name: each.bfloat16() for name, each in worker.actor.engine.get_per_tensor_param()[0]}
@@ -104,10 +117,7 @@ def test_a_host_gets_the_tensors_that_verl_would_gather(make_worker, fleet, stre
     worker, host = make_worker(base, *overrides), fleet.nodes["west"].client
     options = Options(endpoint="unused", stream=stream, socket=str(fleet.head.home / "patchswarm.sock"))
     actor.publish(worker, options, 0, None)
-    with torch.no_grad():
-        module = worker.actor.engine.module
-        for parameter in (module[0] if STRATEGY == "megatron" else module).parameters():
-            parameter.add_(0.01 * parameter.requires_grad)
+    train(worker)
     finished = Future()
     actor.publish(worker, options, 1, lambda publish, _: finished.set_result(publish.result()))
     assert host.wait(stream, finished.result(600), 600).label == "step 1"
@@ -129,6 +139,20 @@ def test_the_served_format_is_published_and_quantization_aware_training_is_refus
             {name: each.dtype for name, each in read_tensors(path).items()} for path in (lease.path, served)
         )
     assert held == wanted
-    worker.actor.engine._qat_enabled = True
+    vars(worker.actor.engine.engine_config)["qat"] = SimpleNamespace(enable=True)
     with pytest.raises(BadInputError, match="with QAT"):
         actor.publish(worker, Options(endpoint="unused", stream=stream), 0, None)
+
+
+def test_an_adapter_is_published_as_verl_would_send_it_to_an_engine(make_worker, fleet, stream, tmp_path):
+    lora = "model.lora." if STRATEGY == "megatron" else "model.lora_"
+    train(worker := make_worker(write_model(tmp_path / "base"), f"{lora}rank=4", f"{lora}alpha=12"))
+    socket = str(fleet.head.home / "patchswarm.sock")
+    actor.publish(worker, Options(endpoint="unused", stream=stream, socket=socket, adapter="tuned"), 0, None)
+    sent = worker.actor.engine.get_per_tensor_param(base_sync_done=True)[0]
+    truth = {f"base_model.model.{name.removeprefix('base_model.model.')}": each for name, each in sent}
+    with fleet.head.client.lease(stream) as lease:
+        held, config = read_tensors(lease.path), json.loads((lease.path / "adapter_config.json").read_text())
+        assert not (lease.path / "config.json").exists()
+    torch.testing.assert_close(held, {name: each.bfloat16() for name, each in truth.items()}, rtol=0, atol=0)
+    assert (config["r"], config["lora_alpha"]) == (4, 12)

@@ -4,10 +4,13 @@ Ray's calls are local here, and verl's servers get placeholders for what they im
 """
 
 import asyncio
+import contextlib
 import copy
+import dataclasses
 import importlib
 import json
 import os
+import subprocess
 import sys
 from functools import partial
 from pathlib import Path
@@ -22,30 +25,35 @@ if os.environ.get("PATCHSWARM_TEST_VERL") != "fsdp2":
 import demo_rl.verl_cpu  # noqa: F401 -- it adapts verl to a CPU
 import hydra
 import torch
+import verl
 from aiohttp.test_utils import RawTestServer
 from cpu_frameworks.cpu_cuda import placeholders
 from demo_rl import verl_tool
-from demo_rl.verl_run import chatml_tokenizer
+from demo_rl.verl_run import CENTERING, chatml_tokenizer
 from omegaconf import OmegaConf
 from real_engines.models import write_model
 from support.engines.recording_engine import VERSION, RecordingEngine, assert_same_calls, plain, sampling_params
-from verl.checkpoint_engine.base import CheckpointEngineManager
+from verl.checkpoint_engine.base import CheckpointEngine, CheckpointEngineManager
 from verl.experimental.agent_loop.agent_loop import DictConfigWrap, ToolListWrap
 from verl.experimental.agent_loop.single_turn_agent_loop import SingleTurnAgentLoop
 from verl.experimental.agent_loop.tool_agent_loop import ToolAgentLoop
 from verl.tools.function_tool import FUNCTION_TOOL_REGISTRY
+from verl.trainer.ppo.v1 import PPOTrainer, get_trainer_cls
 from verl.utils.config import omega_conf_to_dataclass
 from verl.utils.dataset import RLHFDataset
 from verl.utils.tracking import Tracking
+from verl.workers.config import CheckpointEngineConfig
 from verl.workers.rollout.llm_server import FullyAsyncLLMServerClient, LLMServerManager
 from verl.workers.rollout.router import GlobalRequestLoadBalancer
 
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.integrations.verl_backend import backend
+from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
+from patchswarm.daemon.integrations.verl_backend import backend, known_settings
 from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
 from patchswarm.daemon.ipc.engine_settings import read_options
 
 STEP, CONTEXT, ROWS = 40, 160, 264
+IS_OLDEST = verl.__version__.startswith("0.9.")
 TRAINING = {"temperature": 0.7, "top_p": 0.95, "top_k": 50, "repetition_penalty": 1.0, "logprobs": True}
 ENGINES = pytest.mark.parametrize("engine", ["vllm", "sglang"])
 CLIENTS = pytest.mark.parametrize("client", [None, FullyAsyncLLMServerClient], ids=["sync", "async"])
@@ -65,6 +73,11 @@ class Handle:
         return SimpleNamespace(remote=remote)
 
 
+def token_params(*, flat_logprobs=False, detokenize=True, **given):
+    """Leave out the options that only shape vLLM's answer."""
+    return sampling_params(**given)
+
+
 @pytest.fixture(scope="module")
 def servers():
     """verl's two server modules. Their packages are stubs, because the real ones look for the engines."""
@@ -79,7 +92,8 @@ def servers():
             with placeholders("verl"):
                 modules[engine] = importlib.import_module(f"{package}.{name}")
     vllm, sglang = modules.values()
-    vllm.SamplingParams, vllm.TokensPrompt, sglang.GenerateReqInput = sampling_params, dict, dict
+    vllm.SamplingParams, vllm.TokensPrompt, sglang.GenerateReqInput = token_params, dict, dict
+    vllm.ray = sglang.ray = mock.Mock()  # asking for its context would start Ray
     vllm._VLLM_VERSION = vllm.version.parse("0.36.0")
     return modules
 
@@ -117,11 +131,22 @@ class Pair:
             answer["meta_info"]["routed_experts"] = torch.from_numpy(answer["meta_info"]["routed_experts"])
             yield answer
 
+        async def add_request(_id, prompt, params, **_):
+            result = await anext(self.recorder.generate(prompt, params))
+            values = [each.logprob for row in result.outputs[0].logprobs or () for each in row.values()]
+            result.outputs[0].logprobs = SimpleNamespace(logprobs=values, start_indices=range(len(values)))
+            result.finished = True
+            return mock.Mock(get_nowait=lambda: result)
+
+        engine = SimpleNamespace(generate=self.recorder.generate, add_request=add_request)
+
         server = object.__new__(module.vLLMHttpServer if self.engine == "vllm" else module.SGLangHttpServer)
         vars(server).update(config=replica.config, model_config=self.model, replica_rank=replica.replica_rank)
-        vars(server).update(engine=self.recorder, tokenizer_manager=SimpleNamespace(generate_request=generate_request))
+        vars(server).update(engine=engine, tokenizer_manager=SimpleNamespace(generate_request=generate_request))
         vars(server).update(_disaggregation_role="null", _submission_paused=False, _admitting=0, _rejecting=False)
         vars(server).update(global_steps=STEP, node_rank=0, nnodes=1, _should_profile=bool)
+        if hasattr(module, "default_stop_token_ids"):
+            server._default_stop_token_ids = module.default_stop_token_ids(self.model)
         return server
 
     def _masked(self):
@@ -156,7 +181,12 @@ class Pair:
 
 
 @pytest.fixture
-async def pair(servers, defaults):
+async def pair(servers, defaults, monkeypatch):
+    capturer = SimpleNamespace(
+        extract_routed_experts_from_meta_info=lambda out: out["meta_info"]["routed_experts"].numpy()
+    )
+    monkeypatch.setitem(sys.modules, "sglang.srt.state_capturer.routed_experts", capturer)
+    monkeypatch.setitem(sys.modules, "verl.utils.vllm.vllm_quant_utils", mock.Mock())
     recorder, ledger = RecordingEngine(CONTEXT), Ledger(0)
     await ledger.begin(STEP)
     await ledger.record(STEP, VERSION)
@@ -207,11 +237,11 @@ async def test_a_turn_is_sampled_and_reported_as_by_verl(pair, engine, client):
 
 
 @ENGINES
-async def test_the_configured_sampling_defaults_and_each_replicas_seed_apply_only_on_vllm(pair, engine):
+async def test_the_configured_sampling_defaults_and_each_replicas_seed_apply_where_verl_sends_them(pair, engine):
     both = pair(engine, replicas=2, full_determinism=True, ignore_eos=True, repetition_penalty=1.2)
     for index in range(12):
         output = await both.compare(turn(4, {}, f"det-{index}"))
-        assert len(output["token_ids"]) == (64 if engine == "vllm" else 36)
+        assert len(output["token_ids"]) == (36 if engine == "sglang" and IS_OLDEST else 64)
 
 
 @ENGINES
@@ -258,7 +288,10 @@ async def test_the_declared_settings_are_those_with_which_verl_starts_vllm(pair,
 
 @pytest.mark.parametrize(
     ("engine", "rollout", "differing", "told"),
-    [("vllm", {}, "logit_bias", "7 padding"), ("sglang", {"ignore_eos": True}, "ignore_eos", "ignore_eos")],
+    [
+        ("vllm", {}, "logit_bias", "7 padding"),
+        *[("sglang", {"ignore_eos": True}, "ignore_eos", "ignore_eos")] * IS_OLDEST,
+    ],
 )
 async def test_a_released_script_samples_as_before_and_is_told(pair, caplog, engine, rollout, differing, told):
     both = pair(engine, {"engine_settings": None}, **rollout)
@@ -272,14 +305,19 @@ async def test_a_released_script_samples_as_before_and_is_told(pair, caplog, eng
 async def test_what_the_fleet_cannot_match_is_refused_or_said(pair, caplog, monkeypatch):
     list(pair("vllm").clients())
     assert not caplog.messages
-    with pytest.raises(BadInputError, match="quantization=fp8"):
-        list(pair("vllm", quantization="fp8").clients())
-    list(pair("vllm", {"engine_settings": None}, quantization="fp8").clients())
+    quantization, told = ("fp8", "quantization=fp8") if IS_OLDEST else ({"moe": "FP8"}, "quantization.moe=FP8")
+    with pytest.raises(BadInputError, match=told):
+        list(pair("vllm", quantization=quantization).clients())
+    list(pair("vllm", {"fp8_block": 128}, quantization=quantization).clients())
+    with contextlib.nullcontext() if IS_OLDEST else pytest.raises(BadInputError, match=told):
+        list(pair("vllm", {"engine_settings": None}, quantization=quantization).clients())
+    assert (told in caplog.text) == IS_OLDEST
+    list(pair("vllm", router_config_path="router.yaml").clients())
     list((both := pair("vllm")).clients(type("MyClient", (FullyAsyncLLMServerClient,), {})))
     monkeypatch.setattr(both.model.hf_config, "vocab_size", 2000)
     *_, (call,) = await pair("vllm").run(turn(4, {"logit_bias": {9: 2}}))
     assert (len(call["logit_bias"]), call["logit_bias"][9]) == (1024, 2)  # more would end vLLM's worker
-    for text in ("quantization=fp8", "MyClient", "KV cache", "719 padding"):
+    for text in ("router_config_path", "MyClient", "KV cache", "719 padding"):
         assert text in caplog.text
 
 
@@ -329,8 +367,121 @@ async def test_asynchronous_modes_publish_in_the_background_and_wait_at_the_end(
         remote=lambda *call: calls.append(call) or asyncio.sleep(0, (range(8, 9), {}))
     )
     await fleet.update([worker], STEP + 1)
-    backend._flushing(calls.append)(SimpleNamespace(checkpoint_manager=both))
+    trainer = object.__new__(get_trainer_cls(mode))
+    trainer.any_manager = CheckpointEngineManager(CheckpointEngineConfig(), None, both.replicas)
+    backend._flushing(calls.append)(trainer)
+    assert trainer.fit.__code__ is backend._flushing(print).__code__
     await asyncio.sleep(0)
     assert (calls[0][3] is not None, not waits[0].done()) == (is_background, is_background)
     await fleet.ledger.record.remote(STEP + 1, 8)
     await waits[0]
+
+
+async def test_a_trainer_with_its_own_fit_waits_for_the_last_publish_too(pair, monkeypatch):
+    class Mine(get_trainer_cls("separate_async")):
+        def fit(self):
+            return "trained"
+
+    waits, trainer = [], object.__new__(Mine)
+    monkeypatch.setattr(backend, "ray", mock.Mock(get=waits.append))
+    monkeypatch.setattr(PPOTrainer, "fit", PPOTrainer.fit)
+    backend._flush_after_fit.__wrapped__()
+    trainer.manager = CheckpointEngineManager(CheckpointEngineConfig(), None, pair("vllm").replicas)
+    assert (trainer.fit(), len(waits)) == ("trained", 1)
+    await waits[0]
+
+
+async def test_a_missing_or_bypassed_method_fails_at_the_start(pair, monkeypatch):
+    class Updating(CheckpointEngineManager):
+        async def update_weights(self, global_steps=None):
+            return {}
+
+    class Serving(LLMServerManager):
+        def get_client(self):
+            return None
+
+    fleet, servers = pair("vllm").replicas, object.__new__(Serving)
+    with pytest.raises(BadInputError, match=r"Updating\.update_weights overrides"):
+        Updating(CheckpointEngineConfig(), None, fleet)
+    assert Updating(CheckpointEngineConfig(), None, []).replicas == []
+    servers.rollout_replicas = fleet
+    with pytest.raises(BadInputError, match=r"Serving\.get_client overrides"):
+        servers.get_replicas()
+    monkeypatch.delattr(CheckpointEngineManager, "update_weights")
+    with pytest.raises(BadInputError, match=r"verl has no CheckpointEngineManager\.update_weights"):
+        backend.install.__wrapped__()
+
+
+def test_our_checkpoint_engine_has_all_that_verls_base_class_has():
+    for name, each in vars(CheckpointEngine).items():
+        if not name.startswith("_"):
+            ours = getattr(PatchswarmCheckpointEngine, name)
+            assert callable(ours) or ours == each
+
+
+async def test_every_setting_of_this_release_is_known(pair):
+    assert list(known_settings.unknown(pair("vllm").replicas[0].config)) == []
+
+
+async def test_an_unknown_setting_is_refused_unless_it_has_its_default(pair, monkeypatch):
+    # The first has another default in verl's YAML than in its dataclass. The second is only in the dataclass.
+    later = {"max_num_seqs": 1024, "repetition_penalty": 1.1, "val_kwargs.top_k": 5, "quantization.ignore": ["re:a"]}
+    monkeypatch.setattr(known_settings, "KNOWN", known_settings.KNOWN - set(later))
+    list(pair("vllm").clients())
+    for path, value in list(later.items())[: 3 if IS_OLDEST else None]:
+        OmegaConf.update(rollout := OmegaConf.create(), path, value)
+        with pytest.raises(BadInputError, match=f"would ignore rollout.{path}=") as raised:
+            list(pair("vllm", **rollout).clients())
+        assert raised.value.remedy.startswith("set max_num_seqs=256," if value == 1024 else f"set {path}=")
+
+
+async def test_a_field_of_the_users_own_subclass_is_left_to_the_user(pair):
+    config = pair("vllm").replicas[0].config
+    mine = dataclasses.make_dataclass("Mine", [("retries", int, 0)], bases=(type(config),))
+    known_settings.refuse_unknown(mine(**dict(config), retries=3))
+
+
+async def test_requests_name_the_adapter_and_contradictions_are_refused(pair, caplog, monkeypatch):
+    with pytest.raises(BadInputError, match="trains no adapter"):
+        list((both := pair("vllm", {"adapter": "tuned"})).clients())
+    with pytest.raises(BadInputError, match="instead of the model"):
+        pair("vllm", {"adapter": "tuned", "model": "base"})
+    monkeypatch.setitem(vars(both.model), "lora_rank", 8)
+    _, ours = pair("vllm", {"adapter": "tuned"}).clients()
+    assert (ours._generator._completer.model, caplog.messages) == ("tuned", [])
+    list(pair("vllm").clients())
+    assert "LoRA is merged" in caplog.text
+    monkeypatch.setitem(vars(both.model), "lora", {"merge": True})
+    with pytest.raises(BadInputError, match="merge=True"):
+        list(pair("vllm", {"adapter": "tuned"}).clients())
+
+
+@pytest.mark.skipif(IS_OLDEST, reason="needs verl 0.10")
+async def test_score_centering_and_batch_invariance_bind_the_hosts(pair):
+    both = pair("vllm", {"engine_settings": None})
+    section = both.config.actor_rollout_ref.rollout
+    section.merge_with({"name": "patchswarm", "topk_log_probs": 64})
+    both.config.actor_rollout_ref.actor = {"fsdp_config": {"batch_invariant": True}}
+    fleet = backend.FleetReplica(0, section, both.model)
+    declaration = fleet.setup.declaration
+    assert (fleet.config.name, declaration.binding) == ("patchswarm", True)
+    assert (declaration.settings.max_logprobs, declaration.settings.deterministic) == (64, True)
+
+
+@pytest.mark.skipif(IS_OLDEST, reason="needs verl 0.10")
+@pytest.mark.timeout(300)
+def test_verls_first_check_accepts_score_centering_on_the_fleet_through_the_entry_point():
+    program = """
+import sys, hydra
+from verl.utils import config as checks
+with hydra.initialize_config_module("verl.trainer.config", version_base=None):
+    config = hydra.compose("ppo_trainer", sys.argv[1:])
+for config.actor_rollout_ref.rollout.name in ("patchswarm", "sglang"):
+    checks._validate_score_centering_config(config)
+    print("accepted", config.actor_rollout_ref.rollout.name)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program, *CENTERING.split()], capture_output=True, text=True, check=False
+    )
+    assert done.stdout.splitlines()[-1:] == ["accepted patchswarm"], done.stderr
+    assert "requires actor_rollout_ref.rollout.name=vllm" in done.stderr
