@@ -127,6 +127,8 @@ class AdapterSwitch:
         async def read(follower: Follower) -> None:
             with contextlib.suppress(LocalError, GroupNotReadyError):
                 await follower.look()
+                while follower.view.head and not follower.view.held:  # it is being downloaded
+                    await self._gate.wait()
                 if version := follower.view.hold_target or max(follower.view.held, key=_order, default=None):
                     async with self._context.group.holding(version) as lease:
                         self.ranks[version.stream] = await asyncio.to_thread(read_rank, Path(lease.path))

@@ -50,7 +50,7 @@ async def test_a_host_restarts_for_a_higher_rank_and_outlives_one_that_cannot_st
         await cluster.head.publish(stream, folder)
 
     async def answer(stream):
-        waiting = {"model": stream, "weight_version": {"min_version": 1, "wait_s": 100}}
+        waiting = {"model": stream, "weight_version": {"min_version": 1, "wait_s": 60}}
         return (await serve.ask("/v1/completions", REQUEST | waiting))[1]["choices"][0]["text"].strip()
 
     def ranks():

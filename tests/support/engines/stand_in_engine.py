@@ -135,11 +135,11 @@ async def run(given):
         await asyncio.Event().wait()
 
     engine = Engine(given.model_path or given.model, os.environ.get("SGLANG_ADMIN_API_KEY", ""))
-    engine.port, engine.max_lora_rank = given.port, given.max_lora_rank
+    engine.port = given.port
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with engine:
-        engine.weights = read_weights(engine.model)
+        engine.weights, engine.max_lora_rank = read_weights(engine.model), given.max_lora_rank
         await stop.wait()
         say(stopped=True)
 
