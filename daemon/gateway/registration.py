@@ -37,7 +37,8 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
             if not method and each.state == "resuming":  # loaded, but the engine has not resumed yet
                 streams[each.stream] = last.streams.get(each.stream)
         # Routers drop a gateway that has a problem, so the note of a ready one goes where the refusals go.
-        if why := each.refusal or ("" if each.reasons or each.adapter else status.note):
+        # So does the failure of an adapter whose last version is still served, for which no barrier should wait.
+        if why := each.refusal or ("" if each.reasons else each.failure if each.adapter else status.note):
             refusals[each.stream] = shorten(why, MAX_FAILURE)
 
     def problem(reasons: list[str]) -> str:

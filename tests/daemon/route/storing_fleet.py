@@ -13,6 +13,7 @@ from support.timing import MS
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
+from patchswarm.daemon.gateway.adapter_names import public_name
 
 SIZES = (1, 200_000, 1_500_000)
 """For the endpoint's buffer, for the retry buffer, and for neither."""
@@ -49,7 +50,7 @@ class StoringEngine(ContractVllm):
         return response
 
     async def load_lora_adapter(self, request):
-        if (await request.json())["lora_name"] in self.refused:
+        if public_name((await request.json())["lora_name"]) in self.refused:
             return self._error("the rank is too large")
         return await super().load_lora_adapter(request)
 

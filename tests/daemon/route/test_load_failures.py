@@ -87,7 +87,8 @@ async def test_a_trainer_without_a_barrier_hears_of_one_sick_host_among_healthy_
     await asyncio.to_thread(publisher.publish, write_weights(root / "next", 2))
     await until(heard)
     assert CAUSE in heard()[0]
-    assert (await asyncio.to_thread(publisher.wait_fleet, hosts="most")).reached == 1
+    result = await asyncio.to_thread(publisher.wait_fleet, hosts="most")
+    assert (result.reached, "max_lora_rank 16" in result.stragglers[0].problem) == (1, True)
 
     assert watchers()
     del publisher
