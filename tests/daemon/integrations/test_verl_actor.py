@@ -15,6 +15,7 @@ import hydra
 import torch
 from local_fleet import free_port
 from real_engines.models import read_tensors, write_model
+from safetensors.torch import load_file
 from workloads.quantized_checkpoints import write_quantized
 
 from patchswarm.daemon.errors import BadInputError
@@ -148,11 +149,16 @@ def test_an_adapter_is_published_as_verl_would_send_it_to_an_engine(make_worker,
     lora = "model.lora." if STRATEGY == "megatron" else "model.lora_"
     train(worker := make_worker(write_model(tmp_path / "base"), f"{lora}rank=4", f"{lora}alpha=12"))
     socket = str(fleet.head.home / "patchswarm.sock")
-    actor.publish(worker, Options(endpoint="unused", stream=stream, socket=socket, adapter="tuned"), 0, None)
+    options, finished = Options(endpoint="unused", stream=stream, socket=socket, adapter="tuned"), Future()
+    assert actor.publish(worker, options, 0, None)[0] == range(1, 2)
+    train(worker)
+    actor.publish(worker, options, 1, lambda publish, _: finished.set_result(publish.result()))
+    assert finished.result(600) == 2
     sent = worker.actor.engine.get_per_tensor_param(base_sync_done=True)[0]
     truth = {f"base_model.model.{name.removeprefix('base_model.model.')}": each for name, each in sent}
     with fleet.head.client.lease(stream) as lease:
-        held, config = read_tensors(lease.path), json.loads((lease.path / "adapter_config.json").read_text())
+        held = load_file(lease.path / "adapter_model.safetensors")
+        config = json.loads((lease.path / "adapter_config.json").read_text())
         assert not (lease.path / "config.json").exists()
     torch.testing.assert_close(held, {name: each.bfloat16() for name, each in truth.items()}, rtol=0, atol=0)
     assert (config["r"], config["lora_alpha"]) == (4, 12)
