@@ -114,6 +114,7 @@ class AdmissionGate:
         self.admitted = 0
         self.screen: Screen | None = None
         self._inside: set[Admission] = set()
+        self._drains = 0
         self._waiting: dict[object, tuple[str, Constraint]] = {}
         self._changed, self._news = asyncio.Event(), asyncio.Event()
         self.wanted = asyncio.Event()
@@ -325,8 +326,7 @@ class AdmissionGate:
         """Remove a request once it has ended both in the gateway and in the engine."""
         self._inside.discard(admission)
         has_emptied = not self._inside and (self.state.holds or self.stopping or self.blocked)
-        is_drained = any(each not in self.updates for each in self.state.draining)  # by `drain`
-        if has_emptied or is_drained or self._awaiting(admission.uses, admission.constraint):
+        if has_emptied or self._drains or self._awaiting(admission.uses, admission.constraint):
             self._wake_tasks()
 
     def stop(self) -> None:
@@ -403,7 +403,11 @@ class AdmissionGate:
 
     async def drain(self, stream: str, those: Callable[[], list[Admission]], drain_s: float, cut: GatewayError) -> None:
         """Wait for `those` requests of older versions, and preempt them after `drain_s`. New ones enter meanwhile."""
-        await self._drain(Update(stream, (0, 0), Drain.STREAM, drain_s), those, cut)
+        self._drains += 1
+        try:
+            await self._drain(Update(stream, (0, 0), Drain.STREAM, drain_s), those, cut)
+        finally:
+            self._drains -= 1
 
     async def _drain(self, update: Update, those: Callable[[], list[Admission]], cut: GatewayError) -> None:
         try:

@@ -123,7 +123,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         reasons = self.faults
         if routed and accepts_hold and "stream" not in query:
             reasons = min(by_stream.values(), key=len, default=reasons)
-        elif (stream := query.get("stream", routed or None)) is not None and by_stream:
+        elif (stream := query.get("stream", routed or None)) is not None and self.engine != "none":
             reasons = by_stream.get(stream, [f"this gateway does not serve stream {stream[:80]!r}"])
         is_awaited = self.restarting and query.get("restarting") == "ok"
         return [] if is_awaited else _distinct(*reasons, "" if accepts_hold else self.holding)

@@ -8,6 +8,7 @@ There is no I/O and no clock here.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -37,36 +38,49 @@ class AdapterRoom(Trials):
 
     def choose(self, ranks: Collection[int], fixed: Collection[str], now_s: float) -> Mapping[str, Value]:
         """Return the options for the next start."""
-        wanted = self._wanted(ranks, fixed)
-        least = {name: value for name, value in self._wanted((), fixed).items() if name != SLOTS}  # costs no GPU memory
+        wanted = self._wanted(ranks, fixed, now_s)
+        least = self._wanted((), (*fixed, SLOTS), now_s)  # it takes no more GPU memory than the engine's defaults
         self._good = least | {name: value for name, value in self._good.items() if name in wanted}
         self.added = self._good if self._avoids(wanted, now_s) else wanted
         return self.added
 
+    def failed(self, cause: str, *, hopeless: bool) -> bool:
+        """Also count the failures of the lower ranks that are tried in turn, so that the delay grows."""
+        before = self._failures if self._failed else 0
+        if is_blamed := super().failed(cause, hopeless=hopeless):
+            self._failures = before + 1
+        return is_blamed
+
     def change(self, ranks: Collection[int], fixed: Collection[str], now_s: float) -> str:
-        """Return the option for which the running engine must start again, or "" if that is needless or useless."""
-        wanted = self._wanted(ranks, fixed)
-        if int(wanted.get(RANK, 0)) <= int(self.added.get(RANK, 0)) or self._avoids(wanted, now_s):
-            return ""
-        return f"--{RANK} {wanted[RANK]}"
+        """Return the option for which the running engine must start again, or "" if that is needless or useless.
+
+        Slots get only one more try, because the adapters are served without them.
+        """
+        wanted = self._wanted(ranks, fixed, now_s)
+        for name in () if self._avoids(wanted, now_s) else (RANK, SLOTS) if self._failures < 2 else (RANK,):
+            if int(wanted.get(name, 0)) > int(self.added.get(name, 0)):
+                return f"--{name} {wanted[name]}"
+        return ""
 
     def obstacle(self, rank: int, ranks: Collection[int], fixed: Collection[str], now_s: float) -> str | None:
         """Return None if a restart will make room for `rank`. Otherwise, return how such a start failed, or ""."""
-        wanted = self._wanted([rank, *ranks], fixed)
+        wanted = self._wanted([rank, *ranks], fixed, now_s)
         if int(self.added.get(RANK, 0)) < rank <= int(wanted.get(RANK, 0)) and not self._avoids(wanted, now_s):
             return None
-        return f"a start with {self.flags(wanted)} failed: {self._cause}" if wanted == self._failed else ""
+        return f"a start with {self.flags(self._failed)} failed: {self._cause}" if self._failed else ""
 
     @staticmethod
     def flags(values: Mapping[str, Value]) -> str:
         """Return options as they are typed, for a message."""
         return " ".join(f"--{name} {value}" for name, value in values.items())
 
-    def _wanted(self, ranks: Collection[int], fixed: Collection[str]) -> dict[str, Value]:
+    def _wanted(self, ranks: Collection[int], fixed: Collection[str], now_s: float) -> dict[str, Value]:
+        """Leave out the adapters whose rank has failed, so that those with a lower one are served."""
         if not self._count:
             return {}
-        highest = max((each for each in ranks if each <= _RANKS[-1]), default=0)
-        wanted: dict[str, Value] = {RANK: next(each for each in _RANKS if each >= highest)}
+        ceiling = int(self._failed.get(RANK, 0)) if self._failed and self._avoids(self._failed, now_s) else math.inf
+        needed = (next((each for each in _RANKS if each >= rank), math.inf) for rank in ranks)
+        wanted: dict[str, Value] = {RANK: max((each for each in needed if each < ceiling), default=_RANKS[0])}
         if self._is_vllm and KEPT not in fixed:  # vLLM refuses more slots than it keeps adapters
             wanted |= {SLOTS: min(_SLOTS_EACH * self._count, _MAX_SLOTS), KEPT: self._count + SPARE}
         return {name: value for name, value in wanted.items() if name not in fixed}

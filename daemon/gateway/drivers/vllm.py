@@ -130,7 +130,10 @@ class VllmEngine(PluginEngine):
 
     async def adapter_limits(self) -> AdapterLimits:
         """Read the LoRA config."""
-        config = self._lora_options = await self._config("lora_config")
+        whole = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
+        config = self._lora_options = whole.get("lora_config", {}) if isinstance(whole, dict) else {}
+        if config is None:
+            return AdapterLimits(count=0)
         return AdapterLimits(config.get("max_lora_rank"), config.get("max_cpu_loras"), "--max-cpu-loras")
 
     async def unload_adapter(self, name: str) -> None:

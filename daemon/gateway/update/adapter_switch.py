@@ -40,6 +40,7 @@ from .context import UpdateContext
 from .follower import Follower
 from .group_lease import DAEMON_DOWN, GLANCE_S
 from .loader import VersionRefusedError
+from .pause import PauseControl
 from .switch import MoveInfo, PutOffError, VersionSwitch
 
 _log: Final = structlog.get_logger(__name__)
@@ -47,6 +48,7 @@ _log: Final = structlog.get_logger(__name__)
 SPARE: Final = 64
 """How many older versions, of all adapters together, may stay in the engine for their running requests."""
 _BACKGROUND_IDS: Final = 4096
+_UNLOADING: Final = "an unload"
 _SURVEY_S: Final = 10.0
 
 
@@ -62,13 +64,13 @@ class _Version:
 class AdapterSwitch:
     """Keeps one engine's adapters on their streams' versions. `run` is its task."""
 
-    def __init__(self, context: UpdateContext, slots: SlotHealth, switch: VersionSwitch) -> None:
+    def __init__(self, context: UpdateContext, pauses: PauseControl, slots: SlotHealth, switch: VersionSwitch) -> None:
         self.ranks: dict[str, int] = {}
         """By stream, the rank of the last version that was looked at."""
         self.rank_obstacle: Callable[[int], str | None] = lambda _rank: ""
         """Returns None if a supervisor will restart the engine with room for a rank. Otherwise, it may say why not."""
         self._context, self._engine, self._slots, self._switch = context, context.engine, slots, switch
-        self._gate, self._state = context.gate, context.gate.state
+        self._gate, self._state, self._pauses = context.gate, context.gate.state, pauses
         self._versions: dict[str, _Version] = {}
         """By name in the engine, oldest first."""
         self._lock = asyncio.Lock()
@@ -115,7 +117,6 @@ class AdapterSwitch:
         while True:
             await asyncio.sleep(self._context.watch_s)
             self.ranks = {stream: rank for stream, rank in self.ranks.items() if stream in self._state.streams}
-            # SGLang's unload waits for aborted requests, which a paused engine may still hold.
             if self._unused() and self._state.generates and not (self._state.unavailable or self._lock.locked()):
                 with contextlib.suppress(EngineError):  # the next round tries again, and so does the next load
                     async with self._lock:
@@ -153,6 +154,9 @@ class AdapterSwitch:
         async with self._switch.checked(load):
             pass
         limits = await self._engine.adapter_limits()
+        if limits.count == 0:
+            refused = f"adapter {load.adapter} cannot be loaded, because the engine has LoRA turned off"
+            raise VersionRefusedError(refused, remedy="start it with --enable-lora")
         await self._context.loader.plan(load, version.size_bytes)
         rank = self.ranks[load.stream] = await asyncio.to_thread(read_rank, Path(load.path))
         if limits.rank is not None and rank > limits.rank:
@@ -230,6 +234,7 @@ class AdapterSwitch:
                     guard=partial(self._alone, load),
                 )
             )
+            await attempt.enter_async_context(self._unpaused(has_engine_lock=True))
             if (victim := await self._victim(load, limits)) in self.retired():
                 return False
             if victim is not None:
@@ -284,8 +289,23 @@ class AdapterSwitch:
         if background := self._versions[name].background:
             with contextlib.suppress(EngineRefusedError):
                 await self._engine.abort_ids(background)
-        await self._engine.unload_adapter(name)
+        async with self._unpaused():
+            await self._engine.unload_adapter(name)
         del self._versions[name]
+
+    @contextlib.asynccontextmanager
+    async def _unpaused(self, *, has_engine_lock: bool = False) -> AsyncIterator[None]:
+        """Suspend a trainer's pause as a drain does. SGLang's unload waits for aborted requests, which it holds."""
+        if self._engine.name != "sglang" or _UNLOADING in self._state.draining:
+            yield
+            return
+        self._gate.dispatch(events.draining(_UNLOADING, waits=True))
+        try:
+            if has_engine_lock:  # otherwise the poll that is now due does it
+                await self._pauses.settle()
+            yield
+        finally:
+            self._gate.dispatch(events.draining(_UNLOADING, waits=False))
 
 
 def _order(version: VersionInfo) -> tuple[int, int]:

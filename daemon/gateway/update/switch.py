@@ -224,6 +224,14 @@ class VersionSwitch:
         reloads = plan.method == "full" or plan.reload or plan.check
         return not reloads or await self._context.engine.reloads_with_cache()
 
+    @property
+    def _endangers_adapters(self) -> bool:
+        """Whether a request runs on an adapter's old version, which vLLM before 0.35 reads again after a reload."""
+        if self._context.engine.name != "vllm" or not self._state.profile.plugin_problem:
+            return False
+        used = (each for request in self._gate.running for each in request.uses.items())
+        return any(applied and applied.name and applied is not self._gate.applied(name) for name, applied in used)
+
     @contextlib.asynccontextmanager
     async def _paused(self, load: Load, plan: LoadPlan, *, may_keep: bool) -> AsyncIterator[tuple[Load, float]]:
         """Drain, close the gate and pause. Yields `load` with `idle` and `keep_cache` set, and the drain's end time."""
@@ -232,7 +240,7 @@ class VersionSwitch:
         # What is cached under an older version's key may come from later weights, and no label can say "9, then 5".
         is_held = self._state.streams[load.stream].hold is not None
         goes_back = load.applied.order < load.before.order if load.before else is_held
-        drain = Drain.ALL if goes_back else drain
+        drain = Drain.ALL if goes_back or self._endangers_adapters else drain
         cut = WeightVersionMovedError(f"the engine is updating to version {load.applied.version}; retry")
         load_s, guard = self._context.limits.load_s, partial(self.checked, load)
         gate.dispatch(events.stepped(load.stream, Event.HELD))

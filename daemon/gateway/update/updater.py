@@ -81,7 +81,7 @@ class Updater:
         self.settings = gate.screen = SettingsCheck(context)
         self.monitor = EngineMonitor(context, self.pauses, self.slots)
         self.switch = VersionSwitch(context, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s)
-        self.adapters = AdapterSwitch(context, self.slots, self.switch)
+        self.adapters = AdapterSwitch(context, self.pauses, self.slots, self.switch)
         self.doubt_check = DoubtCheck(context, self.slots, self.switch.on_overwritten_weights)
         self.verifier = EngineVerifier(context, verify_period_s, self.doubt_check)
         self.turns = self.switch.turns
@@ -194,7 +194,8 @@ class Updater:
             self.turns.end_reload(
                 stream.name, goes_on=bool(version or (stream.is_behind and not self.refusal(follower)))
             )
-            self.gate.dispatch(events.waited(stream.name, has_version=bool(version)))
+            if stream.phase is not State.IDLE or version or stream.is_behind or stream.view.is_apart:
+                self.gate.dispatch(events.waited(stream.name, has_version=bool(version)))  # it copies every stream
             await self.gate.wait(self.context.watch_s)
 
     def _next(self, stream: Stream) -> VersionInfo | None:

@@ -118,6 +118,21 @@ async def test_a_rank_above_the_engines_is_refused_with_both_numbers(gateway, no
     assert (status.ready, loaded(engine)) == (True, ["poet:v11"])
 
 
+@simulated
+async def test_vllm_without_lora_refuses_an_adapter_with_the_flag(open_gateway, node, vllm):
+    vllm.config = {"lora_config": None}
+    await node.commit(11, stream="poet")
+    status = await (await open_gateway(vllm, adapters={"poet": "poet"})).until(lambda s: s.last_error)
+    assert status.last_error.endswith("LoRA turned off; start it with --enable-lora")
+
+
+@simulated
+async def test_a_gateway_whose_pattern_matches_nothing_is_not_healthy_for_a_stream(open_gateway, vllm):
+    gateway = await open_gateway(vllm, stream="", adapter_patterns=("sweep-*",))
+    await gateway.until(lambda s: s.ready)
+    assert (await gateway.ask("/health?stream=sweep-a")).status == 503
+
+
 async def test_the_engines_name_for_a_version_is_refused(gateway, engine):
     answer = await gateway.generate("/v1/completions", model=next(iter(engine.adapters)))
     assert (answer.status, "the engine's own name" in answer.json()["error"]["message"]) == (400, True)

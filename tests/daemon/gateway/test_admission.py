@@ -283,3 +283,15 @@ async def test_a_flush_that_becomes_necessary_before_the_gate_closes_drains_ever
 
     async with gate.closed("qwen", (1, 2), Drain.BROKEN, drain_s=0.0, cut=CUT, guard=caching):
         assert (gate.active, visitor.admission.cut) == (0, CUT)
+
+
+async def test_a_drain_for_room_ends_when_its_cut_requests_leave_one_by_one(gate):
+    tasks = [asyncio.create_task(gate.enter("qwen", ANY, patient)) for _ in range(2)]
+    admissions = await asyncio.gather(*tasks)
+    draining = asyncio.create_task(gate.drain("qwen", lambda: list(gate.running), 0.0, EngineUnavailableError("cut")))
+    for admission in admissions:
+        await settled()
+        assert (admission.cut is not None, draining.done()) == (True, False)
+        gate.leave(admission)
+    await settled()
+    assert draining.done()

@@ -31,15 +31,26 @@ def test_the_limits_fit_the_adapters_and_the_users_own_stand(tmp_path, kind, cou
     assert re.sub("--enable-lora|--served-model-name m", "", line.replace(own, "")).split() == added.split()
 
 
-def test_limits_that_do_not_start_are_left_out_and_tried_again_later():
-    room = AdapterRoom("vllm", 1)
-    room.choose([64], (), 0.0)
+def test_a_rank_that_does_not_start_gives_way_to_the_next_and_is_tried_again_later():
+    room, ranks = AdapterRoom("vllm", 1), [32, 512]
+    room.choose(ranks, (), 0.0)
     assert room.failed("no memory", hopeless=False)
-    assert room.choose([64], (), 0.0) == {"max-lora-rank": 16, "max-cpu-loras": 65}
+    assert room.choose(ranks, (), 0.0) == {"max-lora-rank": 32, "max-loras": 4, "max-cpu-loras": 65}
     room.served(0.0)
-    assert room.obstacle(64, [64], (), 599.0).endswith("--max-loras 4 --max-cpu-loras 65 failed: no memory")
-    assert [room.change([64], (), now_s) for now_s in (599.0, 600.0)] == ["", "--max-lora-rank 64"]
-    assert room.obstacle(32, [32], (), 0.0) is None
+    assert room.obstacle(512, ranks, (), 599.0).endswith("512 --max-loras 4 --max-cpu-loras 65 failed: no memory")
+    assert [room.change(ranks, (), now_s) for now_s in (599.0, 600.0)] == ["", "--max-lora-rank 512"]
+    assert room.obstacle(64, ranks, (), 0.0) is None
+
+
+def test_slots_that_do_not_start_get_one_more_try():
+    room, changes = AdapterRoom("vllm", 1), []
+    for now_s in 0.0, 1e5:
+        assert "max-loras" in room.choose([], (), now_s)
+        assert room.failed("no memory", hopeless=False)
+        assert room.choose([], (), now_s) == {"max-lora-rank": 16, "max-cpu-loras": 65}
+        room.served(now_s)
+        changes += [room.change([], (), now_s + later_s) for later_s in (1.0, 1e5)]
+    assert changes == ["", "--max-loras 4", "", ""]
 
 
 @pytest.mark.slow
