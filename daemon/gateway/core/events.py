@@ -269,9 +269,13 @@ def confirmed(
     *,
     by_delta: bool = False,
     repaired: bool = False,
-) -> None:
+) -> Effects:
     """The engine holds a version. A delta's result counts only if the weights that it changed are still known."""
     stream = state.streams[name]
+    # An adapter's load has no resume, which would end a pause that an earlier gateway has left.
+    must_resume = bool(stream.adapter) and not any(each.applied for each in state.streams.values())
+    if must_resume:
+        state.confirmed = None
     if applied:
         stream.labels.pop(applied.version, None)
         stream.labels[applied.version] = applied.label
@@ -284,6 +288,7 @@ def confirmed(
             stream.goal, stream.missed_goal = None, False
     if repaired and not stream.adapter:  # damage that a daemon has found since explains the sums' mismatches
         state.sums_fault, state.mismatches = None, state.mismatches - {"delta", "pass"}
+    return ["poll"] if must_resume else []
 
 
 @_event

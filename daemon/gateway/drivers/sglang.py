@@ -169,7 +169,7 @@ class SglangEngine(PluginEngine):
     async def unload_adapter(self, name: str) -> None:
         """POST /unload_lora_adapter."""
         try:
-            await self.table("POST", "/unload_lora_adapter", {"lora_name": name}, timeout_s=Work.LOAD)
+            await self.table("POST", "/unload_lora_adapter", {"lora_name": name})
         except EngineRefusedError as error:
             if error.status != 400 or name in await self.adapter_paths():
                 raise

@@ -4,7 +4,8 @@ Invariant: a request ends on the version that it began with. The engine never ho
 because it would drop one and later read it again from a folder that is gone.
 
 Nothing is paused or drained while there is room. Otherwise one version makes way, and its requests get `drain_s`.
-Loads and unloads take `_lock` and no other, so the engine is polled meanwhile.
+Loads and unloads take `_lock`, and the engine is polled meanwhile. Only replacing a served version takes the engine
+lock too, after `_lock`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Never
 
 import structlog
 
@@ -26,7 +27,7 @@ from ...client.aio_client import AsyncLease
 from ...engines.adapter_rank import read_rank
 from ...ipc.errors import LocalError
 from ...ipc.schemas import VersionInfo
-from ...runtime.threads import within
+from ...runtime.threads import first, within
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..adapter_names import engine_name, public_name
 from ..admission import Admission, Drain
@@ -49,6 +50,7 @@ SPARE: Final = 64
 """How many older versions, of all adapters together, may stay in the engine for their running requests."""
 _BACKGROUND_IDS: Final = 4096
 _UNLOADING: Final = "an unload"
+_STUCK_S: Final = 2.0
 _SURVEY_S: Final = 10.0
 
 
@@ -73,7 +75,8 @@ class AdapterSwitch:
         self._gate, self._state, self._pauses = context.gate, context.gate.state, pauses
         self._versions: dict[str, _Version] = {}
         """By name in the engine, oldest first."""
-        self._lock = asyncio.Lock()
+        self._lock, self._has_engine_lock = asyncio.Lock(), False
+        self._limits = AdapterLimits()
 
     async def to(self, follower: Follower, version: VersionInfo, began_s: float) -> MoveInfo:
         """Switch an adapter to `version`. If that fails while there is room, the version before it goes on serving.
@@ -154,6 +157,9 @@ class AdapterSwitch:
         async with self._switch.checked(load):
             pass
         limits = await self._engine.adapter_limits()
+        if limits.count is None and load.before:  # the call has failed, and the process is still the same
+            limits = self._limits
+        self._limits = limits
         if limits.count == 0:
             refused = f"adapter {load.adapter} cannot be loaded, because the engine has LoRA turned off"
             raise VersionRefusedError(refused, remedy="start it with --enable-lora")
@@ -234,7 +240,6 @@ class AdapterSwitch:
                     guard=partial(self._alone, load),
                 )
             )
-            await attempt.enter_async_context(self._unpaused(has_engine_lock=True))
             if (victim := await self._victim(load, limits)) in self.retired():
                 return False
             if victim is not None:
@@ -247,7 +252,11 @@ class AdapterSwitch:
     async def _alone(self, load: Load) -> AsyncIterator[None]:
         """Keep out other loads and the polls, which would miss the served version. Raises PutOffError."""
         async with self._lock, self._switch.checked(load):
-            yield
+            self._has_engine_lock = True
+            try:
+                yield
+            finally:
+                self._has_engine_lock = False
 
     def _lose_unless_replaced(self, load: Load, _kind: object, error: BaseException | None, _trace: object) -> None:
         if error is not None:
@@ -289,21 +298,23 @@ class AdapterSwitch:
         if background := self._versions[name].background:
             with contextlib.suppress(EngineRefusedError):
                 await self._engine.abort_ids(background)
-        async with self._unpaused():
-            await self._engine.unload_adapter(name)
+        await first(self._engine.unload_adapter(name), self._suspend_pause())
         del self._versions[name]
 
-    @contextlib.asynccontextmanager
-    async def _unpaused(self, *, has_engine_lock: bool = False) -> AsyncIterator[None]:
-        """Suspend a trainer's pause as a drain does. SGLang's unload waits for aborted requests, which it holds."""
-        if self._engine.name != "sglang" or _UNLOADING in self._state.draining:
-            yield
-            return
+    async def _suspend_pause(self) -> Never:
+        """Let a trainer's pause give way to an unload that takes long, as to a drain, until cancelled.
+
+        SGLang's unload waits for the adapter's aborted requests, which it ends only while it runs.
+        """
+        await asyncio.sleep(_STUCK_S)
+        while not (self._engine.name == "sglang" and self._state.frozen):
+            await self._gate.wait()
         self._gate.dispatch(events.draining(_UNLOADING, waits=True))
         try:
-            if has_engine_lock:  # otherwise the poll that is now due does it
+            if self._has_engine_lock:  # otherwise the poll that is now due does it
                 await self._pauses.settle()
-            yield
+            while True:
+                await self._gate.wait()
         finally:
             self._gate.dispatch(events.draining(_UNLOADING, waits=False))
 

@@ -86,7 +86,8 @@ def check_served(seen: Evidence, served: Mapping[str, int]) -> None:
         for stream, number in served.items():
             held = {each.number for each in engine.holds(stream, number)}
             # Without room, requests are held while the served version of an adapter makes way for the next.
-            makes_way = stream != MODEL and seen.world.scenario.is_short_of_room and all(each > number for each in held)
+            may_lack_room = seen.world.scenario.is_short_of_room or Trouble.ENGINE_CALLS in seen.faults.suffered
+            makes_way = stream != MODEL and may_lack_room and all(each > number for each in held)
             if held != {number} and not makes_way:
                 seen.fail("status", f"it reports {number}-{stream}, and the ranks have {engine.holds(stream)}")
 
