@@ -31,7 +31,9 @@ def slime(monkeypatch):
     for name in ("ray", "pylatexenc"):  # it imports them for its actors and rewards
         monkeypatch.setitem(sys.modules, name, mock.MagicMock())
     sys.modules["ray"].is_initialized.return_value = False
-    return importlib.import_module("slime.rollout.sglang_rollout")
+    yield importlib.import_module("slime.rollout.sglang_rollout")
+    for name in [name for name in sys.modules if name.partition(".")[0] == "slime"]:  # they keep a client and arguments
+        del sys.modules[name]
 
 
 class Arguments(Namespace):

@@ -168,10 +168,9 @@ class TestVllm:
 class TestSglang:
     SETUPS = ("sglang-sampler",)
 
-    async def test_slime_gets_the_masks_of_top_p_through_an_interruption(self, rig, slime, monkeypatch):  # noqa: F811
+    async def test_slime_gets_the_masks_of_top_p_through_an_interruption(self, rig, slime):  # noqa: F811
         args = Arguments(hf_checkpoint=str(rig.checkpoints.first), sglang_server_concurrency=8, rollout_num_engines=1)
         http = importlib.import_module("slime.utils.http_utils")
-        monkeypatch.setattr(http, "_http_client", None)
         http.init_http_client(args)
         http._http_client.headers.update(HEADERS)
         cut = {"top_k": K, "top_p": 0.5, **WARM}
@@ -181,10 +180,11 @@ class TestSglang:
             args.sglang_router_ip, args.sglang_router_port = rig.gateway.url.removeprefix("http://").split(":")
             return slime_rollout.generate(args, slime.Sample(prompt="The weights are"), sampling | given)
 
+        sample = await interrupted(rig, lambda: generate(**cut), Ledger(0))
+        assert (sample.response_length, len(set(sample.weight_versions))) == (900, 2)
         with pytest.raises(RolloutError, match="add a --rollout-top-k"):
             await generate(top_p=0.5, max_new_tokens=2)
-        sample = await interrupted(rig, lambda: generate(**cut), Ledger(0))
-        assert (sample.response_length, len(sample.weight_versions)) == (900, 2)
+        await http._http_client.aclose()
         ids, ends = sample.rollout_top_p_token_ids.tolist(), sample.rollout_top_p_token_offsets.tolist()
         masks, start = [ids[low:high] for low, high in itertools.pairwise(ends)], len(sample.tokens) - 900
         assert all(token in mask for token, mask in zip(sample.tokens[start:], masks, strict=True))
