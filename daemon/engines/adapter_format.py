@@ -47,7 +47,7 @@ def saved_settings(directory: Path) -> dict[str, Any]:
     """Return a folder's adapter_config.json, or nothing if it has none that can be read."""
     try:
         return dict(json.loads((directory / "adapter_config.json").read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except (OSError, ValueError, TypeError, RecursionError):
         return {}
 
 
@@ -62,7 +62,8 @@ def method_problem(settings: Mapping[str, Any]) -> str:
 
 def whole_tensors(settings: Mapping[str, Any], names: Collection[str]) -> list[str]:
     """Return the tensors that are neither LoRA's factors nor frozen embeddings."""
-    copies = [f".{each}." for each in settings.get("modules_to_save") or ()]
+    saved = settings.get("modules_to_save")
+    copies = [f".{each}." for each in saved] if isinstance(saved, Collection) else []
     frozen = (name for name in names if _FROZEN.fullmatch(name) and not any(each in name for each in copies))
     return sorted({name for name in names if not _FACTOR.fullmatch(name)}.difference(frozen))
 
@@ -86,8 +87,10 @@ def vllm_problem(names: Collection[str], options: Mapping[str, Any]) -> str:
     for name in sorted(names):
         if is_wrapped(name.removeprefix(PREFIX).replace(".experts.base_layer.", ".")) and not _FROZEN.fullmatch(name):
             return f"the name {name!r} comes from a training wrapper; {_CONVERT}"
-    layers = {"experts" if ".experts." in f"{each}." else each.rpartition(".")[2] for each in _modules(names)}
-    if isinstance(targets := options.get("target_modules"), list):
+    targets = options.get("target_modules")
+    modules = {each.removeprefix(PREFIX) for each in _modules(names)}.difference(map(str, targets or ()))
+    layers = {"experts" if ".experts." in f"{each}." else each.rpartition(".")[2] for each in modules}
+    if isinstance(targets, list):
         if skipped := sorted(each for group in _PACKED if group.isdisjoint(targets) for each in group & layers):
             return f"vLLM would skip its {skipped[0]}; add that to the engine's --lora-target-modules"
     elif options.get("enable_embedding_modules") is False and (skipped := sorted(layers & _EMBEDDINGS)):
@@ -97,16 +100,17 @@ def vllm_problem(names: Collection[str], options: Mapping[str, Any]) -> str:
 
 def sglang_problem(settings: Mapping[str, Any], names: Collection[str], base: Collection[str]) -> str:
     """Return what SGLang would skip or compute wrongly, or "". `base` has the model's tensors, if they are known."""
+    modules = _modules(names)
     for key, usual in (("rank_pattern", "r"), ("alpha_pattern", "lora_alpha")):
         if isinstance(pattern := settings.get(key), dict) and any(
-            each != settings.get(usual) for each in pattern.values()
+            value != settings.get(usual) and _may_select(each, modules) for each, value in pattern.items()
         ):
             return f"SGLang ignores {key}; {_CONVERT}"
     if settings.get("use_rslora") and settings.get("r") != 1:
         return f"SGLang ignores use_rslora; {_CONVERT}"
     if settings.get("peft_type") and (whole := whole_tensors(settings, names)):
         return f"SGLang would skip {whole[0]!r}; serve it with vLLM, or publish the merged model"
-    modules, is_gated = _modules(names), any(name.endswith(".mlp.gate_proj.weight") for name in base)
+    is_gated = any(name.endswith(".mlp.gate_proj.weight") for name in base)
     for module in sorted(modules):
         parent, _, layer = module.rpartition(".")
         if module.endswith((".experts", ".experts.base_layer")):
@@ -118,6 +122,12 @@ def sglang_problem(settings: Mapping[str, Any], names: Collection[str], base: Co
         if layer == "up_proj" and is_gated and f"{parent}.gate_proj" not in modules:
             return "SGLang would skip up_proj without gate_proj; add that to target_modules, or use vLLM"
     return ""
+
+
+def _may_select(key: str, modules: Collection[str]) -> bool:
+    """Return whether a key of a pattern may apply to a module. A publisher's regular expression is never run."""
+    is_plain = re.fullmatch(r"[\w.]+", key) and not any(".experts." in f"{each}." for each in modules)
+    return not is_plain or any(re.search(f"{key}$", each) for each in modules)
 
 
 def _modules(names: Collection[str]) -> set[str]:

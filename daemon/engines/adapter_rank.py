@@ -16,6 +16,6 @@ def read_rank(folder: Path) -> int:
     """Return the highest rank in an adapter's config, or 0 if that is unreadable, which the engine then reports."""
     try:
         config = msgspec.json.decode((folder / "adapter_config.json").read_bytes(), type=_Config)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return 0
     return max([config.r, *(config.rank_pattern or {}).values()])

@@ -45,6 +45,8 @@ _REPORT_S: Final = 10.0
 _POLL_S: Final = 0.05
 GOSSIP_S: Final = 2.0
 """How long news may take to reach the router's daemon, such as that of a version which was published just now."""
+_TRAINING_S: Final = 4 * 3600.0
+"""A stream counts as being trained for so long after a version."""
 _FRESH_S: Final = 0.25
 """How long the list of another stream's hosts is used."""
 _IDLE_S: Final = 60.0
@@ -86,6 +88,8 @@ class Holds:
         self._fleet = fleet
         self._others: dict[str, _OtherHolds] = {}
         self._latest: int | None = None
+        self._advanced_s = -math.inf
+        """When the stream was last seen to get another version."""
         self._stream = stream
         self._selector = selector
         self._fan_out = fan_out
@@ -119,7 +123,7 @@ class Holds:
         other = self._others.get(stream) or _OtherHolds(
             stream, self._selector, self._fan_out, self._resync, self._fleet
         )
-        self._others[stream] = other
+        self._others[stream], other._requests = other, self._requests  # noqa: SLF001
         await other.refresh(_FRESH_S)
         return other
 
@@ -135,6 +139,8 @@ class Holds:
             self._complete_s = time.monotonic() + RETURN_S
         if fleet is None:
             return
+        if self._latest not in {None, fleet.latest}:
+            self._advanced_s = time.monotonic()
         self._hosts, self._nameless, self._latest = fleet.hosts, nameless, fleet.latest
         reported = (each.held_at for host in fleet.hosts if host.online for each in host.gateways)
         self._held = {version: [] for version in reported if version is not None}  # also while the gateway is down
@@ -227,11 +233,23 @@ class Holds:
         remedy = "to wait for that version, add --future (future=True)"
         if call.stream:
             raise HoldRefusedError(problem, remedy=remedy)
-        # Programs of 0.5.0 name future versions without saying so. Only a host's other streams make that ambiguous.
-        if streams := set().union(*await asyncio.gather(*map(self._adapter_streams, chosen))):
-            others = format_names(sorted(streams - {self._stream}), _NAMED) or "the model's stream"
+        # Programs of 0.5.0 name future versions without saying so. It is a mistake only for an adapter's version
+        # on a base that is not being trained.
+        if time.monotonic() < self._advanced_s + _TRAINING_S:
+            return holds, chosen
+        streams = set[str]().union(*await asyncio.gather(*map(self._adapter_streams, chosen)))
+        if self._stream not in streams and (meant := await self._having(streams, call.version)):
+            others = format_names(meant, _NAMED)
             raise HoldRefusedError(problem, remedy=f"for a version of {others}, add --stream (stream=); {remedy}")
         return holds, chosen
+
+    async def _having(self, streams: set[str], version: int) -> list[str]:
+        """Return those of `streams` that have reached a version."""
+        found = []
+        for stream in sorted(streams):
+            with contextlib.suppress(errors.LocalError):
+                found += [stream] if ((await self._fleet(stream)).latest or 0) >= version else []
+        return found
 
     async def _adapter_streams(self, gateway: Gateway) -> set[str]:
         """Ask a gateway with several streams for those of its adapters. Raises NoGatewayError."""

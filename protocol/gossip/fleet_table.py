@@ -182,7 +182,13 @@ class FleetTable:
                 continue
             if (node in publishers or stream in record.seeding) and report.role is not Role.PUBLISHER:
                 report = StreamReport(
-                    stream, Role.PUBLISHER, report.committed, report.gateways, report.problem, aside=report.aside
+                    stream,
+                    Role.PUBLISHER,
+                    report.committed,
+                    report.gateways,
+                    report.problem,
+                    aside=report.aside,
+                    failure=report.failure,
                 )
             if node in heard_s:
                 age_s = now_s - heard_s[node]

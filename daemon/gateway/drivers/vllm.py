@@ -131,9 +131,11 @@ class VllmEngine(PluginEngine):
     async def adapter_limits(self) -> AdapterLimits:
         """Read the LoRA config."""
         whole = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
-        config = self._lora_options = whole.get("lora_config", {}) if isinstance(whole, dict) else {}
-        if config is None:
+        if not isinstance(whole, dict):
+            return AdapterLimits()
+        if (config := whole.get("lora_config", {})) is None:
             return AdapterLimits(count=0)
+        self._lora_options = config
         return AdapterLimits(config.get("max_lora_rank"), config.get("max_cpu_loras"), "--max-cpu-loras")
 
     async def unload_adapter(self, name: str) -> None:

@@ -157,8 +157,8 @@ class AdapterSwitch:
         async with self._switch.checked(load):
             pass
         limits = await self._engine.adapter_limits()
-        if limits.count is None and load.before:  # the call has failed, and the process is still the same
-            limits = self._limits
+        if limits.count is None and any(each.adapter and each.applied for each in self._state.streams.values()):
+            limits = self._limits  # the call has failed, and the process is still the same
         self._limits = limits
         if limits.count == 0:
             refused = f"adapter {load.adapter} cannot be loaded, because the engine has LoRA turned off"

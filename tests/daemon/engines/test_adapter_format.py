@@ -26,6 +26,7 @@ PLAIN = factors("self_attn.q_proj", "self_attn.v_proj")
         (EMBEDDING, {"target_modules": ["embed_tokens"], "enable_embedding_modules": False}, ""),
         (PLAIN, {"target_modules": ["o_proj"]}, "--lora-target-modules"),
         (PLAIN, {"target_modules": ["qkv_proj"]}, ""),
+        (factors("self_attn.o_proj"), {"target_modules": ["model.layers.0.self_attn.o_proj"]}, ""),
         (factors("mlp.experts.0.down_proj"), {"target_modules": ["experts"]}, ""),
         (factors("mlp.experts", "mlp.experts.base_layer"), {}, ""),
         (factors("_orig_mod.self_attn.q_proj"), {}, "training wrapper"),
@@ -40,6 +41,7 @@ def test_what_vllm_skips(names, options, said):
     ("names", "settings", "base", "said"),
     [
         (PLAIN + EMBEDDING, {"rank_pattern": {"q_proj": 8}, "bias": "all"}, GATED, ""),
+        (PLAIN, {"rank_pattern": {"o_proj": 4}, "modules_to_save": True}, (), ""),
         (PLAIN, {"use_rslora": True}, (), "use_rslora"),
         (PLAIN, {"alpha_pattern": {"q_proj": 8}}, (), "alpha_pattern"),
         (PLAIN, {"rank_pattern": {"q_proj": 4}}, (), "rank_pattern"),

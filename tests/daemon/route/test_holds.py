@@ -322,6 +322,18 @@ async def test_a_mistaken_hold_is_refused_and_leaves_nothing_held(fleet, monkeyp
         assert (answer.status, b"no host is held at" in answer.body) == (503, True)
 
 
+@pytest.mark.slow
+async def test_a_future_version_of_a_base_needs_no_flag_unless_it_is_plainly_an_adapters(fleet):
+    judge = await fleet.join(adapters={"a": "a"})
+    await (router := await fleet.router()).using(1)
+    await fleet.publish("a", 4)
+    for version in 9, 4:
+        held = await asyncio.to_thread(patchswarm.hold, router.url, judge.url, version, force=True, wait=False)
+        assert (held.stream, held.version, held.reached) == ("qwen", version, False)
+        await fleet.publish("qwen", 2 if version == 9 else 3)
+        await judge.at(2)
+
+
 async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
     def held(port, version):
         host = reported.host(port, 9 - version)
