@@ -149,6 +149,8 @@ def _reload(manager: Any, request: Any, load: Callable[[], Any]) -> Any:
     from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqOutput
 
     worker = getattr(manager.tp_worker, "patchswarm_worker", None)
+    if worker and worker.wrappers and getattr(request, "recapture_cuda_graph", False):
+        request.recapture_cuda_graph, worker.moved = False, True  # later, when the graphs would include LoRA
     try:
         own = worker.check_reload(request.model_path, load) if worker else load()
     except Exception as error:  # it would stop the scheduler

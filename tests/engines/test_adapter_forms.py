@@ -71,3 +71,6 @@ async def test_the_engine_computes_what_peft_does_or_the_host_says_what_to_chang
             is_right = form not in refused and error < min(0.03, effect / 4)
         wrong += [] if is_right else [form]
     assert wrong == []
+    for version, checkpoint in enumerate(("middle", "final"), 2):  # LoRA's wrappers must not hide the experts
+        assert (await rig.update(getattr(rig.checkpoints, checkpoint))).method == "delta"
+        assert (await rig.output(version) == rig.fresh) == (checkpoint == "final")

@@ -20,6 +20,7 @@ from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload
 from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
 from . import absorbed, kernel_choice, releases
+from .lora import Wrappers
 from .reload import SglangRepacker, reading_only, reload_problem
 from .watchdog import extended
 
@@ -38,6 +39,7 @@ class SglangWorker(Worker):
         super().__init__(runner.model, "" if draft or arguments.load_format == "dummy" else arguments.model_path)
         self._drafts = Drafts(self, () if draft else _find_drafts(manager))
         self._runner = runner
+        self.wrappers = Wrappers(self.model)
         self.repacker = SglangRepacker(runner.model_config.dtype)
         with contextlib.suppress(AttributeError, TypeError):  # another release then gets no advice on options
             self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(arguments, runner.model_config)
@@ -62,7 +64,7 @@ class SglangWorker(Worker):
         """Run a command after any overlapped forward pass has finished."""
         self._scheduler.wait_for_launched_forward()
         self.asleep = bool(self._manager.offload_tags)
-        with self._updater.weight_scope():
+        with self._updater.weight_scope(), self.wrappers.removed():
             return self._drafts.handle(message, partial(super().handle, message))
 
     def working(self, command: Command) -> contextlib.AbstractContextManager[None]:
@@ -99,7 +101,8 @@ class SglangWorker(Worker):
                 self._manager.draft_worker = drafts
             return Reply()
 
-        problem = self._drafts.handle(msgspec.json.encode(Reload(path)).decode(), reload_target).error
+        with contextlib.nullcontext() if self.forbidden else self.wrappers.removed():  # a wrapper may forbid the reload
+            problem = self._drafts.handle(msgspec.json.encode(Reload(path)).decode(), reload_target).error
         if reply is None:
             raise UpdateRefusedError(problem)
         if problem and reply.success:
@@ -110,8 +113,9 @@ class SglangWorker(Worker):
     def changing(self) -> Iterator[None]:
         """Notice tensors that a loader replaces instead of overwriting, as Kimi-Linear's does with `w_kc`."""
         before = addresses(self.model)
-        try:
-            yield
+        try:  # LoRA's wrappers and their kernels keep the first tensors
+            with fixed_addresses(self.model) if self.wrappers else contextlib.nullcontext():
+                yield
         finally:
             after = addresses(self.model)
             if moved := [key for key in before if after.get(key) != before[key]]:

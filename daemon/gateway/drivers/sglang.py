@@ -134,6 +134,17 @@ class SglangEngine(PluginEngine):
         self._release = str(settings.get("version") or "")
         return settings
 
+    async def reload_problem(self, tensors: Collection[str]) -> str:
+        """Detect the experts and scales that SGLang's loaders do not find under LoRA's wrappers."""
+        if not (hidden := [name for name in tensors if ".experts." in name or "_proj.weight_" in name]):
+            return ""
+        if not (settings := await self._settings()).get("enable_lora"):
+            return ""
+        targets = settings.get("lora_target_modules") or ["all"]
+        if all(".experts." in name for name in hidden) and {"all", "down_proj"}.isdisjoint(targets):
+            return ""
+        return "without the plugin, SGLang keeps the old experts and scales of the layers that --enable-lora wraps"
+
     async def _plugin_problem(self) -> str:
         """Send no command to an old release, whose scheduler a plugin before 0.4 would end."""
         return SUPPORTED.too_old(self._release)

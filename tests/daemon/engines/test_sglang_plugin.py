@@ -89,6 +89,18 @@ def test_a_reload_that_skips_a_module_fails_and_leaves_it_as_it_was(manager, tmp
     assert manager.tp_worker.model_runner.model.bits()["embed.weight"] == Model(0, checkpoint(0)).bits()["embed.weight"]
 
 
+def test_a_reload_reaches_the_layers_under_lora_at_their_old_addresses(manager, tmp_path):
+    model = manager.tp_worker.model_runner.model
+    wrapper = type("WithLoRA", (torch.nn.Module,), {"__module__": "sglang.srt.lora.layers"})()
+    wrapper.base_layer, model.packed = model.packed, wrapper
+    kept = wrapper.base_layer.weight.data  # as by the wrapper's kernel
+    del manager.tp_worker.patchswarm_worker
+    assert not send(manager, Inspect(str(tmp_path / "new"))).error
+    assert reload(manager, tmp_path / "new", lambda model: model.reload(checkpoint(1))).success
+    assert model.packed is wrapper
+    assert torch.equal(kept, Model(0, checkpoint(1)).packed.weight)
+
+
 def send(manager, command):
     request = SimpleNamespace(action=METHOD, names=[msgspec.json.encode(command).decode()])
     return msgspec.json.decode(sglang_plugin._handle(None, manager, request)["message"], type=list[Reply])[0]

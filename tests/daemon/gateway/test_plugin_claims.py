@@ -17,6 +17,7 @@ from patchswarm.daemon.engines.checks import delta_check
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Describe, Loaded, Reload, Stage, Verify
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError, Load
+from patchswarm.daemon.gateway.drivers.sglang import SglangEngine
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
 from patchswarm.daemon.gateway.version_policy import Applied
 
@@ -221,6 +222,21 @@ async def test_sglang_with_experts_that_updates_miss_is_refused(open_gateway, no
     gateway = await open_gateway(sglang)
     assert not (await gateway.until(lambda status: f"--{option}" in str(status.reasons))).ready
     assert sglang.count("/update_weights_from_disk") == 0
+
+
+@pytest.mark.parametrize(
+    ("targets", "tensor", "is_refused"),
+    [
+        (["all"], "mlp.experts.0.up_proj.weight", True),
+        (["o_proj"], "mlp.experts.0.up_proj.weight", False),
+        (["o_proj"], "self_attn.o_proj.weight_scale_inv", True),
+        (["all"], "mlp.up_proj.weight", False),
+    ],
+)
+async def test_without_the_plugin_sglang_reloads_nothing_that_lora_hides(sglang, targets, tensor, is_refused):
+    sglang.options = {"enable_lora": True, "lora_target_modules": targets}
+    async with SglangEngine(sglang.url, load_timeout_s=5, keys=(sglang.key,)) as engine:
+        assert ("--enable-lora" in await engine.reload_problem([f"model.layers.0.{tensor}"])) == is_refused
 
 
 async def test_moving_experts_are_allowed_if_only_adapters_are_updated(open_gateway, node, sglang):
