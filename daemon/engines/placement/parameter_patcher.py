@@ -364,7 +364,10 @@ class WeightMap(Layout):
         def module(path: str) -> Any:
             if path not in modules:
                 parent, _, name = path.rpartition(".")
-                modules[path] = getattr(module(parent), "_modules", {}).get(name)
+                child = getattr(module(parent), "_modules", {}).get(name)
+                # SGLang's LoRA wrappers are absent from the trace, and back in place between commands.
+                inner = getattr(child, "_modules", {}).get("base_layer")
+                modules[path] = inner if inner is not None and inner is self._modules.get(path) else child
             return modules[path]
 
         found, listed = [], cache(partial(model_tensors, self._model))

@@ -71,7 +71,8 @@ def attentions(model: torch.nn.Module, projections: Collection[torch.nn.Module] 
     for owner in model.modules() if hook and (projections is None or projections) else ():
         if getattr(type(owner), "post_load_weights", None) is hook:
             for module in _by_layer(owner).values():
-                if projections is None or module.kv_b_proj in projections:
+                # A delta is staged between commands, while LoRA's wrappers are in place.
+                if projections is None or getattr(own := module.kv_b_proj, "base_layer", own) in projections:
                     yield Attention(owner, module)
 
 

@@ -38,6 +38,7 @@ def register() -> None:
     vars(method)["select_unquantized_moe_backend"] = select_cpu
     vars(importlib.import_module("vllm.lora.layers.fused_moe"))["LoRAExpertsMixin"] = object
     kind = importlib.import_module(f"{package}.experts.cpu_moe").CPUUnquantizedExperts
+    kind.__name__ = "TorchExperts"  # the plugin would build the packing kernel again at each reload
     for each in (kind, *kind.__subclasses__()):
         each.apply, each.supports_lora = apply, staticmethod(lambda: True)
         each.process_weights_after_loading = lambda *_: None  # it would pack the weights

@@ -98,6 +98,8 @@ def test_a_reload_reaches_the_layers_under_lora_at_their_old_addresses(manager, 
     assert not send(manager, Inspect(str(tmp_path / "new"))).error
     assert reload(manager, tmp_path / "new", lambda model: model.reload(checkpoint(1))).success
     assert model.packed is wrapper
+    traced = manager.tp_worker.patchswarm_worker._inspected  # other threads use it between commands
+    assert traced.parameters(["packed.weight"])[0] is wrapper.base_layer.weight
     assert torch.equal(kept, Model(0, checkpoint(1)).packed.weight)
 
 
