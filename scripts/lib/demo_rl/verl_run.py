@@ -198,11 +198,15 @@ class CenteringRun(SyncRun):
     def _check_job(self, logged: list[dict[str, float]]) -> None:
         turns = [turn for session in self._sessions.values() for turn in session]
         rows = torch.cat([torch.tensor(turn["response_topk_log_probs"]) for turn in turns])
-        print(f"{len(rows)} tokens came with {rows.shape[1]} top logprobs; verl logged {logged[-1]}")
+        divergence = max(abs(each["actor/ppo_kl"]) for each in logged)
+        print(f"{len(rows)} tokens came with {rows.shape[1]} top logprobs; verl's KL was {divergence:.5f} at most")
         checks = {
             "a token lacks top logprobs": rows.shape == (sum(len(turn["log_probs"]) for turn in turns), TOP_LOGPROBS),
             "the top logprobs are not all that top_k leaves": (rows.exp().sum(-1) - 1).abs().max() < 1e-3,
-            "verl was not told that they are complete": all(all(turn["response_support_complete"]) for turn in turns),
+            "verl did not train on the sampler's support": all(
+                each["actor/sc_support_aligned"] == 1 for each in logged
+            ),
+            "the engines' logprobs are not those of the actor": divergence < 0.02,
         }
         self.failures += [problem for problem, holds in checks.items() if not holds]
 
