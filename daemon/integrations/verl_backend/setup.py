@@ -16,10 +16,11 @@ from ...errors import BadInputError
 from ...ipc.engine_settings import Declaration
 from ...trainer.publisher import Publisher, declarer_of
 from ..host_settings import declare
+from ..known_settings import refuse_unknown
 from .actor import has_lora
 from .generator import MAX_BIASES, Policy
-from .known_settings import refuse_unknown
 from .options import OPT_IN, Options
+from .rollout_settings import unknown
 
 _SGLANG_MARGIN: Final = 8
 """SGLang refuses a prompt within a few tokens of its context, which verl leaves at the model's."""
@@ -50,7 +51,7 @@ class Setup:
     """
 
     def __init__(self, rollout: Any, model: Any, options: Options, *, batch_invariant: bool = False) -> None:
-        refuse_unknown(rollout)
+        refuse_unknown("verl", unknown(rollout), "")
         self._rollout, self._model, self._options = rollout, model, options
         self._batch_invariant = batch_invariant
         self._is_vllm = options.engine == "vllm"
@@ -94,8 +95,10 @@ class Setup:
         given: Mapping[str, Any] = rollout.engine_kwargs.get(options.engine) or {}
         given = {"trust_remote_code": self._model.trust_remote_code, **given}
         publisher = Publisher(options.stream, client=Client(options.socket))
-        more = {"engine": options.engine, "engine_kwargs": given, "top_logprobs": rollout.get("topk_log_probs") or 0}
-        declare(publisher, options.engine_settings, settings, opt_in=OPT_IN, **more)
+        choice, top = options.engine_settings, rollout.get("topk_log_probs") or 0
+        declare(
+            publisher, choice, settings, engine=options.engine, engine_kwargs=given, opt_in=OPT_IN, top_logprobs=top
+        )
         return declarer_of(publisher).declaration or Declaration()
 
     def policy(self, ranks: Sequence[int], *, is_async: bool = False) -> Policy:

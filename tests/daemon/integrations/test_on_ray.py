@@ -285,7 +285,7 @@ def test_openrlhfs_broadcast_reaches_an_engine_actor_on_another_host(cluster, fl
             self.resets += 1
 
     class Trainer(SimpleNamespace):
-        pass
+        broadcast_to_vllm = _init_vllm_sync_group = ppo_train = None
 
     monkeypatch.setitem(sys.modules, "openrlhf.trainer.ray.ppo_actor", SimpleNamespace(ActorPPOTrainer=Trainer))
     strategy = pickle.loads(pickle.dumps(publish_updates(Strategy(), Publisher(stream, client=fleet.head.client))))

@@ -48,7 +48,7 @@ from verl.workers.rollout.router import GlobalRequestLoadBalancer
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
-from patchswarm.daemon.integrations.verl_backend import backend, known_settings
+from patchswarm.daemon.integrations.verl_backend import backend, rollout_settings
 from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
 from patchswarm.daemon.ipc.engine_settings import read_options
 
@@ -420,25 +420,25 @@ def test_our_checkpoint_engine_has_all_that_verls_base_class_has():
 
 
 async def test_every_setting_of_this_release_is_known(pair):
-    assert list(known_settings.unknown(pair("vllm").replicas[0].config)) == []
+    assert list(rollout_settings.unknown(pair("vllm").replicas[0].config)) == []
 
 
 async def test_an_unknown_setting_is_refused_unless_it_has_its_default(pair, monkeypatch):
     # The first has another default in verl's YAML than in its dataclass. The second is only in the dataclass.
     later = {"max_num_seqs": 1024, "repetition_penalty": 1.1, "val_kwargs.top_k": 5, "quantization.ignore": ["re:a"]}
-    monkeypatch.setattr(known_settings, "KNOWN", known_settings.KNOWN - set(later))
+    monkeypatch.setattr(rollout_settings, "KNOWN", rollout_settings.KNOWN - set(later))
     list(pair("vllm").clients())
     for path, value in list(later.items())[: 3 if IS_OLDEST else None]:
         OmegaConf.update(rollout := OmegaConf.create(), path, value)
         with pytest.raises(BadInputError, match=f"would ignore rollout.{path}=") as raised:
             list(pair("vllm", **rollout).clients())
-        assert raised.value.remedy.startswith("set max_num_seqs=256," if value == 1024 else f"set {path}=")
+        assert raised.value.remedy.startswith("set rollout.max_num_seqs=256," if value == 1024 else "set rollout.")
 
 
 async def test_a_field_of_the_users_own_subclass_is_left_to_the_user(pair):
     config = pair("vllm").replicas[0].config
     mine = dataclasses.make_dataclass("Mine", [("retries", int, 0)], bases=(type(config),))
-    known_settings.refuse_unknown(mine(**dict(config), retries=3))
+    assert list(rollout_settings.unknown(mine(**dict(config), retries=3))) == []
 
 
 async def test_requests_name_the_adapter_and_contradictions_are_refused(pair, caplog, monkeypatch):

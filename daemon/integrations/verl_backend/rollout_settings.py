@@ -1,4 +1,4 @@
-"""Refuse a rollout setting of a later verl release, which the fleet would otherwise ignore."""
+"""List the rollout settings of the tested verl releases, and find those that a later one adds."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from typing import Any, Final
 
 from omegaconf import OmegaConf
 
-from ...errors import BadInputError
-from ..releases import TESTED
+from ..known_settings import Setting, fields_of, framework_class
 
 _APPLIED: Final = """
     name engine_kwargs temperature top_k top_p repetition_penalty ignore_eos full_determinism seed dtype logprobs_mode
@@ -19,7 +18,7 @@ _APPLIED: Final = """
 _REPORTED: Final = "quantization_config_file qat skip_tokenizer_init router_config_path limit_images"
 """`Setup` or the actor refuses these, or says how the fleet differs."""
 _OF_VERL: Final = """
-    _target_ mode n do_sample over_sample_rate log_prob_micro_batch_size log_prob_micro_batch_size_per_gpu
+    mode n do_sample over_sample_rate log_prob_micro_batch_size log_prob_micro_batch_size_per_gpu
     log_prob_use_dynamic_bsz log_prob_max_token_len_per_gpu moe_load_balance_metrics_interval custom trace
     checkpoint_manager_class checkpoint_engine
 """
@@ -53,42 +52,22 @@ KNOWN: Final = frozenset(f"{_APPLIED} {_REPORTED} {_OF_VERL} {_OF_HOSTS}".split(
 """The settings of the tested releases, below `rollout`. A section's name stands for all that it holds."""
 
 
-def unknown(config: Any, prefix: str = "") -> Iterator[tuple[str, Any, Any]]:
-    """Yield the path, value and class's default of each setting in one of verl's dataclasses that is not `KNOWN`.
-
-    Fields that a user's subclass adds are left out, because the user's own code reads them.
-    """
-    declaring = next((each for each in type(config).__mro__ if each.__module__.startswith("verl.")), None)
-    for field in dataclasses.fields(declaring) if declaring and dataclasses.is_dataclass(declaring) else ():
-        path, value = prefix + field.name, getattr(config, field.name, None)
-        if path in KNOWN or field.name == "_target_":
+def unknown(config: Any, prefix: str = "rollout.") -> Iterator[Setting]:
+    """Yield each setting that is not `KNOWN` in one of verl's dataclasses, starting from its RolloutConfig."""
+    for name, value, default in fields_of(framework_class("verl", config), config, prefix):
+        path = name.removeprefix("rollout.")
+        if path in KNOWN or path.endswith("_target_"):
             continue
         if path in _SECTIONS or dataclasses.is_dataclass(value):
-            yield from unknown(value, f"{path}.")
+            yield from unknown(value, f"{name}.")
         else:
-            yield path, value, field.default_factory() if callable(field.default_factory) else field.default
+            yield Setting(name, _plain(value), _plain(_default(name, default)))
 
 
-def refuse_unknown(rollout: Any) -> None:
-    """Raise BadInputError if a RolloutConfig has a setting that is not `KNOWN`, unless that has its default."""
-    changed = {
-        path: (value, default)
-        for path, value, of_class in unknown(rollout)
-        if _plain(value) != _plain(default := _default(path, of_class))
-    }
-    if changed:
-        given = ", ".join(f"rollout.{path}={value!r}" for path, (value, _) in changed.items())
-        defaults = ", ".join(f"{path}={default!r}" for path, (_, default) in changed.items())
-        raise BadInputError(
-            f"patchswarm knows the rollout settings of verl {TESTED['verl']}, and would ignore {given}",
-            remedy=f"set {defaults}, or upgrade patchswarm",
-        )
-
-
-def _default(path: str, of_class: Any) -> Any:
+def _default(name: str, of_class: Any) -> Any:
     """Return the value that a user gets who sets nothing. verl's YAML goes before its dataclasses."""
     text = (importlib.resources.files("verl.trainer.config") / "_generated_ppo_trainer.yaml").read_text()
-    return OmegaConf.select(OmegaConf.create(text), f"actor_rollout_ref.rollout.{path}", default=of_class)
+    return OmegaConf.select(OmegaConf.create(text), f"actor_rollout_ref.{name}", default=of_class)
 
 
 def _plain(value: Any) -> Any:
