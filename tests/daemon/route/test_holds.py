@@ -334,6 +334,20 @@ async def test_a_future_version_of_a_base_needs_no_flag_unless_it_is_plainly_an_
         await judge.at(2)
 
 
+@pytest.mark.extended
+async def test_an_adapter_that_a_pattern_has_just_found_is_held_and_not_its_base(fleet):
+    judge = await fleet.join(adapter_patterns=("sweep-*",))
+    await (router := await fleet.router()).using(1)
+    hold = partial(asyncio.to_thread, patchswarm.hold, router.url, judge.url, force=True)
+    for version in 1, 2:
+        await fleet.publish("sweep-1", version)
+        await fleet.client.wait_fleet("sweep-1", version, timeout_s=PATIENCE_S)
+    with pytest.raises(RolloutError, match="for a version of sweep-1"):
+        await hold(2)
+    held = await hold(1, stream="sweep-1")
+    assert (await complete(router, held.headers, model="sweep-1")).json()["choices"][0]["text"] == "1 1 "
+
+
 async def test_among_a_thousand_hosts_no_claim_takes_the_trainers_requests():
     def held(port, version):
         host = reported.host(port, 9 - version)
