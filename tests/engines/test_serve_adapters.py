@@ -124,4 +124,4 @@ async def test_several_adapters_train_and_get_rollouts_with_the_defaults(setup, 
         await serve.until(lambda: "unloading the adapter of a deleted stream" in serve.log)
         assert await listed() == ["a", "b", "qwen"]
         await at("a", 6)
-        assert serve.log.count(f"starting {kind} on version") == 2
+        assert serve.log.count(f'"starting {kind} on version') == 2
