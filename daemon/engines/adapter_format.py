@@ -116,7 +116,7 @@ def sglang_problem(settings: Mapping[str, Any], names: Collection[str], base: Co
         if module.endswith((".experts", ".experts.base_layer")):
             return f"SGLang would skip fused experts; use vLLM or, if the checkpoint has separate experts, {_CONVERT}"
         if layer in _ROUTERS:
-            return f"SGLang has no LoRA on a MoE's router; leave {layer} out of the targets, or serve it with vLLM"
+            return f"SGLang has no LoRA on a MoE's router; leave {layer} out of the targets"
         if layer in {"q_proj", "k_proj", "v_proj"} and not {f"{parent}.q_proj", f"{parent}.v_proj"} <= modules:
             return f"SGLang needs both q_proj and v_proj beside {layer}; add them to target_modules, or use vLLM"
         if layer == "up_proj" and is_gated and f"{parent}.gate_proj" not in modules:

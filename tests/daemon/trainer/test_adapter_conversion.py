@@ -78,7 +78,8 @@ def test_a_converted_adapter_computes_the_same_in_an_engine_and_in_peft(tmp_path
     assert (expected - load(base)(WORDS).logits).abs().max() > 1e-3
     torch.testing.assert_close(as_an_engine(base, settings, tensors, tmp_path / "merged")(WORDS).logits, expected)
     torch.testing.assert_close(peft.PeftModel.from_pretrained(load(base), tmp_path / "adapter")(WORDS).logits, expected)
-    assert (warnings, repr(model.peft_config)) == ([], before)
+    assert repr(model.peft_config) == before
+    assert ["router" in each for each in warnings] == [True] * any(".gate." in name for name in tensors)
     assert common_problem(settings, tensors) == vllm_problem(tensors, {}) == ""
     assert ("router" in sglang_problem(settings, tensors, ())) == any(".gate." in name for name in tensors)
     assert (settings["bias"], settings["modules_to_save"], settings["init_lora_weights"]) == ("none", None, True)
