@@ -25,6 +25,7 @@ def register() -> None:
         return
     prefetch = _without_streams("vllm.model_executor.offloader.prefetch")
     uva = importlib.import_module("vllm.model_executor.offloader.uva")
+    vars(uva)["is_uva_available"] = lambda: False  # a CPU has no such views, so each pass reads the parameters
 
     def create(_config: object) -> Any:
         return _on_device(prefetch.PrefetchOffloader(2, 1, 1) if kind == "prefetch" else uva.UVAOffloader(1 << 30))
