@@ -27,15 +27,34 @@ _VLLM_DEFAULTS: Final = {
     "frequency_penalty": 0.0,
 }
 """The defaults of SamplingParams that /v1/completions would replace by those of the model's generation_config.json."""
-_COMPLETION_FIELDS: Final = """
+_COMMON_FIELDS: Final = """
     n temperature top_p top_k min_p presence_penalty frequency_penalty repetition_penalty repetition_detection seed stop
     stop_token_ids ignore_eos max_tokens min_tokens logprobs prompt_logprobs logprob_token_ids skip_special_tokens
     spaces_between_special_tokens include_stop_str_in_output structured_outputs logit_bias allowed_token_ids bad_words
-    thinking_token_budget watermarking stream_interval routed_experts_prompt_start vllm_xargs
-    response_format truncate_prompt_tokens truncation_side length_penalty priority cache_salt kv_transfer_params user
-    detokenize flat_logprobs output_kind output_text_buffer_length skip_clone skip_reading_prefix_cache
+    thinking_token_budget watermarking stream_interval routed_experts_prompt_start cache_salt
 """
-"""The settings that /v1/completions applies, and in the last line those that change no sample. It ignores others."""
+"""The settings that both of vLLM's routes apply. A route ignores those that it does not know."""
+_COMPLETION_FIELDS: Final = """
+    vllm_xargs response_format truncate_prompt_tokens use_beam_search echo suffix prompt_embeds model
+"""
+"""The other fields of CompletionRequest, which /v1/completions takes."""
+_TOKENS_FIELDS: Final = "extra_args prompt_logprob_token_ids prompt_logprob_start trace_decode_token_ids"
+"""The other fields of SamplingParams, which /inference/v1/generate takes."""
+_HARMLESS_FIELDS: Final = """
+    detokenize flat_logprobs output_kind output_text_buffer_length skip_clone skip_reading_prefix_cache
+    add_special_tokens length_penalty truncation_side priority user request_id session_id stream_options mm_payload
+    kv_transfer_params ec_transfer_params return_token_ids return_tokens_as_token_ids return_token_offsets
+    return_weight_versions return_mm_kwargs
+"""
+"""Fields of either class that by themselves change no sample of a prompt of tokens, so a route may ignore them."""
+_NEUTRAL: Final = {
+    "use_beam_search": False,
+    "best_of": 1,
+    "echo": False,
+    "stream": False,
+    "response_format": {"type": "text"},
+}
+"""Values that ask for nothing."""
 _VLLM_MINUS_INF: Final = -9999.0
 """What vLLM writes for the logprob of a token that it cannot sample, since JSON has no infinity."""
 
@@ -141,6 +160,13 @@ def _vllm_sampling(request: Request) -> dict[str, Any]:
     }
 
 
+def _refuse_ignored(sampling: Mapping[str, Any], fields: str, remedy: str) -> None:
+    """Raise BadInputError for a setting that a route with these `fields` of its own would ignore."""
+    unknown = sampling.keys() - f"{_COMMON_FIELDS} {_HARMLESS_FIELDS} {fields}".split()
+    if lost := sorted(name for name in unknown if name not in _NEUTRAL or sampling[name] != _NEUTRAL[name]):
+        raise BadInputError(f"the hosts would ignore the sampling setting {', '.join(lost)}", remedy=remedy)
+
+
 class _VllmLogprobs(msgspec.Struct):
     token_logprobs: list[float]
 
@@ -177,11 +203,7 @@ class VllmResponse(msgspec.Struct):
         sampling = {
             "vllm_xargs" if name == "extra_args" else name: each for name, each in _vllm_sampling(request).items()
         }
-        if lost := sampling.keys() - _COMPLETION_FIELDS.split():
-            raise BadInputError(
-                f"the hosts would ignore the sampling setting {', '.join(sorted(lost))}",
-                remedy="remove it, or upgrade patchswarm",
-            )
+        _refuse_ignored(sampling, _COMPLETION_FIELDS, "remove it, or upgrade patchswarm")
         return sampling | {"prompt": request.prompt_ids, "return_token_ids": True}
 
     def tokens(self, _routing: tuple[int, int]) -> Tokens:
@@ -233,8 +255,12 @@ class VllmTokensResponse(VllmResponse):
 
     @staticmethod
     def body(request: Request) -> dict[str, Any]:
-        """Return the request's JSON."""
-        body = {"token_ids": request.prompt_ids, "sampling_params": _vllm_sampling(request)}
+        """Return the request's JSON. Raises BadInputError for a sampling setting that the route would ignore."""
+        sampling = _vllm_sampling(request)
+        _refuse_ignored(sampling, _TOKENS_FIELDS, "with images or top logprobs, use only the fields of SamplingParams")
+        body = {"token_ids": request.prompt_ids, "sampling_params": sampling}
+        if "cache_salt" in sampling:  # it belongs to the request
+            body["cache_salt"] = sampling.pop("cache_salt")
         if images := request.images:
             body["token_ids"] = images.collapsed(request.prompt_ids)
             body["content_parts"] = [{"type": "image_url", "url": url} for url in images.urls]

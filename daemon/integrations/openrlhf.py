@@ -20,7 +20,7 @@ from ..errors import BadInputError
 from ..ipc.errors import VersionNotReadyError
 from ..trainer import collective
 from ..trainer.metrics import TrainerMetrics
-from ..trainer.publisher import Publisher, metrics_of, patience_of
+from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of
 from .completion import Completer
 from .endpoint import Endpoint
 from .engines import VllmResponse
@@ -109,10 +109,10 @@ def train_on_fleet(
 
     def create_engines(count: int, *_: Any, agent_func_path: str | None, remote_rm_url: Any, **__: Any) -> list[Any]:
         actor = importlib.import_module("ray").remote(FleetEngine).options(num_cpus=0, max_concurrency=_CALLS)
-        return [
-            actor.remote(completer, max_length, partial(_executor, agent_func_path, remote_rm_url))
-            for _ in range(count)
-        ]
+        declared = declarer_of(publisher).declaration
+        max_logprobs = (declared.settings.max_logprobs if declared else None) or 0
+        make_executor = partial(_executor, agent_func_path, remote_rm_url)
+        return [actor.remote(completer, max_length, make_executor, max_logprobs) for _ in range(count)]
 
     with replaced(utils, "get_strategy", get_fleet_strategy), replaced(actors, "create_vllm_engines", create_engines):
         runpy.run_module(_SCRIPT, run_name="__main__")

@@ -35,12 +35,18 @@ _NOT_SAMPLING: Final = frozenset(
 
 
 class FleetEngine:
-    """A Ray actor. Executors call `generate`, some of them from a thread with its own event loop."""
+    """A Ray actor. Executors call `generate`, some of them from a thread with its own event loop.
 
-    def __init__(self, completer: Completer, max_length: int, make_executor: Callable[[], Any]) -> None:
+    `max_logprobs` is the job's engine setting of that name, or 0. Executors get at most that many top logprobs.
+    """
+
+    def __init__(
+        self, completer: Completer, max_length: int, make_executor: Callable[[], Any], max_logprobs: int = 0
+    ) -> None:
         self.executor = make_executor()
         self._completer = completer
         self._max_length = max_length
+        self._max_logprobs = max_logprobs
         self._tokenizer: Any = None
         self._versions: list[int] = []
         self._update: Future[None] | None = None
@@ -98,17 +104,13 @@ class FleetEngine:
             raise BadInputError(
                 f"a prompt of {len(prompt_token_ids)} tokens fills the context", remedy="raise --data.max_len"
             )
-        if (wanted := sampling_params.logprobs or 0) < 0:
-            raise BadInputError(
-                "train_on_fleet cannot return the whole vocabulary's logprobs: ask for a number of them"
-            )
         request = Request(
             list(prompt_token_ids),
             _sampling(sampling_params),
             min(sampling_params.max_tokens or room, room),
             secrets.randbits(63),  # hosts start from the same seed, and would repeat each other's samples
             sampling_params.logprobs is not None,
-            top_logprobs=wanted if wanted > 1 else 0,  # OpenRLHF asks for 1, and reads only the sampled token's
+            top_logprobs=self._top_logprobs(sampling_params.logprobs or 0),
         )
         answer = await self._completer.complete(_SESSION.get(), request, self._versions[-1])
         if answer.end > self._versions[-1] and (update := self._update):
@@ -132,6 +134,19 @@ class FleetEngine:
             token_ids=tokens.token_ids, text=tokens.text, finish_reason=tokens.finish_reason, logprobs=logprobs
         )
         return SimpleNamespace(prompt_token_ids=request.prompt_ids, outputs=[output])
+
+    def _top_logprobs(self, wanted: int) -> int:
+        """Return how many top logprobs to ask for. Without the job's setting, its hosts may be unable to give them."""
+        if wanted in {0, 1}:  # OpenRLHF asks for 1, and reads only the sampled token's
+            return 0
+        if wanted > 0 and (wanted <= self._max_logprobs or self._max_logprobs == -1):
+            return wanted
+        self._completer.warn_once(
+            "an executor asks for logprobs=%d, but gets only the sampled tokens': "
+            "for the top k, ask for k and set max_logprobs to at least k in engine_settings",
+            wanted,
+        )
+        return 0
 
     def _text(self, tokens: Tokens, sampling: Any) -> str:
         """Detokenize as vLLM does: the text ends at its stop string, and has no stop token."""

@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from types import CodeType
 from typing import Any
@@ -44,19 +46,24 @@ def require(package: str, names_by_owner: Mapping[Any, str]) -> None:
 
 
 def require_reached(package: str, used: type, owner: type, names: str) -> None:
-    """Raise BadInputError unless calls of these methods on the class `used` reach those of its base class `owner`.
+    """Check that calls of these methods on the class `used` reach those of its base class `owner`.
 
-    An override passes if its code names the method, as a call through `super()` does.
+    An override passes if its code names the method, as a call through `super()` does. Any other raises BadInputError if
+    it is the framework's. A user's gets a warning: it may get there through a decorator or a helper, or do the work.
     """
     require(package, {owner: names})
     for each in used.__mro__[: used.__mro__.index(owner)]:
         for name in names.split():
             if name in vars(each) and not _calls(vars(each)[name], name):
-                tested = TESTED[package]
-                raise BadInputError(
-                    f"{each.__name__}.{name} overrides {owner.__name__}.{name}, which patchswarm needs",
-                    remedy=f"call super().{name} in it, or use {tested.name} {tested}",
-                )
+                problem = f"{each.__name__}.{name} overrides {owner.__name__}.{name}, which patchswarm needs"
+                if each.__module__.partition(".")[0] == package:
+                    raise BadInputError(problem, remedy=f"use {TESTED[package].name} {TESTED[package]}")
+                _warn_once(f"{problem}: make sure that it calls super().{name}")
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    logging.getLogger("patchswarm").warning("%s", message)
 
 
 def wrap(package: str, owner: Any, name: str, wrapper: Callable[[Any], Any]) -> None:

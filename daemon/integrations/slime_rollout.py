@@ -27,7 +27,7 @@ _MASK_KEYS: Final = ("top_p_token_ids", "top_p_kept_token_ids")
 _HEADERS: Final[ContextVar[dict[str, str]]] = ContextVar("headers")
 
 
-@dataclass(frozen=True)
+@dataclass
 class _AskingPost:
     """Replaces slime's `post`, because its `generate` takes no headers and expects slime's patched SGLang.
 
@@ -35,6 +35,8 @@ class _AskingPost:
     """
 
     post: Callable[..., Awaitable[Any]]
+    asks_for_masks: bool = False
+    """Set once a host has shown itself as stock SGLang. The patched one may reject the field, as when it speculates."""
 
     async def __call__(self, *args: Any, **options: Any) -> Any:
         if added := _HEADERS.get(None):
@@ -43,18 +45,27 @@ class _AskingPost:
         sampling = (payload.get("sampling_params") if isinstance(payload, dict) else None) or {}
         if payload is None or not (sampling.get("custom_params") or {}).get("return_top_p_token_ids"):
             return await self.post(*args, **options)
-        if 0 < (sampling.get("top_k") or 0) <= _MAX_MASK:  # SGLang refuses to return a mask without such a bound
-            payload = payload | {"return_sampling_mask": True}
-        answer = await self.post(args[0], payload, *args[2:], **options)
+        is_bounded = 0 < (sampling.get("top_k") or 0) <= _MAX_MASK  # otherwise SGLang refuses to return a mask
+        if not (is_bounded and self.asks_for_masks):
+            answer = await self.post(*args, **options)
+            if not (is_bounded and _lacks_top_p_tokens(answer["meta_info"])):
+                _add_top_p_tokens(answer["meta_info"])
+                return answer
+            self.asks_for_masks = True
+        answer = await self.post(args[0], payload | {"return_sampling_mask": True}, *args[2:], **options)
         _add_top_p_tokens(answer["meta_info"])
         return answer
 
 
+def _lacks_top_p_tokens(meta: dict[str, Any]) -> bool:
+    return bool(meta.get("output_token_logprobs")) and not any(key in meta for key in _MASK_KEYS)
+
+
 def _add_top_p_tokens(meta: dict[str, Any]) -> None:
     """Make stock SGLang's sampling masks look like the answer of slime's, whose logprobs are normalized over them."""
-    tokens = meta.get("output_token_logprobs")
-    if not tokens or any(key in meta for key in _MASK_KEYS):
+    if not _lacks_top_p_tokens(meta):
         return
+    tokens = meta["output_token_logprobs"]
     masks, logprobs = meta.get("output_token_sampling_mask") or (), meta.get("output_token_sampling_logprobs") or ()
     if not len(tokens) == len(masks) == len(logprobs):
         raise RolloutError(

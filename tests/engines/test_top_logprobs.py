@@ -156,7 +156,7 @@ class TestVllm:
             await verl(K + 1)
 
     async def test_openrlhfs_executors_get_as_many_as_they_ask_for(self, rig):
-        engine = FleetEngine(Completer(Endpoint.of(rig.gateway.url, KEY, None, 240), VllmResponse), 64, object)
+        engine = FleetEngine(Completer(Endpoint.of(rig.gateway.url, KEY, None, 240), VllmResponse), 64, object, K)
         engine._tokenizer = pytest.importorskip("transformers").AutoTokenizer.from_pretrained(rig.checkpoints.first)
         await engine.require(1)
         sampling = {"seed": 3, "ignore_eos": True, **WARM}
@@ -180,6 +180,7 @@ class TestSglang:
             args.sglang_router_ip, args.sglang_router_port = rig.gateway.url.removeprefix("http://").split(":")
             return slime_rollout.generate(args, slime.Sample(prompt="The weights are"), sampling | given)
 
+        await generate(**cut, max_new_tokens=2)  # the first request is repeated, to ask for masks
         sample = await interrupted(rig, lambda: generate(**cut), Ledger(0))
         assert (sample.response_length, len(set(sample.weight_versions))) == (900, 2)
         with pytest.raises(RolloutError, match="add a --rollout-top-k"):

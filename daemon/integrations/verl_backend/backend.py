@@ -8,7 +8,7 @@ are wrapped in the process that creates the replicas:
 - `CheckpointEngineManager.update_weights`: it aborts generation, and gives a backend only gathered tensors.
 - `PPOTrainer.fit`: the data can run out before the last step, while a publish runs in the background.
 
-A job fails at its start if one of these is missing, or if a manager's subclass would bypass it.
+A job fails at its start if one of these is missing, or if one of verl's own subclasses would bypass it.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ class FleetReplica(RolloutReplica):
         await self.ledger.make_due.remote(step)
         if not earlier:  # verl only logs a failed rollout and takes the next prompt, so find wrong settings now
             generator = Generator(self.options, self.setup.policy([self.replica_rank]), _RemoteLedger(self.ledger))
-            await generator.generate("", [0], {"max_tokens": 1, "logprobs": True})
+            await generator.generate("", [0], self.setup.probe())
         return metrics
 
 

@@ -123,6 +123,13 @@ class Setup:
             return replace(policy, banned=(*self._placeholders, *self._padding[:MAX_BIASES]))
         return replace(policy, sampling={}, seeds=())
 
+    def probe(self) -> dict[str, Any]:
+        """Return the sampling of a one-token request that fails if every training rollout would."""
+        sampling = {"max_tokens": 1, "logprobs": True}
+        if self._rollout.get("topk_log_probs"):
+            sampling |= {name: self._rollout.get(name) for name in ("topk_log_probs", "temperature", "top_p", "top_k")}
+        return sampling
+
     def differences(self, *, is_async: bool) -> Iterator[str]:
         """Yield each way in which this job's samples can differ from those of verl's own engines."""
         rollout, model = self._rollout, self._model

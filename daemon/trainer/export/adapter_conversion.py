@@ -1,4 +1,4 @@
-"""Convert a LoRA adapter into the plain form that vLLM and SGLang both read, without changing what it computes.
+"""Convert a LoRA adapter into the plain form that vLLM and SGLang both read, changing it only by rounding.
 
 That form has one rank and one scaling, and for most models a pair of factors for each expert.
 """
@@ -28,6 +28,8 @@ _FUSED: Final = {"gate_up_proj": ".base_layer", "down_proj": ""}
 """How vLLM tells the two parameters of fused experts apart."""
 _FUSED_IN_VLLM: Final = ("gemma4", "gpt_oss", "interns1_pro", "llama4", "qwen3_5", "qwen3_omni", "qwen3_vl")
 """The model types for which vLLM takes PEFT's fused factors, and one whose experts are transposed without a mark."""
+_SEPARATE_IN_VLLM: Final = "Qwen3_5MoeForCausalLM"
+"""The one class of those types for which vLLM takes only separate factors."""
 _TOWER: Final = re.compile(r"\.(visual|(vision|audio)_(tower|model)|multi_modal_projector)\.")
 
 
@@ -73,33 +75,50 @@ class _Part(NamedTuple):
     rows: slice | None = None
 
 
-def layers_of(model: Any, adapter: str) -> list[Layer]:
-    """Return the LoRA layers of a live model."""
+def layers_of(model: Any, adapter: str, state: Mapping[str, Any]) -> list[Layer]:
+    """Return the LoRA layers of a live model. Shapes come from its whole `state`, as FSDP1 flattens parameters."""
     found, prefix = [], adapters.missing_prefix(model)
     if method_problem(vars(model.peft_config[adapter])):
         return []
+    stacked = defaultdict(list)
+    for name, tensor in adapters.without_wrappers(state).items():
+        if len(getattr(tensor, "shape", ())) == 3:
+            holder, _, key = name.rpartition(".")
+            owner = _owner(prefix + holder)
+            stacked[owner].append((f"{owner}.{key}", tuple(tensor.shape)))
     for name, module in adapters.without_wrappers({f"{name}.": each for name, each in model.named_modules()}).items():
         if "lora_A" not in module._modules or adapter not in module.scaling:  # noqa: SLF001
             continue
         rank, scaling = module.r[adapter], float(module.scaling[adapter])
         layer = Layer(prefix + name.removesuffix("."), rank, scaling, adapter not in module.lora_A)
         if own := vars(module).get("parameter_name"):
-            owner = re.sub(r"(\.base_layer)+$", "", layer.module).removeprefix(PREFIX)
-            stored = module.get_base_layer().named_parameters(recurse=False)
+            owner = _owner(layer.module)
             layer = layer._replace(
                 parameter=f"{owner}.{own}",
                 experts=module.num_experts,
                 is_transposed=module.num_experts > 1 and not getattr(module, "_did_swap_in_out_features", False),
-                beside=tuple(sorted((f"{owner}.{key}", tuple(each.shape)) for key, each in stored if each.ndim == 3)),
+                beside=tuple(sorted(stacked[owner])),
             )
         found.append(layer)
     return found
 
 
+def _owner(module: str) -> str:
+    """Return the name that a module has without PEFT."""
+    return re.sub(r"(\.base_layer)+$", "", module).removeprefix(PREFIX)
+
+
 def plan(
-    model: Any, layers: Sequence[Layer], tensors: Mapping[str, Placeholder], config: Mapping[str, Any]
+    model: Any,
+    layers: Sequence[Layer],
+    tensors: Mapping[str, Placeholder],
+    config: Mapping[str, Any],
+    architectures: Sequence[str],
 ) -> Conversion:
-    """Plan the conversion of the `tensors` that PEFT would save. One that no engine serves stays as it is."""
+    """Plan the conversion of the `tensors` that PEFT would save. One that no engine serves stays as it is.
+
+    `architectures` are those of the base checkpoint, if it is known. An engine chooses its class by them.
+    """
     kept = {name: each for name, each in tensors.items() if not _TRAINING_STATE.search(name)}
     if problem := common_problem(config, kept):
         return Conversion(_unchanged(tensors), tensors, warnings=[problem])
@@ -117,11 +136,19 @@ def plan(
         return Conversion(_unchanged(kept), kept, settings, warnings)
     rank = max(each.rank for each in layers)
     scaling = Counter(each.scaling for each in layers).most_common(1)[0][0]
+    is_narrow = any(kept[name].dtype.itemsize == 2 for name in factors)
+    if is_narrow and len({math.frexp(each.scaling)[0] for each in layers}) > 1:
+        # vLLM multiplies B by the scaling in 16 bits. With a power of two, it gets the bits that the pattern gave it.
+        scaling = math.ldexp(0.5, math.frexp(scaling)[1])
+        warnings.append(
+            "the layers' scalings are multiplied into their 16-bit factors, which rounds these as vLLM would: "
+            "to avoid that, let the scalings differ only by powers of two"
+        )
     settings |= {"r": rank, "use_rslora": False, "rank_pattern": {}, "alpha_pattern": {}}
     if not math.isclose(alpha := scaling * rank, config["lora_alpha"], rel_tol=1e-12):
         settings["lora_alpha"] = int(alpha) if alpha.is_integer() else alpha
     groups, outputs = [], dict[str, Placeholder]()
-    views = _checkpoint_views(adapters.inner_model(model), layers, kept)
+    views = _checkpoint_views(adapters.inner_model(model), layers, kept, architectures)
     for owned in _by_owner(layers):
         if owned[0].parameter or (owned[0].rank, owned[0].scaling) != (rank, scaling):
             inputs = {name: kept.pop(name) for each in owned for name in each.names}
@@ -147,7 +174,7 @@ def _by_owner(layers: Sequence[Layer]) -> list[list[Layer]]:
 
 
 def _checkpoint_views(
-    model: Any, layers: Sequence[Layer], tensors: Mapping[str, Placeholder]
+    model: Any, layers: Sequence[Layer], tensors: Mapping[str, Placeholder], architectures: Sequence[str]
 ) -> dict[str, tuple[tuple[int, ...], Mapping[str, View]]]:
     """Return the shape of each targeted parameter and of its neighbours, and its parts by their checkpoint names."""
     shapes: dict[str, tuple[int, ...]] = {}
@@ -159,7 +186,10 @@ def _checkpoint_views(
     groups = checkpoint_groups(model, meta)[0] if meta and hasattr(model, "save_pretrained") else []
     views = {next(iter(group.inputs)): group.views for group in groups if group.views}
     kind = str(getattr(getattr(model, "config", None), "model_type", ""))
-    if not (kind.startswith(_FUSED_IN_VLLM) or any(each.is_transposed for each in layers)):
+    # The trainer may have loaded only the text model of a checkpoint that vLLM serves whole.
+    classes = architectures or [each.__name__ for each in type(model).__mro__]
+    stays_fused = kind.startswith(_FUSED_IN_VLLM) and _SEPARATE_IN_VLLM not in classes
+    if not (stays_fused or any(each.is_transposed for each in layers)):
         fused = (name for name in shapes if name.rpartition(".")[2] in _FUSED and len(views.get(name, ())) == 1)
         views |= {name: _usual_views(name, shapes[name]) for name in fused}
     return {name: (shape, views.get(name, {})) for name, shape in shapes.items()}
@@ -223,7 +253,7 @@ def _convert(
             like = next(iter(whole.values()))
             first, second = like.new_zeros(0, inputs), like.new_zeros(outputs, 0)
         if layer.scaling != scaling:
-            second = (second.double() * (layer.scaling / scaling)).to(second.dtype)
+            second = second * (layer.scaling / scaling)
         missing = (0, 0, 0, rank - layer.rank)
         first = torch.nn.functional.pad(first.reshape(layer.experts, layer.rank, first.shape[1]), missing)
         second = torch.nn.functional.pad(second.reshape(second.shape[0], layer.rank, layer.experts), missing)

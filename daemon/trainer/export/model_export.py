@@ -197,7 +197,7 @@ class ModelExporter:
             size = getattr(getattr(model, "config", None), "vocab_size", None)
             resized = json.loads(base.files.get(side_files.CONFIG, b"{}")).get("vocab_size", size) != size
             warnings = self._base_warnings(model, adapter, state)
-            state = adapters.adapter_state(model, state, adapter, resized=resized)
+            whole, state = state, adapters.adapter_state(model, state, adapter, resized=resized)
         else:
             state = adapters.without_wrappers(state)
             state, aliases = _without_ties(model, adapters.merged_state(model, state) if merged else state)
@@ -216,7 +216,7 @@ class ModelExporter:
             scales = rule, list(reference.scaling.warnings)
             template = self._reused(_like_reference, saver, outline, reference, files, is_tied, also=scales)
         elif adapter is not None:
-            template = self._adapter(model, adapter, outline, latest, keeps_base=not warnings)
+            template = self._adapter(model, adapter, whole, outline, latest, keeps_base=not warnings)
             warnings += adapters.adapter_warnings(model, state) + self._tokenizer_unused(base, tokenizer)
             template = replace(template, warnings=[*template.warnings, *warnings])
         else:
@@ -235,14 +235,22 @@ class ModelExporter:
         return self._template.get((plan.__name__, *inputs, also), partial(plan, model, *inputs))
 
     def _adapter(
-        self, model: Any, adapter: str, outline: _Outline, latest: Known | None, *, keeps_base: bool
+        self,
+        model: Any,
+        adapter: str,
+        whole: Mapping[str, Any],
+        outline: _Outline,
+        latest: Known | None,
+        *,
+        keeps_base: bool,
     ) -> Export:
-        """Plan an adapter in the form that engines serve."""
+        """Plan an adapter in the form that engines serve. `whole` is the state dict with the base weights."""
         from . import adapter_conversion
 
-        config, layers = model.peft_config[adapter], adapter_conversion.layers_of(model, adapter)
-        plan = partial(adapter_conversion.plan, model, layers, dict(outline.tensors), vars(config))
-        conversion = self._conversion.get((type(model), layers, outline.tensors, repr(config)), plan)
+        config, layers = model.peft_config[adapter], adapter_conversion.layers_of(model, adapter, whole)
+        classes = json.loads(self.base().files.get(side_files.CONFIG, b"{}")).get("architectures") or ()
+        plan = partial(adapter_conversion.plan, model, layers, dict(outline.tensors), vars(config), classes)
+        conversion = self._conversion.get((type(model), classes, layers, outline.tensors, repr(config)), plan)
         settings = dict(conversion.settings)
         method = getattr(config, "init_lora_weights", True)
         if keeps_base and (method == "nora" or adapters.suspect_option({"init_lora_weights": method})):

@@ -5,6 +5,7 @@ import importlib
 import pickle
 import sys
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from support.checkpoints import files_of, model, write
@@ -149,12 +150,22 @@ def test_an_unknown_rollout_flag_is_refused_unless_it_has_its_default(head, late
         train_on_fleet("127.0.0.1:1")
 
 
+@pytest.mark.parametrize(("settings", "limit"), [(None, 0), (False, 0), (True, 0), ({"max_logprobs": 8}, 8)])
+def test_only_max_logprobs_opts_in_to_top_logprobs(head, later, monkeypatch, tmp_path, settings, limit):
+    creation = "from openrlhf.trainer import ray\nray.create_vllm_engines(1, agent_func_path=None, remote_rm_url=None)"
+    (tmp_path / "openrlhf/cli/train_ppo_ray.py").write_text(SCRIPT + creation)
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    monkeypatch.setitem(sys.modules, "ray", ray := mock.Mock())
+    train_on_fleet("127.0.0.1:1", engine_settings=settings)
+    assert ray.remote().options().remote.call_args.args[3] == limit
+
+
 def test_a_broadcast_that_is_missing_or_overridden_is_refused_before_training(head, later):
     setup = publish_updates(SimpleNamespace(setup_distributed=lambda: None)).setup_distributed
     setup()
     type("Plain", (later,), {})()
     with pytest.raises(BadInputError, match=r"Mine\.broadcast_to_vllm overrides"):
-        type("Mine", (later,), {"broadcast_to_vllm": lambda _: None})()
+        type("Mine", (later,), {"broadcast_to_vllm": lambda _: None, "__module__": "openrlhf.later"})()
     del later.broadcast_to_vllm
     for start in (setup, lambda: train_on_fleet("127.0.0.1:1")):
         with pytest.raises(BadInputError, match=r"OpenRLHF has no ActorPPOTrainer\.broadcast_to_vllm"):

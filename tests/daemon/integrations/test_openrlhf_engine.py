@@ -63,7 +63,7 @@ async def job():
 
     async with RawTestServer(handle) as server:
         completer = Completer(Endpoint.of(f"127.0.0.1:{server.port}", "", None, 60), VllmResponse)
-        state.engine, state.run = FleetEngine(completer, 10, TwoTurns), run
+        state.engine, state.run = FleetEngine(completer, 10, TwoTurns, 2), run
         await state.engine.require(7)
         yield state
 
@@ -117,6 +117,17 @@ async def test_an_executor_that_asks_for_top_logprobs_gets_them_with_the_text_up
     assert (turn.text, rows) == (text, [{token: -1, 1: -0.5, 2: -1} for token in (97, 98, 99)])
 
 
+@pytest.mark.parametrize(("limit", "wanted"), [(0, 2), (0, -1), (2, 3), (2, -1)])
+async def test_beyond_the_jobs_max_logprobs_an_executor_gets_the_sampled_tokens_and_one_warning(
+    job, caplog, limit, wanted
+):
+    job.engine._max_logprobs = limit
+    ((turn, _),) = await job.run(logprobs=wanted)
+    assert turn.logprobs == [{97: SimpleNamespace(logprob=-1)}]
+    assert [body["logprobs"] for body in job.bodies] == [0, 0]
+    assert caplog.text.count("set max_logprobs") == 1
+
+
 async def test_a_version_that_is_served_before_its_publish_returns_is_accepted_and_no_other(job):
     await job.engine.pause_generation()
     job.end = 8
@@ -133,12 +144,7 @@ async def test_a_version_that_is_served_before_its_publish_returns_is_accepted_a
 
 @pytest.mark.parametrize(
     ("arguments", "text"),
-    [
-        ({"n": 2}, "sample with n"),
-        ({"images": [1]}, "text only"),
-        ({"prompt": [1] * 10}, "fills"),
-        ({"logprobs": -1}, "vocabulary"),
-    ],
+    [({"n": 2}, "sample with n"), ({"images": [1]}, "text only"), ({"prompt": [1] * 10}, "fills")],
 )
 async def test_what_the_fleet_cannot_do_is_refused(job, arguments, text):
     with pytest.raises(BadInputError, match=text):

@@ -29,13 +29,15 @@ def test_a_wrapper_gets_the_inherited_method_and_leaves_the_base_class_alone():
     assert not hasattr(used, "_begin")
 
 
-def test_an_override_is_refused_unless_it_calls_the_wrapped_method():
+def test_an_override_of_the_framework_is_refused_unless_it_calls_the_wrapped_method():
     class Calling(Trainer):
         @functools.cache  # noqa: B019
         def _end(self):
             return [Trainer._end(self) for _ in range(2)]
 
     class Bypassing(Trainer):
+        __module__ = "verl.trainer"
+
         def _end(self):
             return "another end"
 
@@ -48,3 +50,20 @@ def test_an_override_is_refused_unless_it_calls_the_wrapped_method():
     for used in (Bypassing, Below):
         with pytest.raises(BadInputError, match=r"Bypassing\._end overrides Trainer\._end"):
             require_reached("verl", used, Trainer, "_end")
+
+
+def test_a_users_override_that_may_bypass_the_method_gets_one_warning(caplog):
+    def finish(trainer):
+        return Trainer._end(trainer)
+
+    class Delegating(Trainer):
+        __module__ = "verl_recipes"
+
+        def _end(self):
+            return finish(self)
+
+    for _ in range(2):
+        require_reached("verl", Delegating, Trainer, "_end")
+    assert caplog.messages == [
+        "Delegating._end overrides Trainer._end, which patchswarm needs: make sure that it calls super()._end"
+    ]

@@ -63,12 +63,14 @@ PATCHED = LOGPROBS | {"top_p_token_ids": "BQAAAA==", "top_p_token_offsets": "AAA
 
 @pytest.fixture
 def with_top_p(monkeypatch):
-    """Return whether a host was asked for masks, and what slime got of its answer."""
+    """Return whether each request asked for masks, and what slime got of the last answer."""
 
-    async def run(meta, top_k):
+    async def run(meta, top_k, samples=1):
+        asked = []
+
         async def post(_url, payload, headers):
-            sample.asked = payload.get("return_sampling_mask", False)
-            return {"meta_info": dict(meta)}
+            asked.append(payload.get("return_sampling_mask", False))
+            return {"meta_info": dict(LOGPROBS if meta is STOCK and not asked[-1] else meta)}
 
         async def generate(_args, sample, parameters):
             sample.meta = (await rollout.post("url", {"sampling_params": parameters}, headers=None))["meta_info"]
@@ -76,26 +78,30 @@ def with_top_p(monkeypatch):
 
         rollout = install(monkeypatch, generate=generate, post=post)
         sample = SimpleNamespace(Status=STATUS, status=None, response_length=0, multimodal_inputs=None)
-        await our_generate(None, sample, {"top_k": top_k, "custom_params": {"return_top_p_token_ids": True}})
-        return sample.asked, sample.meta
+        for _ in range(samples):
+            await our_generate(None, sample, {"top_k": top_k, "custom_params": {"return_top_p_token_ids": True}})
+        return asked, sample.meta
 
     return run
 
 
 async def test_stock_sglangs_masks_become_slimes_top_p_tokens(with_top_p):
-    asked, meta = await with_top_p(STOCK, 50)
-    assert (asked, meta["top_p_token_ids"], meta["top_p_token_offsets"]) == (True, [5, 7, 6], [0, 2, 3])
+    asked, meta = await with_top_p(STOCK, 50, samples=2)
+    assert asked == [False, True, True]
+    assert (meta["top_p_token_ids"], meta["top_p_token_offsets"]) == ([5, 7, 6], [0, 2, 3])
     assert meta["output_token_logprobs"] == [[-0.5, 5, None], [0.0, 6, None]]
 
 
 @pytest.mark.parametrize("meta", [PATCHED, {"output_token_logprobs": []}])
-async def test_an_answer_of_slimes_own_sglang_or_without_tokens_is_left_alone(with_top_p, meta):
-    assert await with_top_p(meta, -1) == (False, meta)
+@pytest.mark.parametrize("top_k", [-1, 50])
+async def test_slimes_own_sglang_or_an_answer_without_tokens_changes_no_request(with_top_p, meta, top_k):
+    assert await with_top_p(meta, top_k, samples=2) == ([False, False], meta)
 
 
-async def test_top_p_without_masks_says_what_to_change(with_top_p):
+@pytest.mark.parametrize("top_k", [-1, 50])
+async def test_top_p_without_masks_says_what_to_change(with_top_p, top_k):
     with pytest.raises(RolloutError, match="add a --rollout-top-k"):
-        await with_top_p(LOGPROBS, -1)
+        await with_top_p(LOGPROBS, top_k)
 
 
 async def test_a_release_that_posts_in_another_way_is_refused(monkeypatch):

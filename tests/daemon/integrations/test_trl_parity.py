@@ -295,10 +295,10 @@ def test_a_later_rollout_setting_must_have_its_default_but_others_need_not(serve
 
 
 def test_a_method_that_is_missing_or_that_a_subclass_hides_is_refused(server, monkeypatch):
-    hiding = type("Mine", (trl_grpo.FleetGRPOTrainer,), {"_generate": lambda *_: None})
+    hiding = type("Mine", (trl_grpo.FleetGRPOTrainer,), {"_generate": lambda *_: None, "__module__": "trl.later"})
     with pytest.raises(BadInputError, match=r"Mine\._generate overrides FleetGRPOTrainer\._generate"):
         grpo(hiding, server, {}, stream="qwen")
-    loop = type("Loop", (trl_async.FleetRolloutLoop,), {"_score_group": lambda *_: None})
+    loop = type("Loop", (trl_async.FleetRolloutLoop,), {"_score_group": lambda *_: None, "__module__": "trl.later"})
     with pytest.raises(BadInputError, match=r"Loop\._score_group overrides"):
         type("Mine", (trl_async.FleetAsyncGRPOTrainer,), {"loop_cls": loop})(server.model)
     monkeypatch.delattr(trl.trainer.async_grpo_trainer, "WeightTransferClient")

@@ -228,6 +228,22 @@ async def test_top_logprobs_that_would_not_be_the_samplers_are_refused(job, engi
     assert job.bodies == []
 
 
+@pytest.mark.parametrize("top", [0, 2], ids=["completions", "tokens"])
+async def test_both_of_vllms_routes_take_settings_that_change_nothing_and_refuse_unknown_ones(job, top):
+    generate = await job.start()
+    harmless = {"use_beam_search": False, "best_of": 1, "add_special_tokens": False, "session_id": "a", "priority": 0}
+    await generate(logprobs=True, topk_log_probs=top, extra_args={"a": 1}, cache_salt="salt", **harmless)
+    assert job.bodies[0]["cache_salt"] == "salt"
+    for name, value in [
+        ("typical_p", 0.5),
+        ("best_of", 2),
+        *[("response_format", {"type": "json_object"})] * (top > 0),
+    ]:
+        with pytest.raises(BadInputError, match=f"would ignore the sampling setting {name};"):
+            await generate(logprobs=True, topk_log_probs=top, **{name: value})
+    assert len(job.bodies) == 1
+
+
 VISION = IMAGE, (IMAGE, VIDEO)
 RED, BLUE = (Image.new("RGB", (2, 2), color) for color in ("red", "blue"))
 

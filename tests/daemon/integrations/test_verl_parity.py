@@ -393,10 +393,14 @@ async def test_a_trainer_with_its_own_fit_waits_for_the_last_publish_too(pair, m
 
 async def test_a_missing_or_bypassed_method_fails_at_the_start(pair, monkeypatch):
     class Updating(CheckpointEngineManager):
+        __module__ = "verl.later"
+
         async def update_weights(self, global_steps=None):
             return {}
 
     class Serving(LLMServerManager):
+        __module__ = "verl.later"
+
         def get_client(self):
             return None
 
@@ -466,6 +470,22 @@ async def test_score_centering_and_batch_invariance_bind_the_hosts(pair):
     declaration = fleet.setup.declaration
     assert (fleet.config.name, declaration.binding) == ("patchswarm", True)
     assert (declaration.settings.max_logprobs, declaration.settings.deterministic) == (64, True)
+
+
+@pytest.mark.skipif(IS_OLDEST, reason="needs verl 0.10")
+async def test_score_centering_that_every_rollout_would_refuse_fails_at_the_first_update(pair, monkeypatch):
+    both = pair("sglang")
+    section = both.config.actor_rollout_ref.rollout
+    section.merge_with({"name": "patchswarm", "topk_log_probs": 4, "temperature": 0.7})
+    fleet = backend.FleetReplica(0, section, both.model)
+    vars(fleet.config)["top_p"] = 0.9
+    assert fleet.setup.probe().items() >= {"topk_log_probs": 4, "temperature": 0.7, "top_p": 0.9, "top_k": -1}.items()
+    fleet.ledger = Handle(Ledger(0))
+    monkeypatch.setattr(backend.Endpoint, "checked", lambda self: self)
+    worker = mock.Mock()
+    worker.__ray_call__ = SimpleNamespace(remote=lambda *_: asyncio.sleep(0, (range(VERSION, VERSION + 1), {})))
+    with pytest.raises(BadInputError, match="SGLang's top logprobs ignore top_p"):
+        await fleet.update([worker], STEP)
 
 
 @pytest.mark.skipif(IS_OLDEST, reason="needs verl 0.10")

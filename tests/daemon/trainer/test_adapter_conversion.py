@@ -96,6 +96,45 @@ def test_experts_are_separated_although_the_checkpoint_is_fused(tmp_path):
     torch.testing.assert_close(served(WORDS).logits, model(WORDS).logits)
 
 
+@pytest.mark.parametrize(
+    ("served", "count"), [("Qwen3_5MoeForCausalLM", 18), ("Qwen3_5MoeForConditionalGeneration", 4)]
+)
+def test_qwen3_5s_experts_stay_fused_only_for_the_class_that_reads_them_so(tmp_path, served, count):
+    sizes = {"num_experts": 3, "num_experts_per_tok": 2, "moe_intermediate_size": 8, "head_dim": 16}
+    sizes |= {"shared_expert_intermediate_size": 8, "layer_types": ["full_attention"] * 2}
+    config = transformers.AutoConfig.for_model("qwen3_5_moe_text", **SIZES, **sizes)
+    base = tmp_path / "base"
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(base, save_original_format=False)
+    (base / "config.json").write_text((base / "config.json").read_text().replace("Qwen3_5MoeForCausalLM", served))
+    tensors = exported(adapted(base, target_parameters=["experts.down_proj"]), tmp_path / "adapter")[1]
+    assert sum("1.mlp.experts." in name for name in tensors) == count
+
+
+@pytest.mark.parametrize(("alpha", "warns"), [(7, True), (6, False)])
+def test_16_bit_factors_get_in_vllm_the_bits_that_their_pattern_gave_them(base, tmp_path, alpha, warns):
+    model = adapted(base, lora_alpha=3, alpha_pattern={"o_proj": alpha}).to(torch.bfloat16)
+    settings, tensors, warnings = exported(model, tmp_path / "adapter")
+    for name, layer in model.named_modules():
+        if name.endswith(tuple(ATTENTION)):
+            loaded = tensors[f"{name}.lora_B.weight"] * (settings["lora_alpha"] / settings["r"])
+            assert torch.equal(loaded, layer.lora_B["default"].weight * layer.scaling["default"])
+    assert any("rounds these" in each for each in warnings) == warns
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_untrained_projections_get_zeros_although_fsdp1_flattens_them(tmp_path, monkeypatch):
+    fsdp = pytest.importorskip("torch.distributed.fsdp")
+    model = adapted(save_base(tmp_path / "base", "qwen3_moe"), target_parameters=["mlp.experts.down_proj"])
+    expected = exported(model, tmp_path / "plain")[1]
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        flat = fsdp.FullyShardedDataParallel(model.requires_grad_(requires_grad=False), device_id=torch.device("cpu"))
+        torch.testing.assert_close(exported(flat, tmp_path / "flat")[1], expected)
+    finally:
+        torch.distributed.destroy_process_group()
+
+
 def test_a_compiled_layer_is_converted_too(base, tmp_path):
     model = adapted(base, **PATTERNS)
     expected = exported(model, tmp_path / "plain")[1]
