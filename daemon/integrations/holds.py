@@ -51,7 +51,7 @@ def hold(
     `endpoint` is the address of `patchswarm route`, or several with commas. `host` is a name, a node ID or a gateway's
     URL, as `patchswarm fleet` shows them. `stream` is the one that has this version, such as an adapter's; the default
     is the router's. `force` allows a hold that leaves no host for training. A version that is not published yet needs
-    `future`, if you name the stream or the host serves several.
+    `future`, if you name the stream or it could be mistaken for an adapter's.
 
     The call is safe to repeat, and waits for a router that is down. Raises RolloutError for a refusal or a timeout. A
     timeout leaves the hold in place.

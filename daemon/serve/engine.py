@@ -254,10 +254,10 @@ class EngineSupervisor:
         command = await asyncio.to_thread(self._settings.command.loading, self._folder)
         with contextlib.suppress(LocalError):
             await self._updater.context.model.look()
+        await self._updater.adapters.survey()
         if added := self._declared.choose(self._updater.settings.declaration(), self._fixed, time.monotonic()):
             _log.info("adding the stream's engine settings", flags=self._declared.flags(added))
         self._others.engine_settings = declaration_of(added).encode()
-        await self._updater.adapters.survey()
         if room := self._room.choose(self._updater.adapters.ranks.values(), self._fixed, time.monotonic()):
             _log.info("adding room for adapters", flags=self._room.flags(room))
         self._others.adapter_room = tuple((name, int(value)) for name, value in room.items())

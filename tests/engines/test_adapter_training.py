@@ -91,7 +91,7 @@ kill -0 $trainer
 
 async def test_an_adapter_trains_with_the_default_rank_and_is_held_through_the_router_of_its_base(run):
     printed = await run("""
-start_host --logprobs-mode processed_logprobs --generation-config vllm  # serve follows only the base's declaration
+start_host
 python train.py 2>&1 | tee train.log
 gateway=$PATCHSWARM_SERVE_GATEWAY_LISTEN
 patchswarm hold $gateway --version 2 --force --endpoint 127.0.0.1:8100 || true

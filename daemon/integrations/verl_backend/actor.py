@@ -13,6 +13,7 @@ from typing import Any, Final
 from ...client.client import Client
 from ...errors import BadInputError
 from ...ipc.engine_settings import Declaration
+from ...trainer.export.adapters import require_servable
 from ...trainer.export.megatron import MegatronModel
 from ...trainer.export.side_files import local_copy
 from ...trainer.publisher import Publisher, suits_background
@@ -106,6 +107,8 @@ def _model_of(engine: Any, *, as_adapter: bool) -> Iterator[Any]:
             move = functools.partial(engine.to, model=True, optimizer=False, grad=False)
             move(importlib.import_module("verl.utils.device").get_device_name())
             stack.callback(move, "cpu")
+        if as_adapter and strategy != "megatron":
+            require_servable(model)
         if merges:
             require("verl", {(utilities := importlib.import_module("verl.utils.fsdp_utils")): "merged_lora_context"})
             stack.enter_context(utilities.merged_lora_context(model, backup_adapters=True))

@@ -84,10 +84,28 @@ async def test_the_model_and_an_adapter_are_judged_apart(open_gateway, node, eng
     for stream, model in ("qwen", "model"), ("poet", "poet"):
         answers = await ask(gateway, model), await gateway.ask(f"/health?stream={stream}")
         assert {each.status for each in answers} == {503 if stream == declaring else 200}
-        assert ("only the base stream" in gateway.updater.settings.report(stream).note) == (
-            stream == declaring == "poet"
-        )
     assert (await gateway.generate(text=["a", "b"], lora_path=[None, "poet"])).status == 503
+    assert gateway.updater.settings.declaration() == Declaration.decode(BINDING)
+
+
+@simulated
+@pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
+async def test_serve_gets_the_first_adapters_settings_until_the_model_binds_its_own(open_gateway, node, engine):
+    async def declare(stream, version, **settings):
+        await node.commit(
+            version, stream=stream, engine_settings=Declaration(EngineSettings(**settings), True).encode()
+        )
+        await asyncio.sleep(15)
+        return gateway.updater.settings.declaration().settings.given()
+
+    await node.commit(1)
+    gateway = await open_gateway(engine, adapter_patterns=("sweep-*",))
+    first = {"fp32_head": True, "max_model_len": 10**6}
+    assert await declare("sweep-b", 1, **first) == first
+    assert await declare("sweep-a", 1, dtype="float16", max_model_len=10**8) == first
+    assert gateway.updater.settings.refusal("sweep-a").args[0].endswith("this host follows the settings of sweep-b")
+    assert await declare("sweep-c", 1, fp32_head=True, max_model_len=10**7) == first | {"max_model_len": 10**7}
+    assert await declare("qwen", 2, deterministic=True) == {"deterministic": True}
 
 
 @simulated

@@ -19,7 +19,7 @@ import structlog
 from .....protocol.backoff import doubled
 from .....protocol.wire.reports import MAX_TEXT, SettingsReport, declaration_id
 from ....ipc.actual_settings import ActualSettings
-from ....ipc.engine_settings import Declaration, Value
+from ....ipc.engine_settings import SETTINGS, Declaration, EngineSettings, Rule, Value
 from ....runtime.threads import first
 from ...core.state import Fault
 from ...drivers.base import EngineError, EngineRefusedError
@@ -56,7 +56,7 @@ class SettingsCheck:
         self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._found = ActualSettings(context.engine.name)
         self._is_fresh = False
-        self._failure = ""
+        self._failure = self._led = ""
         self._outdated = asyncio.Event()
         self._loaded: set[str] = set()
         self._verdicts: dict[str, tuple[Declaration, ActualSettings, tuple[str, str]]] = {}
@@ -68,8 +68,37 @@ class SettingsCheck:
         return self._found.beside(self.declaration()) if self._is_fresh else None
 
     def declaration(self, stream: str = "") -> Declaration:
-        """Return the declaration of a stream's newest version, or of its held one. The default is the model's."""
-        return Declaration.decode(self._declared(stream or self._state.model.name)[1])
+        """Return the declaration of a stream's newest version, or of its held one.
+
+        Without a stream, return what a supervisor gives the engine: that of `_leader`, and the higher limits of the
+        adapters that agree with it otherwise.
+        """
+        if stream:
+            return Declaration.decode(self._declared(stream)[1])
+        leading = Declaration.decode(self._declared(self._leader)[1])
+        settings = leading.settings.given()
+        for each in self._binding().values() if leading.binding else ():
+            given = each.settings.given().items()
+            unmet = {name: value for name, value in given if not SETTINGS[name].accepts(value, settings.get(name, ""))}
+            settings |= unmet if all(SETTINGS[name].rule is Rule.AT_LEAST for name in unmet) else {}
+        if settings == leading.settings.given():
+            return leading
+        return Declaration.decode(Declaration(EngineSettings.of(settings), binding=True).encode())
+
+    @property
+    def _leader(self) -> str:
+        """The stream whose declaration decides: the model's if that binds, or else an adapter's.
+
+        One that the engine satisfies comes first, so that no new stream changes the results of a running one.
+        """
+        binding, model = self._binding(), self._state.model.name
+        if not binding or model in binding:
+            return model
+        return min(binding, key=lambda each: (bool(self._found.contradiction(binding[each])), each != self._led, each))
+
+    def _binding(self) -> dict[str, Declaration]:
+        declared = {stream: self.declaration(stream) for stream in self._context.followers}
+        return {stream: each for stream, each in declared.items() if each.binding}
 
     def _declared(self, stream: str) -> tuple[Order, str]:
         follower = self._context.followers.get(stream)
@@ -91,8 +120,6 @@ class SettingsCheck:
         if declaration == Declaration():
             verdict = "", ""
         elif why := self._found.contradiction(declaration):
-            if declaration.binding and stream != self._state.model.name:
-                why = f"serve follows only the base stream's flags; {why}"  # first, because reports are cut short
             verdict = "refused" if declaration.binding else "differs", why
         elif why := self._found.surplus(declaration):
             verdict = "differs", "; ".join(filter(None, [why, self._found.gap(declaration)]))
@@ -111,7 +138,7 @@ class SettingsCheck:
             return EngineSettingsError(why, remedy="try again", patience_s=0.0 if self._failure else _READ_S)
         if verdict != "refused":
             return None
-        note = self.note if stream == self._state.model.name else ""
+        note = self._note(stream)
         return EngineSettingsError(why + (note and f"; {note}"), is_final=self._is_final(stream, declaration))
 
     def report(self, stream: str) -> SettingsReport:
@@ -122,12 +149,19 @@ class SettingsCheck:
         is_final = verdict == "refused" and self._is_final(stream, declaration)
         if not (self._is_fresh or is_final):
             verdict, why = ("unchecked", self._failure) if verdict and self._failure else ("", "")
-        if is_final and self.note and stream == self._state.model.name:
-            why += f"; {self.note}"
+        if is_final and (note := self._note(stream)):
+            why += f"; {note}"
         note = "".join(each if " " <= each <= "~" else "?" for each in why)
         note = note if len(note) <= MAX_TEXT else note[: MAX_TEXT - 3] + "..."
         values = self._found.encode() if self._is_fresh else b""
         return SettingsReport(values, verdict, note, order if is_final else None, declaration_id(text))
+
+    def _note(self, stream: str) -> str:
+        """Return why a supervisor has not given the engine a stream's settings, or ""."""
+        leader = self._leader
+        if stream != leader and self.declaration(leader or stream).binding:
+            return f"this host follows the settings of {leader}"
+        return self.note
 
     def _is_final(self, stream: str, declaration: Declaration) -> bool:
         since = self._refused_since_s.get(stream)
@@ -189,6 +223,8 @@ class SettingsCheck:
             for stream in told.keys() - self._context.followers.keys():
                 for table in (told, self._verdicts, self._refused_since_s):
                     table.pop(stream, None)
+            if self._is_fresh:
+                self._led = self._leader
             for stream in self._context.followers:
                 declaration = self.declaration(stream)
                 verdict, why = self._verdict(stream, declaration)
