@@ -31,8 +31,7 @@ class AdapterRun(Run):
     def train(self) -> None:
         """Publish the base, train, and check every turn."""
         head = self._cluster.head
-        settings = {"logprobs_mode": "processed_logprobs", "dtype": "bfloat16"}
-        Publisher(STREAM, client=head.client, engine_settings=settings).publish(self._model)
+        Publisher(STREAM, client=head.client).publish(self._model)
         second = Node(head.home.parent, "second", head.site)
         second.join(head.invite())
         second.start()
