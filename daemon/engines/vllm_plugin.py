@@ -12,7 +12,7 @@ import msgspec
 
 from .plugin_protocol import METHOD, Reply
 from .probe_log import hide_probes
-from .vllm import BACKEND, adapter_gauge, spinning
+from .vllm import BACKEND, adapter_gauge, skipped_routers, spinning
 from .vllm.releases import SUPPORTED
 
 _log = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ def _extend_workers() -> None:
 
 
 def _choosing(own: Callable[..., Any] | None) -> Callable[..., Any]:
-    """Return a method that chooses the kernels, and then calls the wrapper's `own` `load_model` or its worker's."""
+    """Return a method that chooses the kernels, calls `own` or the worker's `load_model`, and then guards LoRA."""
 
     def load_model(wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
         try:
@@ -68,7 +68,14 @@ def _choosing(own: Callable[..., Any] | None) -> Callable[..., Any]:
                 kernel_choice.choose(wrapper.vllm_config)
         except Exception as error:  # it would end the engine's start
             _log.warning("patchswarm: the plugin cannot choose kernels in this vLLM (%s)", error)
-        return own(wrapper, *args, **kwargs) if own else wrapper.worker.load_model(*args, **kwargs)
+        result = own(wrapper, *args, **kwargs) if own else wrapper.worker.load_model(*args, **kwargs)
+        try:
+            runner = getattr(wrapper.worker, "model_runner", None)
+            if (manager := getattr(runner, "lora_manager", None)) is not None:
+                skipped_routers.refuse_them(manager)
+        except Exception as error:  # it would end the engine's start
+            _log.warning("patchswarm: the plugin cannot check LoRA on routers in this vLLM (%s)", error)
+        return result
 
     return load_model
 

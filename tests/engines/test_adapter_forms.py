@@ -56,13 +56,12 @@ async def test_the_engine_computes_what_peft_does_or_the_host_says_what_to_chang
     if rig.engine.kind == "sglang":
         refused["router"] = "leave gate out of the targets"
     else:
+        refused["router"] = "list the projections in target_modules"
         config = (await rig.ask_engine("/server_info?config_format=json")).json()["vllm_config"]["lora_config"]
         assert (config["enable_embedding_modules"], config["target_modules"]) == (True, None)
     await rig.restart_gateway(adapters={"poet": "poems"})
     base, wrong = best(load(rig.checkpoints.first)), []
     for form, options in FORMS.items():
-        if (form, rig.engine.kind) == ("router", "vllm"):  # it differs from PEFT on a CPU, and the publish warns
-            continue
         served = await serve(rig, model := adapted(rig, **options))
         if isinstance(served, str):
             print(f"{form}: {served}")

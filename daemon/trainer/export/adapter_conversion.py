@@ -130,7 +130,7 @@ def plan(
         flag = "vLLM with --enable-tower-connector-lora"
         warnings.append(f"only {flag} serves LoRA outside the language model, as on {towers[0].removeprefix(PREFIX)}")
     if any(each.module.endswith((".gate", ".router")) for each in layers):
-        warnings.append("SGLang refuses LoRA on a MoE's router, and vLLM may compute it wrongly: leave the router out")
+        warnings.append("SGLang has no LoRA on a MoE's router, nor has vLLM for Qwen or DeepSeek: leave the router out")
     factors = {name for name, each in kept.items() if ".lora_" in name and len(each.shape) == 2}
     if not layers or factors != {name for each in layers for name in each.names}:  # as with convolutions
         return Conversion(_unchanged(kept), kept, settings, warnings)
