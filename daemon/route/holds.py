@@ -206,17 +206,24 @@ class Holds:
         host, gateways = self._find(call.host)
         until_s = time.monotonic() + GOSSIP_S
         while True:
+            is_last = time.monotonic() >= until_s
             try:
-                holds, chosen = await self._choose(call, host, gateways)
-                break
+                holds, chosen, is_sure = await self._choose(call, host, gateways)
+                if is_sure or is_last:
+                    break
             except (UnknownStreamError, HoldRefusedError):
-                if time.monotonic() >= until_s:
+                if is_last:
                     raise
             await asyncio.sleep(_FRESH_S)
         return await holds._change(request, call, host, chosen)  # noqa: SLF001
 
-    async def _choose(self, call: HoldRequest, host: FleetHost, gateways: list[Gateway]) -> tuple[Holds, list[Gateway]]:
-        """Return the holds of the call's stream, and those of the gateways that serve it. Raises GatewayError."""
+    async def _choose(
+        self, call: HoldRequest, host: FleetHost, gateways: list[Gateway]
+    ) -> tuple[Holds, list[Gateway], bool]:
+        """Return the holds of the call's stream, and those of the gateways that serve it. Raises GatewayError.
+
+        The flag is False if news of an adapter's version, which may be on its way, would show the call to be a mistake.
+        """
         try:
             holds = await self.of(call.stream)
         except errors.UnknownStreamError as error:
@@ -227,7 +234,9 @@ class Holds:
         if not (chosen := [each for each in holds._gateways if each.id in ids]):  # noqa: SLF001
             raise self._final(UnknownStreamError(f"{host.name} does not serve stream {call.stream or self._stream}"))
         if call.version is None or call.future or (latest is not None and call.version <= latest):
-            return holds, chosen
+            return holds, chosen, True
+        if all(each.held_at == call.version for each in chosen):  # refusing a repeated call would not end the hold
+            return holds, chosen, True
         problem = f"stream {call.stream or self._stream} has no version {call.version}"
         problem += "" if latest is None else f": its latest is {latest}"
         remedy = "to wait for that version, add --future (future=True)"
@@ -236,19 +245,23 @@ class Holds:
         # Programs of 0.5.0 name future versions without saying so. It is a mistake only for an adapter's version
         # on a base that is not being trained.
         if time.monotonic() < self._advanced_s + _TRAINING_S:
-            return holds, chosen
+            return holds, chosen, True
         streams = set[str]().union(*await asyncio.gather(*map(self._adapter_streams, chosen)))
         if self._stream not in streams and (meant := await self._having(streams, call.version)):
             others = format_names(meant, _NAMED)
             raise HoldRefusedError(problem, remedy=f"for a version of {others}, add --stream (stream=); {remedy}")
-        return holds, chosen
+        return holds, chosen, not streams or self._stream in streams
 
     async def _having(self, streams: set[str], version: int) -> list[str]:
-        """Return those of `streams` that have reached a version."""
+        """Return those of `streams` that have reached a version. Raises NoGatewayError."""
         found = []
         for stream in sorted(streams):
-            with contextlib.suppress(errors.LocalError):
+            try:
                 found += [stream] if ((await self._fleet(stream)).latest or 0) >= version else []
+            except errors.UnknownStreamError:
+                continue
+            except errors.LocalError as error:
+                raise NoGatewayError(f"the versions of stream {stream} cannot be listed: {error.detail}") from None
         return found
 
     async def _adapter_streams(self, gateway: Gateway) -> set[str]:

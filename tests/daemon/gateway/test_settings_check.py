@@ -88,24 +88,61 @@ async def test_the_model_and_an_adapter_are_judged_apart(open_gateway, node, eng
     assert gateway.updater.settings.declaration() == Declaration.decode(BINDING)
 
 
+async def declare(node, gateway, stream, version, binding=True, **settings):
+    """Return the settings that a supervisor would give the engine afterwards."""
+    text = Declaration(EngineSettings(**settings), binding).encode()
+    await node.commit(version, stream=stream, engine_settings=text)
+    await asyncio.sleep(15)
+    given = gateway.updater.settings.declaration()
+    return given.settings.given() if given.binding else {}
+
+
 @simulated
 @pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
 async def test_serve_gets_the_first_adapters_settings_until_the_model_binds_its_own(open_gateway, node, engine):
-    async def declare(stream, version, **settings):
+    await node.commit(1)
+    gateway = await open_gateway(engine, adapter_patterns=("sweep-*",))
+    first = {"max_model_len": 8}
+    assert await declare(node, gateway, "sweep-b", 1, **first) == first
+    assert await declare(node, gateway, "sweep-a", 5, deterministic=True) == first
+    assert gateway.updater.settings.refusal("sweep-a").args[0].endswith("this host follows the settings of sweep-b")
+    assert await declare(node, gateway, "sweep-c", 1, routed_experts=True, **first) == first
+    assert await declare(node, gateway, "sweep-d", 1, **first) == first
+    gateway.updater.settings.awaits_restart = True
+    assert await declare(node, gateway, "sweep-b", 2, max_model_len=10**7) == {"max_model_len": 10**7}
+    assert await declare(node, gateway, "qwen", 2, deterministic=True) == {"deterministic": True}
+
+
+@simulated
+@pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
+async def test_the_longest_run_leads_unless_the_engine_cannot_get_its_settings(open_gateway, node, engine):
+    await node.commit(1)
+    for stream, version, settings in ("sweep-a", 1, {"deterministic": True}), ("sweep-b", 9, {"fp32_head": True}):
         await node.commit(
             version, stream=stream, engine_settings=Declaration(EngineSettings(**settings), True).encode()
         )
-        await asyncio.sleep(15)
-        return gateway.updater.settings.declaration().settings.given()
+    check = (await open_gateway(engine, adapter_patterns=("sweep-*",))).updater.settings
+    check.awaits_restart = True
+    await asyncio.sleep(15)
+    assert check.declaration() == check.declaration("sweep-b")
+    check.awaits_restart = False
+    async with asyncio.timeout(15):
+        while check.declaration() != check.declaration("sweep-a"):
+            await asyncio.sleep(0.1)
+    check.awaits_restart = True
+    await asyncio.sleep(60)
+    assert check.declaration() == check.declaration("sweep-a")
 
+
+@simulated
+@pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
+async def test_a_new_adapter_does_not_change_the_engine_of_an_advisory_run(open_gateway, node, engine):
     await node.commit(1)
     gateway = await open_gateway(engine, adapter_patterns=("sweep-*",))
-    first = {"fp32_head": True, "max_model_len": 10**6}
-    assert await declare("sweep-b", 1, **first) == first
-    assert await declare("sweep-a", 1, dtype="float16", max_model_len=10**8) == first
+    assert await declare(node, gateway, "sweep-b", 9, binding=False, fp32_head=True) == {}
+    assert await declare(node, gateway, "sweep-a", 1, deterministic=True) == {}
     assert gateway.updater.settings.refusal("sweep-a").args[0].endswith("this host follows the settings of sweep-b")
-    assert await declare("sweep-c", 1, fp32_head=True, max_model_len=10**7) == first | {"max_model_len": 10**7}
-    assert await declare("qwen", 2, deterministic=True) == {"deterministic": True}
+    assert await declare(node, gateway, "sweep-a", 2, fp32_head=True) == {"fp32_head": True}
 
 
 @simulated

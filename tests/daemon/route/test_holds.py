@@ -334,6 +334,22 @@ async def test_a_future_version_of_a_base_needs_no_flag_unless_it_is_plainly_an_
         await judge.at(2)
 
 
+@pytest.mark.slow
+async def test_a_hold_waits_for_news_of_an_adapter_and_is_not_refused_once_it_stands(fleet, monkeypatch):
+    monkeypatch.setattr(holds, "GOSSIP_S", 6)
+    judge = await fleet.join(adapters={"a": "a"})
+    await (router := await fleet.router()).using(1)
+    hold = partial(asyncio.to_thread, patchswarm.hold, router.url, judge.url, force=True, wait=False)
+    early = asyncio.ensure_future(hold(2))
+    await asyncio.sleep(0.5)
+    await fleet.publish("a", 2)
+    with pytest.raises(RolloutError, match="for a version of a"):
+        await early
+    assert (await hold(3)).version == 3
+    await fleet.publish("a", 3)
+    assert (await hold(3)).version == 3
+
+
 @pytest.mark.extended
 async def test_an_adapter_that_a_pattern_has_just_found_is_held_and_not_its_base(fleet):
     judge = await fleet.join(adapter_patterns=("sweep-*",))

@@ -19,7 +19,7 @@ import structlog
 from .....protocol.backoff import doubled
 from .....protocol.wire.reports import MAX_TEXT, SettingsReport, declaration_id
 from ....ipc.actual_settings import ActualSettings
-from ....ipc.engine_settings import SETTINGS, Declaration, EngineSettings, Rule, Value
+from ....ipc.engine_settings import Declaration, Value
 from ....runtime.threads import first
 from ...core.state import Fault
 from ...drivers.base import EngineError, EngineRefusedError
@@ -36,6 +36,7 @@ _READ_S: Final = 30.0
 _BROKEN_S: Final = 300.0
 """After only errors for so long, an engine's settings are unreadable. vLLM's route always fails without pip and uv."""
 _MAX_RETRY_S: Final = 15.0
+_LIMITS: Final = frozenset({"max_model_len", "max_logprobs"})
 _MESSAGES: Final = {
     "refused": "refusing the stream's requests",
     "differs": "the engine's settings are not the declared ones",
@@ -57,6 +58,7 @@ class SettingsCheck:
         self._found = ActualSettings(context.engine.name)
         self._is_fresh = False
         self._failure = self._led = ""
+        self._tried: dict[str, tuple[Declaration, str]] = {}
         self._outdated = asyncio.Event()
         self._loaded: set[str] = set()
         self._verdicts: dict[str, tuple[Declaration, ActualSettings, tuple[str, str]]] = {}
@@ -70,35 +72,47 @@ class SettingsCheck:
     def declaration(self, stream: str = "") -> Declaration:
         """Return the declaration of a stream's newest version, or of its held one.
 
-        Without a stream, return what a supervisor gives the engine: that of `_leader`, and the higher limits of the
-        adapters that agree with it otherwise.
+        The default is `_leader`, whose settings a supervisor gives the engine.
         """
-        if stream:
-            return Declaration.decode(self._declared(stream)[1])
-        leading = Declaration.decode(self._declared(self._leader)[1])
-        settings = leading.settings.given()
-        for each in self._binding().values() if leading.binding else ():
-            given = each.settings.given().items()
-            unmet = {name: value for name, value in given if not SETTINGS[name].accepts(value, settings.get(name, ""))}
-            settings |= unmet if all(SETTINGS[name].rule is Rule.AT_LEAST for name in unmet) else {}
-        if settings == leading.settings.given():
-            return leading
-        return Declaration.decode(Declaration(EngineSettings.of(settings), binding=True).encode())
+        return Declaration.decode(self._declared(stream or self._leader)[1])
 
     @property
     def _leader(self) -> str:
-        """The stream whose declaration decides: the model's if that binds, or else an adapter's.
+        """The stream whose declaration decides: the model's if that binds, or else one adapter's.
 
-        One that the engine satisfies comes first, so that no new stream changes the results of a running one.
+        No new stream may change the results of a running one. So a stream that the engine satisfies comes first, and
+        then the one with the most versions, which a new host chooses too. An older advisory one can forbid a change.
         """
-        binding, model = self._binding(), self._state.model.name
+        model = self._state.model.name
+        streams = sorted(self._context.followers, key=lambda each: (-self._declared(each)[0][1], each))
+        declared = {each: Declaration.decode(self._declared(each)[1]) for each in streams}
+        binding = [each for each in streams if declared[each].binding]
         if not binding or model in binding:
             return model
-        return min(binding, key=lambda each: (bool(self._found.contradiction(binding[each])), each != self._led, each))
 
-    def _binding(self) -> dict[str, Declaration]:
-        declared = {stream: self.declaration(stream) for stream in self._context.followers}
-        return {stream: each for stream, each in declared.items() if each.binding}
+        def rank(stream: str) -> tuple[bool, bool, bool]:
+            is_unmet = bool(self._found.contradiction(declared[stream]))
+            has_failed = is_unmet and self._tried.get(stream, (None,))[0] == declared[stream]
+            if stream == self._led and not has_failed:  # it may raise its own limits
+                unmet = declared[stream].settings.contradicted_by(self._found.beside(declared[stream]))
+                is_unmet = not _LIMITS.issuperset(unmet)
+            return is_unmet, has_failed, stream != self._led
+
+        best = min(binding, key=rank)
+        if best == self._led:
+            return best
+        wanted = declared[best].settings.given().items()
+        advisory = (each for each in streams[: streams.index(best)] if each not in binding)
+        own = ((each, declared[each].settings.given().items()) for each in advisory)
+        return next((each for each, given in own if given and not wanted <= given), best)
+
+    def _pass_the_lead(self) -> None:
+        """Give another adapter its turn if the supervisor cannot satisfy the leader."""
+        if self._is_final(self._led, declaration := self.declaration(self._led)):
+            self._tried[self._led] = declaration, self.note
+        if (leader := self._leader) != self._led:
+            self._refused_since_s.pop(leader, None)
+        self._led = leader
 
     def _declared(self, stream: str) -> tuple[Order, str]:
         follower = self._context.followers.get(stream)
@@ -159,8 +173,9 @@ class SettingsCheck:
     def _note(self, stream: str) -> str:
         """Return why a supervisor has not given the engine a stream's settings, or ""."""
         leader = self._leader
-        if stream != leader and self.declaration(leader or stream).binding:
-            return f"this host follows the settings of {leader}"
+        if stream != leader and self.declaration(leader) != Declaration():
+            tried, note = self._tried.get(stream, (None, ""))
+            return note if note and tried == self.declaration(stream) else f"this host follows the settings of {leader}"
         return self.note
 
     def _is_final(self, stream: str, declaration: Declaration) -> bool:
@@ -221,10 +236,10 @@ class SettingsCheck:
         told: dict[str, tuple[str, str, bool]] = {}
         while True:
             for stream in told.keys() - self._context.followers.keys():
-                for table in (told, self._verdicts, self._refused_since_s):
+                for table in (told, self._verdicts, self._refused_since_s, self._tried):
                     table.pop(stream, None)
             if self._is_fresh:
-                self._led = self._leader
+                self._pass_the_lead()
             for stream in self._context.followers:
                 declaration = self.declaration(stream)
                 verdict, why = self._verdict(stream, declaration)
