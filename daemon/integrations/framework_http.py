@@ -68,7 +68,7 @@ def protect_rollouts(args: Any, framework: str = "slime") -> None:
     """Protect the httpx clients with which this process of slime or miles generates and aborts."""
     module: Any = sys.modules.get(f"{framework}.utils.http_utils")
     if module is not None:
-        require(framework, {module: "_http_client"})
+        require(framework, (module, "_http_client"))
     client = getattr(module, "_http_client", None)
     if client is None or isinstance(client._transport, _Transport):  # noqa: SLF001
         return

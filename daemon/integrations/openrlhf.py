@@ -87,7 +87,7 @@ def train_on_fleet(
     publisher = publisher_for(stream)
     completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, model)
     utils, actors = map(importlib.import_module, ("openrlhf.utils", "openrlhf.trainer.ray"))
-    require("openrlhf", {utils: "get_strategy", actors: "create_vllm_engines", _trainer_class(): _REPLACED})
+    require("openrlhf", (utils, "get_strategy"), (actors, "create_vllm_engines"), (_trainer_class(), _REPLACED))
     get_strategy, max_length = utils.get_strategy, 0
 
     def get_fleet_strategy(args: Any) -> Any:
@@ -213,7 +213,7 @@ class PublishingSetup:
             construct(trainer, *more, **named)
 
         trainer_class = _trainer_class()
-        require("openrlhf", {trainer_class: f"{_REPLACED} ppo_train"})
+        require("openrlhf", (trainer_class, f"{_REPLACED} ppo_train"))
         construct, trainer_class.__init__ = trainer_class.__init__, construct_checked
         trainer_class.broadcast_to_vllm = broadcast_to_vllm
         trainer_class._init_vllm_sync_group = lambda *_: None  # noqa: SLF001 -- NCCL need not reach the engines

@@ -9,7 +9,7 @@ import contextlib
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from types import CodeType
 from typing import Any
 
@@ -30,11 +30,11 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
         own.update(before)
 
 
-def require(package: str, names_by_owner: Mapping[Any, str]) -> None:
+def require(package: str, *needs: tuple[Any, str]) -> None:
     """Raise BadInputError unless each module, class or instance has its names, which are separated by spaces."""
     missing = [
         f"{getattr(owner, '__name__', type(owner).__name__)}.{name}"
-        for owner, names in names_by_owner.items()
+        for owner, names in needs
         for name in names.split()
         if not hasattr(owner, name)
     ]
@@ -51,7 +51,7 @@ def require_reached(package: str, used: type, owner: type, names: str) -> None:
     An override passes if its code names the method, as a call through `super()` does. Any other raises BadInputError if
     it is the framework's. A user's gets a warning: it may get there through a decorator or a helper, or do the work.
     """
-    require(package, {owner: names})
+    require(package, (owner, names))
     for each in used.__mro__[: used.__mro__.index(owner)]:
         for name in names.split():
             if name in vars(each) and not _calls(vars(each)[name], name):
@@ -71,7 +71,7 @@ def wrap(package: str, owner: Any, name: str, wrapper: Callable[[Any], Any]) -> 
 
     Pass the class that is really used, or check that one with `require_reached`.
     """
-    require(package, {owner: name})
+    require(package, (owner, name))
     setattr(owner, name, wrapper(getattr(owner, name)))
 
 

@@ -114,7 +114,7 @@ def use_fleet(
     target: Any = experiment
     warn_if_untested("skyrl")
     _check(target.cfg, publish_options)
-    require("skyrl", {type(target): "get_trainer get_inference_client"})
+    require("skyrl", (type(target), "get_trainer get_inference_client"))
     stream = stream or settings_of().stream
     options = {**publish_options, "timeout_s": timeout_s}
     get_trainer, engine = target.get_trainer, target.cfg.generator.inference_engine
@@ -130,7 +130,7 @@ def use_fleet(
 
     def get_fleet_trainer(*args: Any, **kwargs: Any) -> Any:
         trainer = get_trainer(*args, **kwargs)
-        require("skyrl", {type(trainer): "build_models convert_to_training_input"})
+        require("skyrl", (type(trainer), "build_models convert_to_training_input"))
         trainer.build_models = partial(_build_models, trainer, trainer.build_models, client, stream, options)
         return trainer
 
@@ -190,7 +190,7 @@ def _build_models(
     base = policy_worker.__ray_actor_class__
     worker = type(base.__name__, (PublishingWorker, base), {})
     build(importlib.import_module("ray").remote(num_gpus=1)(worker), *other_workers)
-    require("skyrl", {type(trainer.dispatch): "init_weight_sync_state save_weights_for_sampler"})
+    require("skyrl", (type(trainer.dispatch), "init_weight_sync_state save_weights_for_sampler"))
     metrics = TrainerMetrics()
     _record_lag(trainer, client, metrics)
 

@@ -85,7 +85,7 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
     """
     rollout: Any = importlib.import_module("slime.rollout.sglang_rollout")
     protect_rollouts(args)
-    require("slime", {rollout: "post generate GenerateState"})
+    require("slime", (rollout, "post generate GenerateState"))
     if not isinstance(rollout.post, _AskingPost):
         rollout.post = _AskingPost(rollout.post)
         send_sample_versions()

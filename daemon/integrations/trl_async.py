@@ -314,7 +314,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
 
 
 def _check_settings(trainer_cls: type, loop_cls: type, args: Any, max_lag: int, callbacks: Any) -> None:
-    require("trl", _OVERRIDDEN)
+    require("trl", *_OVERRIDDEN.items())
     require_reached("trl", trainer_cls, FleetAsyncGRPOTrainer, "_init_lora_sync _sync_weight _inner_training_loop")
     if not issubclass(loop_cls, FleetRolloutLoop):
         raise BadInputError(f"loop_cls={loop_cls.__name__} would not label samples", remedy="subclass FleetRolloutLoop")

@@ -128,7 +128,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         callbacks: Sequence[Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        require("trl", _OVERRIDDEN)
+        require("trl", *_OVERRIDDEN.items())
         require_reached("trl", type(self), FleetGRPOTrainer, "_generate _tool_call_loop")
         check_known(args)
         if args is None or not (rollout_func or args.vllm_server_base_url):

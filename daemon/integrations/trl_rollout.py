@@ -217,7 +217,7 @@ class FleetRollout:
             raise BadInputError("with use_vllm, TRL generates by itself: turn it off, or use FleetGRPOTrainer")
         check_known(trainer.args)
         if has_tools := bool(getattr(trainer, "tools", None)):
-            require("trl", {type(trainer): "_tokenize_prompts _tool_call_loop _generate_single_turn"})
+            require("trl", (type(trainer), "_tokenize_prompts _tool_call_loop _generate_single_turn"))
         batch = self._begin(prompts, trainer, _sampling(trainer)["max_tokens"])
         prompt_ids = _tokenize(prompts, trainer)
         completion_ids, logprobs = _complete(batch, prompt_ids)

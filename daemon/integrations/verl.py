@@ -244,7 +244,7 @@ def register() -> bool:
     if (replicas := _verl_module("workers.rollout.replica")) is not None:
         replicas.RolloutReplicaRegistry.register(BACKEND, _load_rollout)
         adapters = importlib.import_module("verl.workers.rollout.base")
-        require("verl", {adapters: "_ROLLOUT_REGISTRY"})
+        require("verl", (adapters, "_ROLLOUT_REGISTRY"))
         adapters._ROLLOUT_REGISTRY[BACKEND, "async"] = f"{_ROLLOUT}.FleetAdapter"  # noqa: SLF001
         importlib.import_module(f"{__package__}.verl_backend.plugin").accept_top_logprobs()
         # separate_async refuses the name "naive", though with a fleet it never calls the checkpoint engine.

@@ -70,7 +70,7 @@ def publish(
 
 def _publish_megatron_adapter(engine: Any, publisher: Publisher, arguments: dict[str, Any]) -> Future[int] | None:
     """Have megatron-bridge gather the adapter in PEFT's format, and begin to publish that on rank 0."""
-    require("verl", {engine: "bridge peft_cls"})
+    require("verl", (engine, "bridge peft_cls"))
     shares = getattr(engine.peft_cls, "experts_shared_outer_loras", False)
     options = {"show_progress": False} | ({"expand_shared_outer": True} if shares else {})
     with tempfile.TemporaryDirectory() as folder:
@@ -110,13 +110,13 @@ def _model_of(engine: Any, *, as_adapter: bool) -> Iterator[Any]:
         if as_adapter and strategy != "megatron":
             require_servable(model)
         if merges:
-            require("verl", {(utilities := importlib.import_module("verl.utils.fsdp_utils")): "merged_lora_context"})
+            require("verl", (utilities := importlib.import_module("verl.utils.fsdp_utils"), "merged_lora_context"))
             stack.enter_context(utilities.merged_lora_context(model, backup_adapters=True))
             model = model.get_base_model()
         # verl 0.9 can use mbridge instead, for which the publisher opens its own bridge.
         if strategy == "megatron" and not as_adapter and not getattr(engine, "vanilla_bridge", False):
             if not hasattr(engine, "patchswarm_model"):
-                require("verl", {engine: "bridge"})
+                require("verl", (engine, "bridge"))
                 engine.patchswarm_model = MegatronModel(model, engine.bridge)
             model = engine.patchswarm_model
         yield model

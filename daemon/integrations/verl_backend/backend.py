@@ -226,7 +226,7 @@ def _flushing(fit: Callable[..., Any]) -> Callable[..., Any]:
 def _flush_after_fit() -> None:
     """Wrap `fit`, and every override of it. The job's trainer exists by now, so its class does too."""
     trainers = importlib.import_module("verl.trainer.ppo.v1")
-    require("verl", {trainers: "PPOTrainer"})
+    require("verl", (trainers, "PPOTrainer"))
     wrap("verl", trainers.PPOTrainer, "fit", _flushing)
     subclasses = trainers.PPOTrainer.__subclasses__()
     for each in subclasses:
@@ -241,7 +241,7 @@ def install() -> type[FleetReplica]:
 
     Raises BadInputError if one is missing.
     """
-    require("verl", {LLMServerManager: "get_client get_replicas", CheckpointEngineManager: "update_weights"})
+    require("verl", (LLMServerManager, "get_client get_replicas"), (CheckpointEngineManager, "update_weights"))
     get_client: Callable[..., Any] = LLMServerManager.get_client
     get_replicas: Callable[..., Any] = LLMServerManager.get_replicas
     create: Callable[..., Any] = CheckpointEngineManager.__init__

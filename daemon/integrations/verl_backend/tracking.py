@@ -18,7 +18,7 @@ _STALENESS: Final = "training/off_policy/trajectory_staleness_worst/"
 def unlogged() -> TrainerMetrics:
     """Return the metrics that this process's next `Tracking.log` adds. The first call wraps that method."""
     tracking, pending = importlib.import_module("verl.utils.tracking").Tracking, TrainerMetrics()
-    require("verl", {tracking: "log"})
+    require("verl", (tracking, "log"))
     log = tracking.log
 
     @functools.wraps(log)

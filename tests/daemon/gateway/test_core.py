@@ -75,7 +75,7 @@ def test_a_failed_pause_that_takes_effect_after_its_resume_is_ended(state):
 def test_an_adapters_loss_stays_with_it_and_the_models_reaches_all(state):
     assert cuts(state, e.lost("a", "refused", flush=True)) == [e.Cut("refused", "a")]
     assert (labels(state), state.blocked) == ([1, None, 1], "")
-    assert [state.needs_flush(each) for each in state.streams] == [True, True, False]
+    assert [state.needs_flush(each) for each in state.streams] == [False] * 3, "its next load has a new name"
     assert cuts(state, e.lost("model", "damaged")) == [e.Cut("damaged")]
     assert labels(state) == [None] * 3
     assert state.blocked.startswith("damaged")

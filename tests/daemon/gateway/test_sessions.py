@@ -119,7 +119,7 @@ async def test_sessions_begin_again_when_their_history_is_broken(serve, engine, 
     assert await gateway.turn("a") == 6
 
 
-async def test_an_adapters_session_outlives_its_own_updates_but_not_the_models(serve, vllm, node):
+async def test_an_adapters_session_outlives_neither_its_own_updates_nor_the_models(serve, vllm, node):
     await node.commit(11, stream="poet")
     gateway = await serve(vllm, adapters={"poet": "poet"})
 
@@ -131,10 +131,11 @@ async def test_an_adapters_session_outlives_its_own_updates_but_not_the_models(s
     assert (first[0], await gateway.turn("a")) == (11, 1)
     await node.commit(12, stream="poet")
     await gateway.until(lambda status: status.streams[1].applied.version == 12 and status.state == "idle")
-    assert await poet() == first
+    second = await poet()
+    assert (second[0], second[1] == first[1]) == (12, False)
     await gateway.update(2)
     later = await poet()
-    assert (later[0], later[1] == first[1], await gateway.turn("a")) == (12, False, 1)
+    assert (later[0], later[1] == second[1], await gateway.turn("a")) == (12, False, 1)
 
 
 @pytest.mark.parametrize("obstacle", ["full memory", "failed load", "running media", "no encoder route"])

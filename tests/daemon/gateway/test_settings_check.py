@@ -8,6 +8,7 @@ import pytest
 from daemon.gateway.drivers.recorded import RecordedSglang, RecordedVllm, recorded
 from daemon.gateway.simulated import simulated
 from msgspec.structs import replace
+from support.timing import until
 
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
@@ -126,9 +127,7 @@ async def test_the_longest_run_leads_unless_the_engine_cannot_get_its_settings(o
     await asyncio.sleep(15)
     assert check.declaration() == check.declaration("sweep-b")
     check.awaits_restart = False
-    async with asyncio.timeout(15):
-        while check.declaration() != check.declaration("sweep-a"):
-            await asyncio.sleep(0.1)
+    await until(lambda: check.declaration() == check.declaration("sweep-a"))
     check.awaits_restart = True
     await asyncio.sleep(60)
     assert check.declaration() == check.declaration("sweep-a")

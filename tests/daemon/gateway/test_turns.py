@@ -102,7 +102,7 @@ def test_a_failure_is_told_at_once_retried_ever_later_and_ended_by_a_success(eng
         engine.gate.dispatch(events.stopped("starting"))
         engine.gate.dispatch(events.starts_failed({f"m{number}": "bad\x1b[2J" + "x" * 300}))
         assert engine.told() == ("restarting", "new", "new")
-        assert engine.turns.turn().cause == "bad [2J" + "x" * 193
+        assert engine.turns.turn().cause == "bad [2J" + "x" * 43 + " … " + "x" * 147
         engine.start(1, "old")
     engine.need(6, "mended")
     assert engine.told() == ("waiting", "mended", "new")

@@ -16,7 +16,7 @@ class Trainer:
 
 def test_every_missing_name_is_listed_with_the_tested_release():
     with pytest.raises(BadInputError, match=r"SkyRL has no Trainer\._begin, rollouts\.run, Trainer\.step") as raised:
-        require("skyrl", {Trainer: "_end _begin", types.ModuleType("rollouts"): "run", Trainer(): "step"})
+        require("skyrl", (Trainer, "_end _begin"), (types.ModuleType("rollouts"), "run"), (Trainer(), "step"))
     assert raised.value.remedy.startswith("use SkyRL 0.")
 
 

@@ -18,6 +18,8 @@ from patchswarm.daemon.gateway.adapter_names import public_name
 SIZES = (1, 200_000, 1_500_000)
 """For the endpoint's buffer, for the retry buffer, and for neither."""
 ADAPTERS = {"stream": "", "adapters": {"a": "a", "b": "b"}}
+CROWDED = ADAPTERS | {"room": 2}
+"""A new version must replace the one that is served."""
 
 
 class StoringEngine(ContractVllm):
@@ -60,11 +62,12 @@ async def fleet(head, root):
     async def publish(stream, version):
         await head.publish(stream, write_weights(root / f"{stream}{version}", version))
 
-    async def join(*, tunneled=False, **settings):
+    async def join(*, tunneled=False, room=16, **settings):
         for stream in "ab":
             if stream in settings.get("adapters", ()) and not (root / f"{stream}1").exists():
                 await publish(stream, 1)
         node, engine = await head.add() if tunneled else head, await head.enter(StoringEngine())
+        engine.adapter_room = room
         settings = {"engine": "vllm", "engine_url": engine.url, "watch_s": 500 * MS} | settings
         gateway = await head.enter(host.gateway(node.config.local.socket, **settings))
         gateway.engine = engine

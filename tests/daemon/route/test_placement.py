@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 from daemon.route.routers import complete
-from daemon.route.storing_fleet import ADAPTERS, SIZES, answers, respond, until_unready
+from daemon.route.storing_fleet import ADAPTERS, CROWDED, SIZES, answers, respond, until_unready
 from support.timing import MS, PATIENCE_S, until
 
 from daemon.route import storing_fleet
@@ -109,7 +109,7 @@ async def test_a_response_is_reached_on_a_lagging_host_and_is_gone_with_its_host
 @pytest.mark.extended
 @pytest.mark.parametrize("routed", ["a", "b"])
 async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_served(fleet, routed):
-    hosts, router = [await fleet.join(**ADAPTERS) for _ in range(2)], await fleet.router(routed)
+    hosts, router = [await fleet.join(**CROWDED) for _ in range(2)], await fleet.router(routed)
     await router.using(2)
     for each in hosts:
         await each.until(lambda status: status.ready)
@@ -141,8 +141,23 @@ async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_serve
 
 
 @pytest.mark.extended
+async def test_a_host_that_refuses_a_version_serves_the_last_one_to_those_who_accept_it(fleet):
+    (stuck, sound), router = [await fleet.join(**ADAPTERS) for _ in range(2)], await fleet.router("b")
+    await stuck.until(lambda status: status.ready)
+    stuck.engine.refused.add("a")
+    await fleet.publish("a", 2)
+    await stuck.until(lambda status: status.last_error)
+    await sound.until(lambda status: status.ready and status.streams[0].applied.version == 2)
+    await router.using(2)
+    assert await answers(router, "a") == {(stuck.url, "1"), (sound.url, "2")}
+    for _ in range(4):
+        answer = await complete(router, model="a", weight_version={"min_version": 2})
+        assert answer.json()["weight_version"] == "2"
+
+
+@pytest.mark.extended
 async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempts(fleet):
-    only, *others = [await fleet.join(**ADAPTERS) for _ in range(14)]
+    only, *others = [await fleet.join(**CROWDED) for _ in range(14)]
     router = await fleet.router("a")
     for each in only, *others:
         await each.until(lambda status: status.ready)
@@ -236,9 +251,9 @@ async def test_a_request_waits_for_its_adapter_only_while_no_host_has_it(fleet, 
 @pytest.mark.extended
 @pytest.mark.parametrize("case", ["plain", "follow-up", "beside a failed host"])
 async def test_the_attempts_of_a_request_outlast_the_drain_of_its_adapter(fleet, case):
-    busy, router = await fleet.join(**ADAPTERS, drain_s=3), await fleet.router("b")
+    busy, router = await fleet.join(**CROWDED, drain_s=3), await fleet.router("b")
     if has_other := case == "beside a failed host":
-        (other := await fleet.join(**ADAPTERS)).engine.refused.add("a")
+        (other := await fleet.join(**CROWDED)).engine.refused.add("a")
     await busy.until(lambda status: status.ready)
     await router.using(1 + has_other)
     began = await respond(busy, model="a") if case == "follow-up" else None

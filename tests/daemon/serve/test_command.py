@@ -177,7 +177,7 @@ async def test_an_engine_that_can_never_start_ends_the_command(head, root, besid
         (["--base", "/no/such/folder"], "neither a folder nor"),
         (["--engine-env", "/no/such/env"], "there is no program /no/such/env/bin/vllm"),
         (["--gateway-advertise", "a b"], "--gateway-advertise"),
-        (["--lora", "poet"], "NAME=STREAM"),
+        (["--lora", "poet=sweep-*"], "NAME=STREAM"),
     ],
 )
 def test_bad_input_is_refused_before_the_token_is_spent(root, common, monkeypatch, more, said):

@@ -46,6 +46,7 @@ class ContractVllm(ContractEngine):
         app.router.add_post("/reset_encoder_cache", self.reset_encoder_cache)
         app.router.add_post("/v1/load_lora_adapter", self.load_lora_adapter)
         app.router.add_post("/v1/unload_lora_adapter", self.unload_lora_adapter)
+        self.loaded: dict[str, int] = {}
         self.in_workers: dict[int, str] = {}
         """The adapters' names by number. Unloading a name leaves the adapter here."""
         app.router.add_get("/v1/models", self.models)
@@ -182,7 +183,7 @@ class ContractVllm(ContractEngine):
             )
         if await self.fault(request.path) == "refuse":
             return self._error(f"No adapter found for {body['lora_path']}", 404, "NotFoundError")
-        read_weights(body["lora_path"])
+        self.loaded[body["lora_path"]] = read_weights(body["lora_path"])
         if name not in self.adapters:
             self.in_workers[self.count(request.path)] = name
         self.adapters[name] = body["lora_path"]
@@ -226,7 +227,7 @@ class ContractVllm(ContractEngine):
             return response
         made_tokens = [token async for token in self.tokens(rid, count)]
         if adapter is not None:
-            made_tokens = [read_weights(adapter)] * count
+            made_tokens = [self.loaded.get(adapter) or read_weights(adapter)] * count
         text = "".join(f"{each} " for each in made_tokens)
         reason = "abort" if rid in self.aborted else "length"
         choice = {"index": 0, "text": text, "logprobs": None, "finish_reason": reason}
