@@ -39,12 +39,13 @@ def best(model):
 async def serve(rig, model):
     """Return the gateway's error, or the best next token's logprob after each prompt."""
     publisher = Publisher("poems", client=Client(rig.head.config.local.socket))
+    errors = {None, rig.gateway.status.last_error}
     version = await asyncio.to_thread(publisher.publish_model, model, layout_change=True, allow_incomplete=True)
 
     def is_loaded(status):
         return ("poems", version) in {(each.stream, each.version) for each in status.moves}
 
-    await rig.until(lambda now: is_loaded(now) or f"version {version} " in (now.last_error or ""))
+    await rig.until(lambda now: is_loaded(now) or (now.last_error or None) not in errors)
     if not is_loaded(rig.gateway.status):
         return rig.gateway.status.last_error
     answers = [await rig.output(version, model="poet", prompt=each, max_tokens=1) for each in PROMPTS.tolist()]
