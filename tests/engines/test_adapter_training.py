@@ -9,7 +9,7 @@ from real_engines import models
 from real_engines.install import install
 from real_engines.launch import serve_with
 
-SETUPS = ("dense-tutorial",)
+SETUPS = ("adapter-training",)
 pytestmark = [pytest.mark.real_start, pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")]
 
 TRAIN = """

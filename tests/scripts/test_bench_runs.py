@@ -226,6 +226,7 @@ def test_metadata_of_deleted_versions_does_not_pile_up(start):
 
 
 @pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+@pytest.mark.slow
 def test_the_gil_meter_counts_a_part_of_a_daemons_cpu_time():
     with scratch() as root, LocalFleet(root) as fleet:
         meter.start(head := fleet.add("head", "a", start=False), count_gil=True)

@@ -185,6 +185,7 @@ async def test_a_host_that_fails_on_the_last_good_version_too_is_broken(cluster)
     assert (starts(serve), cluster.copies()) == ([1, 2, 2, 1, 2, 1], [])
 
 
+@pytest.mark.slow
 async def test_the_fleet_hears_the_failure_for_which_a_host_gives_up(cluster):
     await cluster.publish()
     cluster.fail.write_text(json.dumps({"exit": 1, "error": "RuntimeError: No CUDA GPUs are available"}))

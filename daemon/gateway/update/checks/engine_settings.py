@@ -26,6 +26,7 @@ from ...drivers.base import EngineError, EngineRefusedError
 from ...errors import EngineSettingsError
 from ...version_policy import Order
 from ..context import UpdateContext
+from .settings_leader import SettingsLeader
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -36,7 +37,6 @@ _READ_S: Final = 30.0
 _BROKEN_S: Final = 300.0
 """After only errors for so long, an engine's settings are unreadable. vLLM's route always fails without pip and uv."""
 _MAX_RETRY_S: Final = 15.0
-_LIMITS: Final = frozenset({"max_model_len", "max_logprobs"})
 _MESSAGES: Final = {
     "refused": "refusing the stream's requests",
     "differs": "the engine's settings are not the declared ones",
@@ -57,8 +57,8 @@ class SettingsCheck:
         self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._found = ActualSettings(context.engine.name)
         self._is_fresh = False
-        self._failure = self._led = ""
-        self._tried: dict[str, tuple[Declaration, str]] = {}
+        self._failure = ""
+        self._lead = SettingsLeader()
         self._outdated = asyncio.Event()
         self._loaded: set[str] = set()
         self._verdicts: dict[str, tuple[Declaration, ActualSettings, tuple[str, str]]] = {}
@@ -78,41 +78,20 @@ class SettingsCheck:
 
     @property
     def _leader(self) -> str:
-        """The stream whose declaration decides: the model's if that binds, or else one adapter's.
-
-        No new stream may change the results of a running one. So a stream that the engine satisfies comes first, and
-        then the one with the most versions, which a new host chooses too. An older advisory one can forbid a change.
-        """
-        model = self._state.model.name
-        streams = sorted(self._context.followers, key=lambda each: (-self._declared(each)[0][1], each))
-        declared = {each: Declaration.decode(self._declared(each)[1]) for each in streams}
-        binding = [each for each in streams if declared[each].binding]
-        if not binding or model in binding:
-            return model
-
-        def rank(stream: str) -> tuple[bool, bool, bool]:
-            is_unmet = bool(self._found.contradiction(declared[stream]))
-            has_failed = is_unmet and self._tried.get(stream, (None,))[0] == declared[stream]
-            if stream == self._led and not has_failed:  # it may raise its own limits
-                unmet = declared[stream].settings.contradicted_by(self._found.beside(declared[stream]))
-                is_unmet = not _LIMITS.issuperset(unmet)
-            return is_unmet, has_failed, stream != self._led
-
-        best = min(binding, key=rank)
-        if best == self._led:
-            return best
-        wanted = declared[best].settings.given().items()
-        advisory = (each for each in streams[: streams.index(best)] if each not in binding)
-        own = ((each, declared[each].settings.given().items()) for each in advisory)
-        return next((each for each, given in own if given and not wanted <= given), best)
+        known = {stream: self._declared(stream) for stream in self._context.followers}
+        streams = sorted(known, key=lambda each: (-known[each][0][1], each))
+        declared = {each: Declaration.decode(known[each][1]) for each in streams}
+        return self._lead.choose(self._state.model.name, declared, self._found, time.monotonic())
 
     def _pass_the_lead(self) -> None:
         """Give another adapter its turn if the supervisor cannot satisfy the leader."""
-        if self._is_final(self._led, declaration := self.declaration(self._led)):
-            self._tried[self._led] = declaration, self.note
-        if (leader := self._leader) != self._led:
+        lead = self._lead
+        lead.keep(self._context.followers)
+        if lead.stream and self._is_final(lead.stream, declaration := self.declaration(lead.stream)):
+            lead.failed(declaration, self.note, time.monotonic())
+        if (leader := self._leader) != lead.stream:
             self._refused_since_s.pop(leader, None)
-        self._led = leader
+        lead.stream = leader
 
     def _declared(self, stream: str) -> tuple[Order, str]:
         follower = self._context.followers.get(stream)
@@ -172,10 +151,9 @@ class SettingsCheck:
 
     def _note(self, stream: str) -> str:
         """Return why a supervisor has not given the engine a stream's settings, or ""."""
-        leader = self._leader
-        if stream != leader and self.declaration(leader) != Declaration():
-            tried, note = self._tried.get(stream, (None, ""))
-            return note if note and tried == self.declaration(stream) else f"this host follows the settings of {leader}"
+        leader = self._lead.stream or self._state.model.name
+        if leader not in {stream, ""} and self.declaration(leader) != Declaration():
+            return self._lead.cause(stream, self.declaration(stream)) or f"this host follows the settings of {leader}"
         return self.note
 
     def _is_final(self, stream: str, declaration: Declaration) -> bool:
@@ -236,7 +214,7 @@ class SettingsCheck:
         told: dict[str, tuple[str, str, bool]] = {}
         while True:
             for stream in told.keys() - self._context.followers.keys():
-                for table in (told, self._verdicts, self._refused_since_s, self._tried):
+                for table in (told, self._verdicts, self._refused_since_s):
                     table.pop(stream, None)
             if self._is_fresh:
                 self._pass_the_lead()

@@ -1,0 +1,92 @@
+"""Choose the stream whose declared settings a supervisor gives the engine. There is no I/O and no clock here.
+
+Invariant: no adapter changes the results of another that is being served, and one whose settings the engine cannot get
+keeps no other from having its turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final, NamedTuple
+
+from .....protocol.backoff import doubled
+from ....ipc.actual_settings import ActualSettings
+from ....ipc.engine_settings import SETTINGS, Declaration
+
+_LIMITS: Final = frozenset({"max_model_len", "max_logprobs"})
+_RETRY_S: Final = 600.0
+_MAX_RETRY_S: Final = 4 * 3600.0
+
+
+class _Failure(NamedTuple):
+    declaration: Declaration
+    cause: str
+    number: int
+    until_s: float
+
+
+class SettingsLeader:
+    """One engine's choice. `stream` is the last one that was made with a reading of the engine, or ""."""
+
+    def __init__(self) -> None:
+        self.stream = ""
+        self._failures: dict[str, _Failure] = {}
+
+    def choose(self, model: str, declared: Mapping[str, Declaration], found: ActualSettings, now_s: float) -> str:
+        """Return the model's stream if it binds, or else an adapter's. `declared` has the longest runs first.
+
+        A new host has no reading and no leader. By that order, it chooses as the hosts that came before it did.
+        """
+        binding = [stream for stream, each in declared.items() if each.binding]
+        if not binding or model in binding:
+            return model
+        unmet = {each: declared[each].settings.contradicted_by(found.beside(declared[each])) for each in binding}
+        untried = [each for each in binding if not (unmet[each] and self._has_failed(each, declared[each], now_s))]
+        if (led := self.stream) in untried and _LIMITS.issuperset(unmet[led]):
+            return next((each for each in untried if unmet[each] and _raises(declared[each], declared[led])), led)
+        if met := [each for each in binding if found.values and not unmet[each]]:
+            return max(met, key=lambda each: len(declared[each].settings.given()))  # a restart would drop the others
+        vetoes = (_veto(each, declared) for each in untried)
+        free = (each for each, veto in zip(untried, vetoes, strict=True) if not veto)
+        return next(free, "") or (led if led in binding else _veto(binding[0], declared) or binding[0])
+
+    def failed(self, declaration: Declaration, cause: str, now_s: float) -> None:
+        """Record that the engine has not got the leader's settings. They are tried again ever more rarely."""
+        last = self._failures.get(self.stream)
+        if not self._has_failed(self.stream, declaration, now_s):
+            number = last.number + 1 if last and last.declaration == declaration else 0
+            until_s = now_s + doubled(_RETRY_S, number, _MAX_RETRY_S)
+            self._failures[self.stream] = _Failure(declaration, cause, number, until_s)
+
+    def cause(self, stream: str, declaration: Declaration) -> str:
+        """Return why a start with a stream's settings has failed, or ""."""
+        last = self._failures.get(stream)
+        return last.cause if last and last.declaration == declaration else ""
+
+    def keep(self, streams: Collection[str]) -> None:
+        """Forget all other streams."""
+        self._failures = {stream: each for stream, each in self._failures.items() if stream in streams}
+
+    def _has_failed(self, stream: str, declaration: Declaration, now_s: float) -> bool:
+        last = self._failures.get(stream)
+        return last is not None and last.declaration == declaration and now_s < last.until_s
+
+
+def _raises(new: Declaration, old: Declaration) -> bool:
+    """Return whether a declaration differs from another only by higher limits."""
+    ours, theirs = new.settings.given(), old.settings.given()
+    if ours == theirs or ours.keys() != theirs.keys():
+        return False
+    changed = (name for name in ours if ours[name] != theirs[name])
+    return all(name in _LIMITS and SETTINGS[name].accepts(theirs[name], ours[name]) for name in changed)
+
+
+def _veto(stream: str, declared: Mapping[str, Declaration]) -> str:
+    """Return a longer run whose advisory declaration lacks one of a stream's settings, or ""."""
+    wanted = declared[stream].settings.given().items()
+    for name, each in declared.items():
+        if name == stream:
+            break
+        if not each.binding and (given := each.settings.given()) and not wanted <= given.items():
+            return name
+    return ""

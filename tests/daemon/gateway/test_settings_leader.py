@@ -1,0 +1,54 @@
+"""Which adapter's declaration an engine follows."""
+
+import pytest
+
+from patchswarm.daemon.gateway.update.checks.settings_leader import SettingsLeader
+from patchswarm.daemon.ipc.actual_settings import ActualSettings
+from patchswarm.daemon.ipc.engine_settings import Declaration, EngineSettings
+
+ENGINE = ActualSettings("vllm", {"dtype": "bfloat16", "fp32_head": True, "deterministic": False, "max_model_len": 8})
+UNREAD = ActualSettings("vllm")
+
+
+def binds(**settings):
+    return Declaration(EngineSettings(**settings), binding=True)
+
+
+def advises(**settings):
+    return Declaration(EngineSettings(**settings), binding=False)
+
+
+def led_by(stream):
+    lead = SettingsLeader()
+    lead.stream = stream
+    return lead
+
+
+@pytest.mark.parametrize(
+    ("led", "found", "declared", "chosen"),
+    [
+        ("", UNREAD, {"b": binds(dtype="float16"), "a": binds(dtype="bfloat16")}, "b"),
+        ("a", ENGINE, {"a": binds(dtype="bfloat16"), "base": binds(dtype="float16")}, "base"),
+        ("a", ENGINE, {"b": binds(dtype="bfloat16", deterministic=True), "a": binds(dtype="bfloat16")}, "a"),
+        ("a", ENGINE, {"a": binds(dtype="bfloat16"), "b": binds(dtype="bfloat16", max_model_len=4)}, "a"),
+        ("a", ENGINE, {"a": binds(max_model_len=8), "b": binds(max_model_len=16)}, "b"),
+        ("a", ENGINE, {"b": binds(dtype="bfloat16"), "a": binds(fp32_head=True, max_model_len=16)}, "a"),
+        ("a", ENGINE, {"a": binds(dtype="float16"), "b": binds(dtype="bfloat16")}, "b"),
+        ("gone", ENGINE, {"a": binds(dtype="bfloat16"), "b": binds(dtype="bfloat16", fp32_head=True)}, "b"),
+        ("gone", ENGINE, {"x": advises(dtype="float16"), "a": binds(dtype="bfloat16")}, "a"),
+        ("", UNREAD, {"x": advises(dtype="float16"), "a": binds(dtype="bfloat16")}, "x"),
+        ("", UNREAD, {"x": advises(fp32_head=True), "a": binds(deterministic=True), "b": binds(fp32_head=True)}, "b"),
+    ],
+)
+def test_no_adapter_changes_the_results_of_a_running_one(led, found, declared, chosen):
+    assert led_by(led).choose("base", declared, found, 0) == chosen
+
+
+def test_settings_that_have_failed_make_way_and_are_tried_again_ever_more_rarely():
+    lead, declared = led_by("a"), {"a": binds(max_model_len=16), "b": binds(max_model_len=8)}
+    for failed_s, retried_s in (0, 600), (600, 1800):
+        lead.failed(declared["a"], "out of memory", failed_s)
+        for now_s, chosen in (failed_s, "b"), (retried_s - 1, "b"), (retried_s, "a"):
+            lead.stream = lead.choose("base", declared, ENGINE, now_s)
+            assert lead.stream == chosen
+    assert (lead.cause("a", declared["a"]), lead.cause("a", declared["b"])) == ("out of memory", "")
