@@ -5,7 +5,7 @@ from typing import Annotated, Final
 import msgspec
 
 from ...protocol.ids import StreamName
-from .public_paths import use_public_paths
+from .public_paths import by_field_names, use_public_paths
 
 ROUTER_HOLD_PATH: Final = "/patchswarm/router/hold"
 HELD_HEADER: Final = "X-Patchswarm-Held"
@@ -42,6 +42,10 @@ class HostHold(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it serves that version or, after a release, has caught up."""
     reason: str = ""
     """Why it does not yet."""
+    also_held: tuple[str, ...] = ()
+    """The other streams in which the host is held."""
+
+    __reduce__ = by_field_names
 
     @property
     def headers(self) -> dict[str, str]:

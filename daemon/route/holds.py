@@ -303,7 +303,13 @@ class Holds:
             if (reached or not call.wait_s) and not await self._is_reported(ids, call.version, is_served=reached):
                 raise NoGatewayError(f"{host.name} does not report the change yet" + (reason and f": {reason}"))
         result = HostHold(
-            stream=self._stream, host=host.name, node=host.node, version=call.version, reached=reached, reason=reason
+            stream=self._stream,
+            host=host.name,
+            node=host.node,
+            version=call.version,
+            reached=reached,
+            reason=reason,
+            also_held=tuple(sorted({name for each in states for name in each.also_held})),
         )
         return web.Response(body=msgspec.json.encode(result), content_type="application/json")
 

@@ -136,6 +136,7 @@ class EngineSupervisor:
         self._phases = PhaseLog(_log.info)
         self._has_come_up = False
         self._next_progress_s = 0.0
+        self._restart_cause = ""
         self._starts = Starts(settings.max_starts)
         self._declared = DeclaredStarts(settings.command.kind)
         self._room = AdapterRoom(settings.command.kind, settings.adapters)
@@ -229,7 +230,8 @@ class EngineSupervisor:
     ) -> _End:
         """Run the engine in `stack` until it has ended or has to be replaced."""
         command, self._is_up = await self._declared_command(), False
-        self._tell(f"starting {command.kind} on version {lease.version}")
+        cause, self._restart_cause = self._restart_cause, ""
+        self._tell(f"starting {command.kind} on version {lease.version}" + (cause and f", because {cause}"))
         line = command.line(self._others.folder(self._folder), self._port)
         own = self._processes.run(line, command.environment(), stop_s=STOP_S, tail=True)
         process = await stack.enter_async_context(self._others.beside(own, lease))
@@ -278,6 +280,7 @@ class EngineSupervisor:
                     if rank
                     else f"the stream's engine settings need a restart with {flags}"
                 )
+                self._restart_cause = why
                 await self._updater.gate.take_down(why, self._updater.switch.drain_s)
                 return _End(why, planned=True)
             await asyncio.sleep(TURN_POLL_S if flags or rank else _POLL_S)

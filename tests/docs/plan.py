@@ -162,6 +162,7 @@ SHELL = {
         "patchswarm vouch": Read("needs the engine", ("tests/engines/test_vouch.py",)),
         "patchswarm serve --join": Read("needs the engine", ("tests/engines/test_serve.py",)),
         "patchswarm serve --base": Read("needs the engine", ("tests/engines/test_serve.py",)),
+        "patchswarm serve --lora": Read("needs the engine", ("tests/engines/test_serve_adapters.py",)),
         "export PATCHSWARM_JOIN_TOKEN": Read("needs the engine and two hosts", ("tests/engines/test_nodes.py",)),
     },
     "docs/internals/simulator.md": {

@@ -90,3 +90,5 @@ def _change(
         state = "follows the latest version" if result.version is None else f"is held at version {result.version}"
         rest = "" if result.reached else f", but does not serve it yet: {result.reason}"
         click.echo(console.printable(f"{result.host} {state} of {result.stream}{rest}"))
+        for stream in result.also_held if result.version is None else ():
+            click.echo(console.printable(f"It is still held in {stream}. To release that, add --stream {stream}"))

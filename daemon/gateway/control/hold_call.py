@@ -32,3 +32,5 @@ class HoldState(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the engine serves `version` or, without a hold, has caught up."""
     reason: str = ""
     """Why it does not yet."""
+    also_held: tuple[str, ...] = ()
+    """The other streams in which the engine is held."""

@@ -219,7 +219,11 @@ class HoldControl:
     def _answer(self, follower: Follower, version: int | None, why: str) -> web.Response:
         applied = None if self._gate.unserved else self._gate.applied(follower.target.stream)
         serving = applied.version if applied else None
-        state = HoldState(stream=follower.target.stream, version=version, serving=serving, reached=not why, reason=why)
+        stream, followers = follower.target.stream, self._updater.context.followers
+        others = tuple(name for name, each in followers.items() if name != stream and each.view.hold is not None)
+        state = HoldState(
+            stream=stream, version=version, serving=serving, reached=not why, reason=why, also_held=others
+        )
         return web.json_response(msgspec.to_builtins(state))
 
 

@@ -296,7 +296,7 @@ class Proxy:
         if self.await_adapters and (missing := await self.await_adapters(named, wait_s)):
             if access.FLOOR_HEADER in request.headers and re.fullmatch(r"[\w.-]{1,128}", missing, re.ASCII):
                 request[access.ADAPTER_STREAM] = missing
-            why = f"adapter {missing[:200]!r} is not loaded: this host knows no such stream"
+            why = f"adapter {missing[:200]!r} is not loaded: this host knows no such stream, or it was deleted"
             raise EngineUnavailableError(why, remedy="publish it, or check the name")
 
     def _name_versions(

@@ -16,6 +16,7 @@ from ...ipc.errors import (
     ForbiddenError,
     LoadInFullError,
     LocalError,
+    UnknownStreamError,
     UnknownVersionError,
     VersionNotReadyError,
 )
@@ -69,12 +70,16 @@ class Follower:
 
     async def run(self) -> None:
         """Poll the daemon until cancelled."""
+        told_s = time.monotonic() + (LOOK_S if self.target.matched else 0)
         while True:
             try:
                 await self.look()
                 epoch, version = self.view.current or (None, -1)
                 await self._client.wait(self.target.stream, version + 1, LOOK_S, epoch=epoch)
             except LocalError as error:
+                if isinstance(error, UnknownStreamError) and time.monotonic() < told_s:
+                    await asyncio.sleep(LOOK_S / 10)  # the daemon follows it once the gateway has registered again
+                    continue
                 self.view.failure = str(error)
                 self._changed()
                 await asyncio.sleep(LOOK_S)  # there is nobody to wait on

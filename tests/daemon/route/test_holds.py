@@ -287,6 +287,7 @@ async def test_an_adapter_is_held_through_the_router_of_its_base(fleet, monkeypa
         await hold(trainee.url, 4, stream="a")
     assert (await hold(trainee.url, 1, stream="b")).reached
 
+    assert "It is still held in a." in await command("release", judge.url, "--endpoint", router.url)
     released = await command("release", judge.url, "--stream", "a", "--endpoint", router.url)
     assert " follows the latest version of a\n" in released
     line = ("hold", judge.url, "--stream", "a", "--version", 5, "--future", "--no-wait", "--endpoint", router.url)

@@ -37,6 +37,7 @@ _READ_S: Final = 30.0
 _BROKEN_S: Final = 300.0
 """After only errors for so long, an engine's settings are unreadable. vLLM's route always fails without pip and uv."""
 _MAX_RETRY_S: Final = 15.0
+_FOLLOWS: Final = "this host follows the settings of"
 _MESSAGES: Final = {
     "refused": "refusing the stream's requests",
     "differs": "the engine's settings are not the declared ones",
@@ -79,6 +80,10 @@ class SettingsCheck:
     @property
     def _leader(self) -> str:
         known = {stream: self._declared(stream) for stream in self._context.followers}
+        if (led := self._lead.stream) in known and led != self._state.model.name:
+            # A hold at a version that declares nothing must not hand the engine to another adapter.
+            is_binding = Declaration.decode(known[led][1]).binding
+            known[led] = known[led] if is_binding else self._declared(led, held=False)
         streams = sorted(known, key=lambda each: (-known[each][0][1], each))
         declared = {each: Declaration.decode(known[each][1]) for each in streams}
         return self._lead.choose(self._state.model.name, declared, self._found, time.monotonic())
@@ -93,12 +98,12 @@ class SettingsCheck:
             self._refused_since_s.pop(leader, None)
         lead.stream = leader
 
-    def _declared(self, stream: str) -> tuple[Order, str]:
+    def _declared(self, stream: str, *, held: bool = True) -> tuple[Order, str]:
         follower = self._context.followers.get(stream)
         if follower is None or follower.view.status is None:
             return (0, 0), ""
-        if held := follower.view.hold_target:
-            return (held.epoch, held.version), held.engine_settings
+        if held and (target := follower.view.hold_target):
+            return (target.epoch, target.version), target.engine_settings
         known = (*follower.view.known[:1], follower.view.ahead, follower.view.status.current, follower.view.status.head)
         declared = (((each.epoch, each.version), each.engine_settings) for each in known if each)
         return max(declared, key=lambda each: each[0], default=((0, 0), ""))
@@ -131,8 +136,9 @@ class SettingsCheck:
             return EngineSettingsError(why, remedy="try again", patience_s=0.0 if self._failure else _READ_S)
         if verdict != "refused":
             return None
-        note = self._note(stream)
-        return EngineSettingsError(why + (note and f"; {note}"), is_final=self._is_final(stream, declaration))
+        note, is_final = self._note(stream), self._is_final(stream, declaration)
+        remedy = "declare the same settings on both streams, or use another host" if _FOLLOWS in note else None
+        return EngineSettingsError(why + (note and f"; {note}"), remedy=remedy, is_final=is_final)
 
     def report(self, stream: str) -> SettingsReport:
         """Return what the fleet is told."""
@@ -153,7 +159,7 @@ class SettingsCheck:
         """Return why a supervisor has not given the engine a stream's settings, or ""."""
         leader = self._lead.stream or self._state.model.name
         if leader not in {stream, ""} and self.declaration(leader) != Declaration():
-            return self._lead.cause(stream, self.declaration(stream)) or f"this host follows the settings of {leader}"
+            return self._lead.cause(stream, self.declaration(stream)) or f"{_FOLLOWS} {leader}"
         return self.note
 
     def _is_final(self, stream: str, declaration: Declaration) -> bool:
