@@ -135,15 +135,14 @@ async def test_the_longest_run_leads_unless_the_engine_cannot_get_its_settings(o
 
 @simulated
 @pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
-async def test_a_hold_before_the_leaders_declaration_keeps_its_lead(open_gateway, node, engine, monkeypatch):
+async def test_a_hold_before_the_leaders_declaration_keeps_its_lead(open_gateway, node, engine):
     await node.commit(1)
     await node.commit(1, stream="sweep-a")
     gateway = await open_gateway(engine, adapter_patterns=("sweep-*",))
     await declare(node, gateway, "sweep-a", 2, max_model_len=8)
     await declare(node, gateway, "sweep-b", 1, deterministic=True)
     view = gateway.updater.context.followers["sweep-a"].view
-    held = property(lambda own: view.find((1, 1)) if own is view else None)
-    monkeypatch.setattr(type(view), "hold_target", held)
+    view.hold_target = view.known[-1]
     assert await declare(node, gateway, "sweep-b", 2, deterministic=True) == {}
 
 
