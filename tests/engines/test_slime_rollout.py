@@ -27,7 +27,7 @@ def slime(monkeypatch):
     if not (checkout := os.environ.get("PATCHSWARM_SLIME")):
         pytest.skip("slime is not on PyPI: name a checkout in PATCHSWARM_SLIME")
     monkeypatch.syspath_prepend(checkout)
-    pytest.importorskip("httpx")
+    monkeypatch.setitem(sys.modules, "httpx", importlib.import_module("httpx2"))  # its successor, which we install
     for name in ("ray", "pylatexenc"):  # it imports them for its actors and rewards
         monkeypatch.setitem(sys.modules, name, mock.MagicMock())
     sys.modules["ray"].is_initialized.return_value = False
