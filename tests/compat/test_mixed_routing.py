@@ -7,7 +7,7 @@ import pytest
 from compat.mixed_fleet import CURRENT, Service, reaches, until_status
 from daemon.gateway.drivers.recorded import RecordedVllm
 from daemon.route.routers import require_haproxy
-from daemon.route.storing_fleet import ADAPTERS, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
+from daemon.route.storing_fleet import CROWDED, StoringEngine, answers, fleet, respond, until_unready  # noqa: F401
 from local_fleet import free_port
 from support.released import FIFTH, FOURTH, SIXTH, THIRD, released_command
 from support.timing import MS, PATIENCE_S, until
@@ -40,7 +40,7 @@ async def test_a_response_is_found_behind_a_released_gateway(fleet, site, head):
 
 @pytest.mark.slow
 async def test_a_released_router_keeps_a_host_whose_other_adapter_fails(fleet, site, head):  # noqa: F811
-    troubled, sound = [await fleet.join(**ADAPTERS) for _ in range(2)]
+    troubled, sound = [await fleet.join(**CROWDED) for _ in range(2)]
     await troubled.until(lambda status: status.ready)
     troubled.engine.refused.add("a")
     await fleet.publish("a", 2)
@@ -54,7 +54,7 @@ async def test_a_released_router_keeps_a_host_whose_other_adapter_fails(fleet, s
 
 @pytest.mark.parametrize("release", [THIRD, FOURTH])
 async def test_the_users_haproxy_may_keep_a_released_configuration(fleet, site, head, root, release):  # noqa: F811
-    troubled, sound = [await fleet.join(**ADAPTERS, wait_on_update_calls=True, grace_s=0) for _ in range(2)]
+    troubled, sound = [await fleet.join(**CROWDED, wait_on_update_calls=True, grace_s=0) for _ in range(2)]
     await troubled.until(lambda status: status.ready)
     socket, listen = root / "admin.sock", f"127.0.0.1:{free_port()}"
     line = ("route", "--stream", "b", "--home", head.home_for_releases(), "--haproxy-socket", socket)

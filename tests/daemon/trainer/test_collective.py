@@ -262,7 +262,8 @@ for call in calls:
         os.kill(leader, signal.SIGCONT)
     else:
         with contextlib.suppress(ShardedPublishError):
-            call(lambda: os.kill(leader, signal.SIGSTOP))
+            # Until its announcement has arrived, a leader counts as late and not as frozen.
+            call(lambda: time.sleep(limit_s / 2) or os.kill(leader, signal.SIGSTOP))
     dist.barrier()
 os._exit(0)
 """
