@@ -53,10 +53,11 @@ async def test_slime_finishes_a_preempted_sample_on_another_host(setup, slime, h
         rollout_num_engines=1,
         group_rm=True,
     )
-    importlib.import_module("slime.utils.http_utils").init_http_client(args)
+    (http := importlib.import_module("slime.utils.http_utils")).init_http_client(args)
     sampling = {"max_new_tokens": TOKENS, "ignore_eos": True}
 
     async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(http._http_client.aclose)
         hosts = []
         for name in "ab":
             (root / name).mkdir()
