@@ -112,7 +112,7 @@ class SupervisedUpdater(Updater):
         An engine that still serves a stream takes its turn, and does not stop for settings that have failed before.
         """
         serves = any(each.applied and not self.gate.refusal(name) for name, each in self.state.streams.items())
-        self.settings.awaits_restart = bool(flags) and not (serves and self.settings.note)
+        self.settings.awaits_restart = bool(flags) and not (serves and self.settings.has_failed)
         if self.settings.awaits_restart or rank:
             return await self.turns.begin_settings_restart(rank or flags, serves=serves)
         self.turns.end_settings_restart()

@@ -143,7 +143,7 @@ async def test_a_hold_before_the_leaders_declaration_keeps_its_lead(open_gateway
     await declare(node, gateway, "sweep-b", 1, deterministic=True)
     view = gateway.updater.context.followers["sweep-a"].view
     view.hold_target = view.known[-1]
-    assert await declare(node, gateway, "sweep-b", 2, deterministic=True) == {}
+    assert await declare(node, gateway, "sweep-b", 2, deterministic=True) == {"max_model_len": 8}
 
 
 @simulated

@@ -37,6 +37,7 @@ def led_by(stream):
         ("gone", ENGINE, {"a": binds(dtype="bfloat16"), "b": binds(dtype="bfloat16", fp32_head=True)}, "b"),
         ("gone", ENGINE, {"x": advises(dtype="float16"), "a": binds(dtype="bfloat16")}, "a"),
         ("", UNREAD, {"x": advises(dtype="float16"), "a": binds(dtype="bfloat16")}, "x"),
+        ("a", ENGINE, {"x": advises(dtype="bfloat16"), "a": binds(dtype="float16")}, "x"),
         ("", UNREAD, {"x": advises(fp32_head=True), "a": binds(deterministic=True), "b": binds(fp32_head=True)}, "b"),
     ],
 )
@@ -52,3 +53,11 @@ def test_settings_that_have_failed_make_way_and_are_tried_again_ever_more_rarely
             lead.stream = lead.choose("base", declared, ENGINE, now_s)
             assert lead.stream == chosen
     assert (lead.cause("a", declared["a"]), lead.cause("a", declared["b"])) == ("out of memory", "")
+
+
+def test_the_lead_returns_after_a_takeover_that_has_failed():
+    lead, declared = led_by("b"), {"c": binds(dtype="bfloat16", deterministic=False), "a": binds(max_model_len=8)}
+    declared["b"] = binds(max_model_len=16)
+    lead.failed(declared["b"], "out of memory", 0)
+    lead.failed(declared["b"], "", 600)
+    assert (lead.choose("base", declared, ENGINE, 601), lead.cause("b", declared["b"])) == ("a", "out of memory")

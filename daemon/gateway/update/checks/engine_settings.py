@@ -75,25 +75,35 @@ class SettingsCheck:
 
         The default is `_leader`, whose settings a supervisor gives the engine.
         """
-        return Declaration.decode(self._declared(stream or self._leader)[1])
+        return Declaration.decode((self._declared(stream) if stream else self._claim(self._leader))[1])
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a start with the leader's settings has failed. A supervisor remembers only its last failure."""
+        led = self._lead.stream
+        return bool(self.note or (led != self._state.model.name and self._lead.cause(led, self.declaration())))
 
     @property
     def _leader(self) -> str:
-        known = {stream: self._declared(stream) for stream in self._context.followers}
-        if (led := self._lead.stream) in known and led != self._state.model.name:
-            # A hold at a version that declares nothing must not hand the engine to another adapter.
-            is_binding = Declaration.decode(known[led][1]).binding
-            known[led] = known[led] if is_binding else self._declared(led, held=False)
+        known = {stream: self._claim(stream) for stream in self._context.followers}
         streams = sorted(known, key=lambda each: (-known[each][0][1], each))
         declared = {each: Declaration.decode(known[each][1]) for each in streams}
         return self._lead.choose(self._state.model.name, declared, self._found, time.monotonic())
+
+    def _claim(self, stream: str) -> tuple[Order, str]:
+        """Like `_declared`, but the leading adapter keeps its settings during a hold at a version that binds none."""
+        own = self._declared(stream)
+        if stream == self._lead.stream != self._state.model.name and not Declaration.decode(own[1]).binding:
+            return self._declared(stream, held=False)
+        return own
 
     def _pass_the_lead(self) -> None:
         """Give another adapter its turn if the supervisor cannot satisfy the leader."""
         lead = self._lead
         lead.keep(self._context.followers)
-        if lead.stream and self._is_final(lead.stream, declaration := self.declaration(lead.stream)):
-            lead.failed(declaration, self.note, time.monotonic())
+        own, claimed = (Declaration.decode(each(lead.stream)[1]) for each in (self._declared, self._claim))
+        if self._is_final(lead.stream, own) or (self.note and own != claimed):
+            lead.failed(claimed, self.note, time.monotonic())
         if (leader := self._leader) != lead.stream:
             self._refused_since_s.pop(leader, None)
         lead.stream = leader

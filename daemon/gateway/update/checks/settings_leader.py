@@ -44,11 +44,12 @@ class SettingsLeader:
         untried = [each for each in binding if not (unmet[each] and self._has_failed(each, declared[each], now_s))]
         if (led := self.stream) in untried and _LIMITS.issuperset(unmet[led]):
             return next((each for each in untried if unmet[each] and _raises(declared[each], declared[led])), led)
+        own = declared.get(led, Declaration())
         if met := [each for each in binding if found.values and not unmet[each]]:
-            return max(met, key=lambda each: len(declared[each].settings.given()))  # a restart would drop the others
-        vetoes = (_veto(each, declared) for each in untried)
-        free = (each for each, veto in zip(untried, vetoes, strict=True) if not veto)
-        return next(free, "") or (led if led in binding else _veto(binding[0], declared) or binding[0])
+            # A restart drops the settings that the new leader does not declare.
+            return max(met, key=lambda each: (_raises(own, declared[each]), len(declared[each].settings.given())))
+        last = led if led in binding else binding[0]
+        return next((each for each in untried if not _veto(each, declared)), "") or _veto(last, declared) or last
 
     def failed(self, declaration: Declaration, cause: str, now_s: float) -> None:
         """Record that the engine has not got the leader's settings. They are tried again ever more rarely."""
@@ -56,6 +57,7 @@ class SettingsLeader:
         if not self._has_failed(self.stream, declaration, now_s):
             number = last.number + 1 if last and last.declaration == declaration else 0
             until_s = now_s + doubled(_RETRY_S, number, _MAX_RETRY_S)
+            cause = cause or self.cause(self.stream, declaration)
             self._failures[self.stream] = _Failure(declaration, cause, number, until_s)
 
     def cause(self, stream: str, declaration: Declaration) -> str:
