@@ -32,13 +32,18 @@ class Trials:
         self._retry_at_s: float | None = None
         """None until an engine has served without the options that failed."""
 
+    @property
+    def is_retry(self) -> bool:
+        """Whether the latest start has options with which an earlier one has failed."""
+        return self.added == self._failed
+
     def failed(self, cause: str, *, hopeless: bool) -> bool:
         """Record that the engine did not start, and return whether its options may be the reason."""
         if self.added == self._good:
             if self._retry_at_s is None:  # it fails either way
                 self._failed = None
             return False
-        self._failures = self._failures + 1 if self.added == self._failed else 1
+        self._failures = self._failures + 1 if self.is_retry else 1
         self._failed, self._cause, self._is_hopeless, self._retry_at_s = self.added, cause, hopeless, None
         return True
 

@@ -109,10 +109,10 @@ class SupervisedUpdater(Updater):
     async def may_restart_with(self, flags: str, rank: str = "") -> bool:
         """Return whether to restart now for these declared flags or for an adapter's `rank`. Call this repeatedly.
 
-        An engine that still serves a stream takes its turn, and does not stop for settings that have failed before.
+        An engine that still serves a stream takes its turn, and stops only for settings that are worth it.
         """
         serves = any(each.applied and not self.gate.refusal(name) for name, each in self.state.streams.items())
-        self.settings.awaits_restart = bool(flags) and not (serves and self.settings.has_failed)
+        self.settings.awaits_restart = bool(flags) and (not serves or self.settings.is_worth_a_stop)
         if self.settings.awaits_restart or rank:
             return await self.turns.begin_settings_restart(rank or flags, serves=serves)
         self.turns.end_settings_restart()

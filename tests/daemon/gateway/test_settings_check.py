@@ -13,7 +13,7 @@ from support.timing import until
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.core.state import Fault
 from patchswarm.daemon.gateway.drivers.server_info import sglang_settings, vllm_settings
-from patchswarm.daemon.gateway.update.checks import engine_settings
+from patchswarm.daemon.gateway.update.checks import engine_settings, settings_leader
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 from patchswarm.daemon.ipc.actual_settings import COMPARED, ActualSettings
 from patchswarm.daemon.ipc.engine_settings import SETTINGS, Declaration, EngineSettings, declaration_of
@@ -144,6 +144,27 @@ async def test_a_hold_before_the_leaders_declaration_keeps_its_lead(open_gateway
     view = gateway.updater.context.followers["sweep-a"].view
     view.hold_target = view.known[-1]
     assert await declare(node, gateway, "sweep-b", 2, deterministic=True) == {"max_model_len": 8}
+    assert not gateway.updater.settings.is_worth_a_stop
+    view.hold_target = None
+    assert gateway.updater.settings.is_worth_a_stop
+
+
+@simulated
+@pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
+async def test_failed_settings_stop_no_engine_when_their_turn_comes_again(open_gateway, node, engine, monkeypatch):
+    monkeypatch.setattr(settings_leader, "_RETRY_S", 20.5)
+    await node.commit(1)
+    gateway = await open_gateway(engine, adapter_patterns=("sweep-*",))
+    check, too_long = gateway.updater.settings, {"max_model_len": 10**7}
+    await declare(node, gateway, "sweep-a", 9, max_model_len=8)
+    check.note = "out of memory"
+    assert await declare(node, gateway, "sweep-b", 1, **too_long) == {"max_model_len": 8}
+    check.note = ""  # the supervisor has forgotten it over a later failure
+    seen = set()
+    for _ in range(300):
+        await asyncio.sleep(0.1)
+        seen.add((check.declaration().settings.given() == too_long, check.is_worth_a_stop))
+    assert seen == {(False, True), (True, False)}
 
 
 @simulated

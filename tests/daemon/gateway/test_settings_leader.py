@@ -61,3 +61,18 @@ def test_the_lead_returns_after_a_takeover_that_has_failed():
     lead.failed(declared["b"], "out of memory", 0)
     lead.failed(declared["b"], "", 600)
     assert (lead.choose("base", declared, ENGINE, 601), lead.cause("b", declared["b"])) == ("a", "out of memory")
+
+
+def test_a_mistaken_limit_costs_the_lead_only_if_another_adapter_waits():
+    lead, declared = led_by("a"), {"a": binds(fp32_head=True, max_model_len=800), "c": binds(dtype="bfloat16")}
+    lead.failed(declared["a"], "out of memory", 0)
+    assert lead.choose("base", declared, ENGINE, 1) == "a"
+    assert lead.choose("base", declared | {"d": binds(dtype="bfloat16", max_model_len=16)}, ENGINE, 1) == "c"
+
+
+@pytest.mark.parametrize(("found", "length", "cause"), [(ENGINE, 8, ""), (ENGINE, 16, "busy"), (UNREAD, 8, "busy")])
+def test_a_failure_is_forgotten_once_the_engine_has_those_settings(found, length, cause):
+    lead, declaration = led_by("a"), binds(max_model_len=length)
+    lead.failed(declaration, "busy", 0)
+    lead.forget({"a"}, found)
+    assert lead.cause("a", declaration) == cause

@@ -2,13 +2,17 @@
 
 import json
 import re
+from types import SimpleNamespace
 
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.serve.hosts import REQUEST, cluster_of, events, generated
 from support.engines import stand_in_engine
 
+from patchswarm.daemon.ipc.engine_settings import Declaration, EngineSettings
 from patchswarm.daemon.serve.adapter_room import AdapterRoom
+from patchswarm.daemon.serve.declared import DeclaredStarts
+from patchswarm.daemon.serve.engine import EngineSupervisor, _End
 from patchswarm.daemon.serve.engine_command import EngineCommand
 
 
@@ -51,6 +55,26 @@ def test_slots_that_do_not_start_get_one_more_try():
         room.served(now_s)
         changes += [room.change([], (), now_s + later_s) for later_s in (1.0, 1e5)]
     assert changes == ["", "--max-loras 4", "", ""]
+
+
+@pytest.mark.parametrize(("has_failed", "rank", "length"), [(False, 16, 99999), (True, 64, None)])
+def test_a_new_rank_is_blamed_first_unless_the_settings_have_failed_before(has_failed, rank, length):
+    host = SimpleNamespace(_room=AdapterRoom("vllm", 1), _declared=DeclaredStarts("vllm"))
+    declaration = Declaration(EngineSettings(max_model_len=99999), binding=True)
+    host._room.choose([16], (), 0.0)
+    host._room.served(0.0)
+    if has_failed:
+        host._declared.choose(declaration, (), 0.0)
+        host._declared.failed("no memory", hopeless=False)
+        host._declared.choose(declaration, (), 0.0)
+        host._declared.served(0.0)
+
+    def start():
+        return host._room.choose([16, 64], (), 100.0)["max-lora-rank"], host._declared.choose(declaration, (), 100.0)
+
+    assert start() == (64, {"max_model_len": 99999})
+    assert EngineSupervisor._blames_options(host, _End("no memory", code=1))
+    assert start() == (rank, {"max_model_len": length} if length else {})
 
 
 @pytest.mark.slow

@@ -37,7 +37,6 @@ _READ_S: Final = 30.0
 _BROKEN_S: Final = 300.0
 """After only errors for so long, an engine's settings are unreadable. vLLM's route always fails without pip and uv."""
 _MAX_RETRY_S: Final = 15.0
-_FOLLOWS: Final = "this host follows the settings of"
 _MESSAGES: Final = {
     "refused": "refusing the stream's requests",
     "differs": "the engine's settings are not the declared ones",
@@ -78,10 +77,16 @@ class SettingsCheck:
         return Declaration.decode((self._declared(stream) if stream else self._claim(self._leader))[1])
 
     @property
-    def has_failed(self) -> bool:
-        """Whether a start with the leader's settings has failed. A supervisor remembers only its last failure."""
-        led = self._lead.stream
-        return bool(self.note or (led != self._state.model.name and self._lead.cause(led, self.declaration())))
+    def is_worth_a_stop(self) -> bool:
+        """Whether an engine that serves may stop for the leader's settings.
+
+        It may not if a start with them has failed, or if a hold keeps the engine from the version that declares them.
+        """
+        leader = self._leader
+        claim = self._claim(leader)
+        # A supervisor remembers only its last failure.
+        cause = self.note or (leader != self._state.model.name and self._lead.cause(leader, self.declaration()))
+        return not cause and claim == self._declared(leader)
 
     @property
     def _leader(self) -> str:
@@ -100,7 +105,7 @@ class SettingsCheck:
     def _pass_the_lead(self) -> None:
         """Give another adapter its turn if the supervisor cannot satisfy the leader."""
         lead = self._lead
-        lead.keep(self._context.followers)
+        lead.forget(self._context.followers, self._found)
         own, claimed = (Declaration.decode(each(lead.stream)[1]) for each in (self._declared, self._claim))
         if self._is_final(lead.stream, own) or (self.note and own != claimed):
             lead.failed(claimed, self.note, time.monotonic())
@@ -146,8 +151,7 @@ class SettingsCheck:
             return EngineSettingsError(why, remedy="try again", patience_s=0.0 if self._failure else _READ_S)
         if verdict != "refused":
             return None
-        note, is_final = self._note(stream), self._is_final(stream, declaration)
-        remedy = "declare the same settings on both streams, or use another host" if _FOLLOWS in note else None
+        (note, remedy), is_final = self._note(stream), self._is_final(stream, declaration)
         return EngineSettingsError(why + (note and f"; {note}"), remedy=remedy, is_final=is_final)
 
     def report(self, stream: str) -> SettingsReport:
@@ -158,19 +162,22 @@ class SettingsCheck:
         is_final = verdict == "refused" and self._is_final(stream, declaration)
         if not (self._is_fresh or is_final):
             verdict, why = ("unchecked", self._failure) if verdict and self._failure else ("", "")
-        if is_final and (note := self._note(stream)):
+        if is_final and (note := self._note(stream)[0]):
             why += f"; {note}"
         note = "".join(each if " " <= each <= "~" else "?" for each in why)
         note = note if len(note) <= MAX_TEXT else note[: MAX_TEXT - 3] + "..."
         values = self._found.encode() if self._is_fresh else b""
         return SettingsReport(values, verdict, note, order if is_final else None, declaration_id(text))
 
-    def _note(self, stream: str) -> str:
-        """Return why a supervisor has not given the engine a stream's settings, or ""."""
+    def _note(self, stream: str) -> tuple[str, str | None]:
+        """Return why a supervisor has not given the engine a stream's settings, or "", and any unusual remedy."""
         leader = self._lead.stream or self._state.model.name
-        if leader not in {stream, ""} and self.declaration(leader) != Declaration():
-            return self._lead.cause(stream, self.declaration(stream)) or f"{_FOLLOWS} {leader}"
-        return self.note
+        if leader in {stream, ""} or self.declaration(leader) == Declaration():
+            return self.note, None
+        if cause := self._lead.cause(stream, self.declaration(stream)):
+            return cause, None
+        remedy = "declare the same settings on both streams, or use another host"
+        return f"this host follows the settings of {leader}", remedy
 
     def _is_final(self, stream: str, declaration: Declaration) -> bool:
         since = self._refused_since_s.get(stream)

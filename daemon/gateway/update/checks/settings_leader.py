@@ -42,10 +42,15 @@ class SettingsLeader:
             return model
         unmet = {each: declared[each].settings.contradicted_by(found.beside(declared[each])) for each in binding}
         untried = [each for each in binding if not (unmet[each] and self._has_failed(each, declared[each], now_s))]
-        if (led := self.stream) in untried and _LIMITS.issuperset(unmet[led]):
-            return next((each for each in untried if unmet[each] and _raises(declared[each], declared[led])), led)
-        own = declared.get(led, Declaration())
-        if met := [each for each in binding if found.values and not unmet[each]]:
+        led, own = self.stream, declared.get(self.stream, Declaration())
+        met = [each for each in binding if found.values and not unmet[each]]
+        if led in binding and _LIMITS.issuperset(unmet[led]):
+            waiting = [each for each in untried if unmet[each]]
+            if led in untried:
+                return next((each for each in waiting if _raises(declared[each], own)), led)
+            if met and not waiting and not any(_raises(own, declared[each]) for each in met):
+                return led  # another leader would drop its other settings, and a corrected limit could not return
+        if met:
             # A restart drops the settings that the new leader does not declare.
             return max(met, key=lambda each: (_raises(own, declared[each]), len(declared[each].settings.given())))
         last = led if led in binding else binding[0]
@@ -65,9 +70,13 @@ class SettingsLeader:
         last = self._failures.get(stream)
         return last.cause if last and last.declaration == declaration else ""
 
-    def keep(self, streams: Collection[str]) -> None:
-        """Forget all other streams."""
-        self._failures = {stream: each for stream, each in self._failures.items() if stream in streams}
+    def forget(self, streams: Collection[str], found: ActualSettings) -> None:
+        """Forget the failures of all other streams, and of settings that the engine now has."""
+        self._failures = {
+            stream: each
+            for stream, each in self._failures.items()
+            if stream in streams and (not found.values or found.contradiction(each.declaration))
+        }
 
     def _has_failed(self, stream: str, declaration: Declaration, now_s: float) -> bool:
         last = self._failures.get(stream)
