@@ -1,15 +1,13 @@
 # Virtual environments for the scripts: made once, refilled only when what they are made from changed. Sourced.
 
 _locks=$(cd "$(dirname "${BASH_SOURCE[0]}")/../locks" && pwd)
+_preferred=python$(<"$_locks/../../.python-version")
 
-# find_python: prints the first Python 3.11 or newer, one that can make environments if there is any; $PYTHON wins.
-# The system's own goes before others on PATH: it is built with profile-guided optimisation, as those that pyenv builds
-# are not, and runs a daemon's event loop a sixth faster.
-find_python() {
-  local candidate needed system
-  system=$(PATH=$(getconf PATH); command -v python3) || true
+# _first_python CANDIDATES...: prints the first that is Python 3.11 or newer, one that can make environments if there is any.
+_first_python() {
+  local candidate needed
   for needed in 'import ensurepip' 'pass'; do
-    for candidate in "${PYTHON:-}" "$system" python3 python3.14 python3.13 python3.12 python3.11; do
+    for candidate; do
       if [[ -n $candidate ]] && "$candidate" -c "import sys; sys.version_info < (3, 11) and sys.exit(1); $needed" \
         2>/dev/null; then
         echo "$candidate"
@@ -17,8 +15,35 @@ find_python() {
       fi
     done
   done
-  echo "no Python 3.11 or newer found: install python3.11, or name one with PYTHON=/path/to/python3" >&2
+  echo "no Python 3.11 or newer found: install $_preferred, or name one with PYTHON=/path/to/python3" >&2
   return 1
+}
+
+# _of_system NAME: prints the path of the system's own command, if it has one.
+_of_system() (
+  PATH=$(getconf PATH)
+  command -v "$1" || true
+)
+
+# find_python: prints $PYTHON, else the version in .python-version, else any other that is supported.
+find_python() {
+  _first_python "${PYTHON:-}" "$_preferred" python3 "$(_of_system python3)" python3.{15..11}
+}
+
+# service_python: as find_python, but the system's own goes first, because a service cannot read a user's home.
+service_python() {
+  _first_python "${PYTHON:-}" "$(_of_system "$_preferred")" "$(_of_system python3)" "$_preferred" python3 python3.{15..11}
+}
+
+# oldest_python: prints the oldest supported Python of this machine. Engines and training frameworks run on it: verl
+# needs one before 3.13, and SGLang and Megatron one before 3.14. The system's own goes first, because a shim of pyenv
+# with the same name refuses to run under .python-version.
+oldest_python() {
+  local name candidates=()
+  for name in python3.{11..13}; do
+    candidates+=("$(_of_system "$name")" "$name")
+  done
+  _first_python "${candidates[@]}" "$(find_python)"
 }
 
 # is_filled VENV STAMP FINGERPRINT: whether `fill_environment` was done for the same.
@@ -82,19 +107,34 @@ with_includes() {
   sed -n 's/^--requirement //p' "$1" | while read -r included; do with_includes "$(dirname "$1")/$included"; done
 }
 
-# framework_environment NAME VENV: prints a cached environment that adds a training framework to the packages of VENV,
-# which `trainer_packages` has filled. It installs scripts/environments/NAME.txt, and NAME.no-deps.txt without
-# dependencies. Its own packages go before those of VENV, and `patchswarm` is the checkout that last asked for it.
-# Two scripts may ask for the same one at once.
-framework_environment() (
-  local environment=${XDG_CACHE_HOME:-$HOME/.cache}/patchswarm/$1 wanted=$_locks/../environments/$1 project packages
-  project=$(cd "$2" && pwd) || return
+# oldest_environment: prints a cached environment like that of scripts/test, but with `oldest_python`. It holds the
+# checkout that last asked for it.
+oldest_environment() (
+  local environment=${XDG_CACHE_HOME:-$HOME/.cache}/patchswarm/oldest checkout
+  checkout=$(realpath "$_locks/../..")
   mkdir -p "$environment" && exec 9>"$environment/.lock" && flock 9 || return
-  [[ -x $environment/bin/pip ]] || "$project/bin/python" -m venv "$environment" || return
+  PYTHON=$(oldest_python) || return
+  {
+    fill_locked "$environment" dev &&
+      fill_project "$environment" "$(cksum <"$checkout/pyproject.toml")$checkout" --editable "$checkout" &&
+      trainer_packages "$environment" && compile_kernels "$environment"
+  } >&2 || return
+  echo "$environment"
+)
+
+# framework_environment NAME VENV: prints a cached environment that adds a training framework to `oldest_environment`.
+# It installs scripts/environments/NAME.txt, and NAME.no-deps.txt without dependencies. Its own packages go first, and
+# its command `patchswarm` is that of VENV. Two scripts may ask for the same one at once.
+framework_environment() (
+  local environment=${XDG_CACHE_HOME:-$HOME/.cache}/patchswarm/$1 wanted=$_locks/../environments/$1
+  local project base packages
+  project=$(cd "$2" && pwd) && base=$(oldest_environment) || return
+  mkdir -p "$environment" && exec 9>"$environment/.lock" && flock 9 || return
+  [[ -x $environment/bin/pip ]] || "$base/bin/python" -m venv "$environment" || return
   ln -sf "$project/bin/patchswarm" "$environment/bin/"
   packages=$("$environment/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))') || return
   {
-    "$project/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
+    "$base/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
     realpath "$_locks/../../.tooling"
   } >"$packages/project.new" && mv "$packages"/project.{new,pth} || return
   fill_environment "$environment" requirements "$(with_includes "$wanted.txt" | cksum)" \

@@ -19,11 +19,15 @@ def named(name):
 
 
 def pins_of(text):
-    return {named(name): version for name, version in re.findall(r"^([\w.-]+)==(\S+)$", text, re.MULTILINE)}
+    return {(named(name), version) for name, version in re.findall(r"^([\w.-]+)==([^\s;]+)", text, re.MULTILINE)}
 
 
 def locked(lock):
-    return {named(name): version for name, version, _ in PIN.findall((LOCKS / f"{lock}.txt").read_text())}
+    return {(named(name), version) for name, version, _ in PIN.findall((LOCKS / f"{lock}.txt").read_text())}
+
+
+def names(lock):
+    return {name for name, _ in locked(lock)}
 
 
 def needs(*extras):
@@ -46,18 +50,17 @@ def test_every_line_of_a_lock_is_a_pin_with_hashes(lock):
 
 @pytest.mark.parametrize("lock", ["run", "dev", "model"])
 def test_locks_hold_the_versions_of_the_constraints(lock):
-    pins = pins_of(CONSTRAINTS)
-    assert locked(lock) == {name: pins.get(name) for name in locked(lock)}, "run scripts/lock"
+    assert locked(lock) <= pins_of(CONSTRAINTS), "run scripts/lock"
 
 
 def test_each_pin_for_the_tests_and_the_demo_is_in_a_lock():
-    assert pins_of(FOR_TESTS).keys() == locked("run").keys() | locked("dev").keys() | locked("model").keys()
+    assert pins_of(FOR_TESTS) == locked("run") | locked("dev") | locked("model")
 
 
 def test_locks_hold_what_the_project_asks_for_and_what_builds_it():
-    assert needs("mirror") | {"setuptools"} <= locked("run").keys()
-    assert needs("dev") <= locked("dev").keys()
-    assert not locked("run").keys() & {"pytest", "ruff", "torch"}
+    assert needs("mirror") | {"setuptools"} <= names("run")
+    assert needs("dev") <= names("dev")
+    assert not names("run") & {"pytest", "ruff", "torch"}
 
 
 @pytest.mark.extended

@@ -24,6 +24,7 @@ PAUSE: Final = "pause:lab"
 _RECIPES: Final = Path(__file__).with_name("containers")
 _CONTAINERFILE: Final = ROOT / "scripts/deploy/container/Containerfile"
 _PACKAGE: Final = ("pyproject.toml", "README.md", "LICENSE", "__init__.py", "py.typed", "protocol", "storage", "daemon")
+_PYTHON: Final = "3.11-slim-bookworm"  # the stand-in has Debian's own
 _DEBIAN: Final = "python3,python3-venv,python-is-python3,ca-certificates,libgomp1,libnuma1,procps,curl,passwd"
 
 
@@ -53,14 +54,14 @@ def build_bases() -> None:
             podman("import", root, "localhost/debian")
         shutil.copy2(ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt", context / "ca.crt")
         shutil.copy2(shutil.which("tini-static", path=PATH) or "/usr/bin/tini", context / "tini")
-        _build("python:3.11-slim-bookworm", _RECIPES / "python", context)
+        _build(f"python:{_PYTHON}", _RECIPES / "python", context)
         _build(PAUSE, _RECIPES / "pause", context)
 
 
 def build_daemon() -> None:
     """Build DAEMON from the work tree."""
     with _context(*_PACKAGE, "scripts/locks/run.txt") as context:
-        _build(DAEMON, _CONTAINERFILE, context)
+        _build(DAEMON, _CONTAINERFILE, context, f"--build-arg=PYTHON={_PYTHON}")
 
 
 def build_vllm() -> None:
@@ -72,12 +73,13 @@ def build_vllm() -> None:
     except engines.InstallError as error:
         raise LabError(str(error)) from None
     if not (venv / "lib/python3.11").exists():
-        raise LabError(f"the lab's images have Python 3.11: remove {venv}, and run the lab with that version")
+        raise LabError(f"the lab's images have Python 3.11: remove {venv}, and install that version")
     with _context(*_PACKAGE) as context:
         for file in (BIN / "weed", venv / ".installed", venv / "lib/python3.11/site-packages/vllm/_C_AVX2.abi3.so"):
             shutil.copy2(file, context)
         _build("localhost/vllm", _RECIPES / "vllm", context, f"--volume={venv}:/mnt:ro")
-        _build(VLLM, _CONTAINERFILE.with_suffix(".engine"), context, "--build-arg=ENGINE=localhost/vllm")
+        bases = "--build-arg=ENGINE=localhost/vllm", f"--build-arg=PYTHON={_PYTHON}"
+        _build(VLLM, _CONTAINERFILE.with_suffix(".engine"), context, *bases)
 
 
 def build_lab() -> None:

@@ -81,7 +81,7 @@ def install(engine: str) -> Path:
         if device() == "cpu" and platform.machine() != "x86_64":
             raise InstallError(f"{engine} needs an NVIDIA GPU or an x86-64 CPU with AVX2, not {platform.machine()}")
         print(f"installing {engine} {VERSIONS[engine]} ({device()}) into {venv}; this takes minutes", file=sys.stderr)
-        _run(sys.executable, "-m", "venv", "--clear", venv)
+        _run(_oldest_python(), "-m", "venv", "--clear", venv)
         if device() == "cuda":
             _pip(venv, f"{engine}=={VERSIONS[engine]}")
         elif engine == "vllm":
@@ -129,6 +129,11 @@ def cache_folder() -> Path:
     root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / "engines"
     root.mkdir(parents=True, exist_ok=True)
     return root
+
+
+def _oldest_python() -> str:
+    """Return the interpreter for the engines, which lag behind Python's releases."""
+    return _run("bash", "-c", 'source "$0" && oldest_python', Path(__file__).parents[1] / "environment.sh").strip()
 
 
 def _install_vllm_for_cpu(venv: Path) -> None:
