@@ -151,6 +151,24 @@ async def test_a_hold_before_the_leaders_declaration_keeps_its_lead(open_gateway
 
 @simulated
 @pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
+async def test_a_held_leaders_settings_are_worth_a_stop_if_another_adapter_needs_them(open_gateway, node, engine):
+    await node.commit(1)
+    await node.commit(1, stream="sweep-a")
+    gateway = await open_gateway(engine, adapter_patterns=("sweep-*",))
+    await declare(node, gateway, "sweep-a", 2, max_model_len=8)
+    check, view = gateway.updater.settings, gateway.updater.context.followers["sweep-a"].view
+    check.awaits_restart = True
+    await declare(node, gateway, "sweep-a", 3, max_model_len=10**7)
+    view.hold_target, check.awaits_restart = view.known[-1], False
+    await declare(node, gateway, "sweep-b", 1, deterministic=True)
+    assert not check.is_worth_a_stop
+    assert check.refusal("sweep-b").args[0].endswith("this host follows the settings of sweep-a")
+    await declare(node, gateway, "sweep-b", 2, max_model_len=10**7)
+    assert check.is_worth_a_stop
+
+
+@simulated
+@pytest.mark.parametrize("engine", [RecordedSglang], indirect=True)
 async def test_failed_settings_stop_no_engine_when_their_turn_comes_again(open_gateway, node, engine, monkeypatch):
     monkeypatch.setattr(settings_leader, "_RETRY_S", 20.5)
     await node.commit(1)

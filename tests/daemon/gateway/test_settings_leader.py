@@ -63,11 +63,13 @@ def test_the_lead_returns_after_a_takeover_that_has_failed():
     assert (lead.choose("base", declared, ENGINE, 601), lead.cause("b", declared["b"])) == ("a", "out of memory")
 
 
-def test_a_mistaken_limit_costs_the_lead_only_if_another_adapter_waits():
-    lead, declared = led_by("a"), {"a": binds(fp32_head=True, max_model_len=800), "c": binds(dtype="bfloat16")}
+def test_a_mistaken_limit_costs_the_lead_only_if_another_adapter_can_take_over():
+    lead = led_by("a")
+    declared = {"a": binds(fp32_head=True, max_model_len=800), "c": binds(dtype="bfloat16", max_model_len=8)}
     lead.failed(declared["a"], "out of memory", 0)
     assert lead.choose("base", declared, ENGINE, 1) == "a"
     assert lead.choose("base", declared | {"d": binds(dtype="bfloat16", max_model_len=16)}, ENGINE, 1) == "c"
+    assert lead.choose("base", declared | {"d": binds(deterministic=True)}, ENGINE, 1) == "a"
 
 
 @pytest.mark.parametrize(("found", "length", "cause"), [(ENGINE, 8, ""), (ENGINE, 16, "busy"), (UNREAD, 8, "busy")])

@@ -80,13 +80,19 @@ class SettingsCheck:
     def is_worth_a_stop(self) -> bool:
         """Whether an engine that serves may stop for the leader's settings.
 
-        It may not if a start with them has failed, or if a hold keeps the engine from the version that declares them.
+        It may not if a start with them has failed. If a hold keeps the engine from the version that declares them, it
+        may only for the sake of a refused stream.
         """
-        leader = self._leader
-        claim = self._claim(leader)
+        leader, claim = self._leader, self.declaration()
         # A supervisor remembers only its last failure.
-        cause = self.note or (leader != self._state.model.name and self._lead.cause(leader, self.declaration()))
-        return not cause and claim == self._declared(leader)
+        if self.note or (leader != self._state.model.name and self._lead.cause(leader, claim)):
+            return False
+        offered = claim.settings.given()
+        return claim == self.declaration(leader) or any(
+            each.settings.given().keys() <= offered.keys() and not each.settings.contradicted_by(offered)
+            for each in map(self.declaration, self._context.followers)
+            if each.binding and self._found.contradiction(each)
+        )
 
     @property
     def _leader(self) -> str:
@@ -172,7 +178,7 @@ class SettingsCheck:
     def _note(self, stream: str) -> tuple[str, str | None]:
         """Return why a supervisor has not given the engine a stream's settings, or "", and any unusual remedy."""
         leader = self._lead.stream or self._state.model.name
-        if leader in {stream, ""} or self.declaration(leader) == Declaration():
+        if leader in {stream, ""} or Declaration.decode(self._claim(leader)[1]) == Declaration():
             return self.note, None
         if cause := self._lead.cause(stream, self.declaration(stream)):
             return cause, None

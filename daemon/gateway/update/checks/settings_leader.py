@@ -48,7 +48,7 @@ class SettingsLeader:
             waiting = [each for each in untried if unmet[each]]
             if led in untried:
                 return next((each for each in waiting if _raises(declared[each], own)), led)
-            if met and not waiting and not any(_raises(own, declared[each]) for each in met):
+            if met and not any(_raises(declared[each], declared[other]) for each in (led, *waiting) for other in met):
                 return led  # another leader would drop its other settings, and a corrected limit could not return
         if met:
             # A restart drops the settings that the new leader does not declare.
