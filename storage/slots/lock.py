@@ -60,6 +60,10 @@ class SlotLock:
 
     __enter__, __exit__ = acquire, release
 
+    def locked(self) -> bool:
+        """Return whether any thread holds the lock. `threading.Condition` needs this from Python 3.14."""
+        return self._owner is not None
+
     def _is_owned(self) -> bool:
         """Whether this thread holds the lock. `threading.Condition` asks under this name."""
         return self._owner == threading.get_ident()

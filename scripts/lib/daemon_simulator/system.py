@@ -223,11 +223,11 @@ def _threads(scheduler: Scheduler, work_s: float) -> Replacements:
         if thread.running.acquire(timeout=-1 if timeout is None else timeout):
             thread.running.release()
 
-    def slow(call: Callable[[Any], None]) -> Callable[[Any], None]:
-        def delayed(argument: Any) -> None:
+    def slow(call: Callable[..., None]) -> Callable[..., None]:
+        def delayed(*arguments: Any) -> None:
             if scheduler.random.random() < 0.3:
                 scheduler.sleep(scheduler.random.expovariate(0.3 / work_s))
-            call(argument)
+            call(*arguments)
 
         return delayed
 
