@@ -19,6 +19,7 @@ from pathlib import Path
 import torch
 
 from ...protocol.safetensors import LENGTH_BYTES
+from ...storage import linux
 from ...storage.cleaners import protected
 from .checkpoint import DTYPE_NAMES, formats_of
 from .placement.layout import Checkpoint
@@ -57,7 +58,7 @@ class KeptCopy(LinkedFile):
             header[name] = {"dtype": DTYPE_NAMES[dtype], "shape": shape, "data_offsets": span}
         text = json.dumps(header).encode()
         text += b" " * (-len(text) % 8)
-        descriptor = os.memfd_create("patchswarm-kept", os.MFD_CLOEXEC)
+        descriptor = linux.memfd_create("patchswarm-kept")
         super().__init__(descriptor)
         with os.fdopen(descriptor, "wb", closefd=False) as file:
             file.write(len(text).to_bytes(LENGTH_BYTES, "little") + text)

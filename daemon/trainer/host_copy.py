@@ -18,6 +18,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from ...storage import linux
 from ...storage.cgroup import free_memory_bytes
 from ...storage.files import AnyPath, Files, write_at
 from ...storage.memory_map import map_array
@@ -42,7 +43,7 @@ class _Memory:
     """One file's memory. Of what it holds, the first `size_bytes` belong to the current version."""
 
     def __init__(self) -> None:
-        self.fd = os.memfd_create("patchswarm-copy", os.MFD_CLOEXEC)
+        self.fd = linux.memfd_create("patchswarm-copy")
         self.free = weakref.finalize(self, _free, self.fd, os.getpid())
         self.free.atexit = False
         self.size_bytes = 0
@@ -180,7 +181,7 @@ class HostCopy(Files):
             try:
                 self._files[Path(path)] = memory = self._unused.pop(0) if self._unused else _Memory()
                 memory.size_bytes = 0
-            except (OSError, AttributeError):  # some builds of Python lack memfd_create
+            except OSError:
                 self.spill()
         self._writing[fd := super().open_write(path)] = Path(path)
         return fd

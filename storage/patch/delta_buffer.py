@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from ...protocol.codec.kernels.memory import address_of
+from .. import linux
 from ..checkpoint.mapped_files import Bytes
 from ..errors import NoSpaceError
 from ..memory_map import map_array, prefault
@@ -30,7 +31,7 @@ class _Memory:
 
     def __init__(self, most_bytes: int, folder: Path | None) -> None:
         if folder is None:
-            self.descriptor = os.memfd_create("patchswarm-delta")
+            self.descriptor = linux.memfd_create("patchswarm-delta")
         else:
             with tempfile.TemporaryFile(dir=folder) as file:
                 self.descriptor = os.dup(file.fileno())

@@ -18,6 +18,7 @@ from typing import Final
 
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.reports import Order
+from ....storage import linux
 from ....storage.ram_folder import RamFolder
 from ....storage.slots.disk.root import HOME_KEY, home_of
 from ...client.client import Client
@@ -103,9 +104,9 @@ def _stop_daemon(path: Path) -> None:
         pid, _, _ = peer_credentials(connection)
     if pid <= 1:  # in another PID namespace, or its exit would end this process too
         raise InUseError("the daemon runs in a container: stop it, then run 'patchswarm leave' on its volumes")
-    process = os.pidfd_open(pid)
+    process = linux.pidfd_open(pid)
     try:
-        signal.pidfd_send_signal(process, signal.SIGTERM)
+        linux.pidfd_send_signal(process, signal.SIGTERM)
         select.select([process], [], [], STOP_TIMEOUT_S)
     finally:
         os.close(process)

@@ -17,6 +17,7 @@ from ....protocol.codec.kernels.memory import address_of
 from ....protocol.errors import MessageError
 from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import Layout
+from ....storage import linux
 from ....storage.checkpoint.mapped_files import Bytes
 from ....storage.errors import SourceChangedError
 from ....storage.files import Files, read_at
@@ -145,5 +146,5 @@ class MemorySource(TappedSource):
 
 def _size_in_ram(descriptor: int) -> int:
     """Return the size of a memory file. Raises OSError for anything else, since a read of that might never end."""
-    fcntl.fcntl(descriptor, fcntl.F_GET_SEALS)
+    fcntl.fcntl(descriptor, linux.F_GET_SEALS)
     return os.fstat(descriptor).st_size

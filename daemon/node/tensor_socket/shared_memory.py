@@ -14,6 +14,7 @@ from collections.abc import Hashable
 from typing import Final
 
 from ....protocol.sharding.records import BATCH_BYTES
+from ....storage import linux
 from ....storage.memory_map import map_array
 
 KEEP_S: Final = 900.0
@@ -23,10 +24,10 @@ class SharedMemory:
     """A sealed memory file of `count` buffers. Raises OSError."""
 
     def __init__(self, count: int) -> None:
-        self.descriptor = os.memfd_create("patchswarm-tensors", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.descriptor = linux.memfd_create("patchswarm-tensors", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
         self.close = weakref.finalize(self, os.close, self.descriptor)
         os.ftruncate(self.descriptor, count * BATCH_BYTES)
-        fcntl.fcntl(self.descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+        fcntl.fcntl(self.descriptor, linux.F_ADD_SEALS, linux.F_SEAL_SHRINK | linux.F_SEAL_GROW | linux.F_SEAL_SEAL)
         self.whole = map_array(self.descriptor, count * BATCH_BYTES, writable=True)
         self.buffers = list(self.whole.reshape(count, -1))
         self.is_worth_keeping = False

@@ -32,6 +32,7 @@ from h2.connection import H2Connection
 from h2.exceptions import H2Error, StreamClosedError, StreamIDTooLowError, TooManyStreamsError
 from h2.settings import SettingCodes, Settings
 
+from ....storage import linux
 from ...runtime.threads import within
 from ..pki.tls import Streams
 from .compression import COMPRESSED, FRAME_BYTES, SMALL_BYTES, Packer, declared_bytes
@@ -233,7 +234,7 @@ class Tunnel:
             async with self._tasks:
                 self._set_option(socket.TCP_NODELAY, 1)
                 # Tokens would otherwise queue in the kernel or the transport behind megabytes of another stream.
-                self._set_option(socket.TCP_NOTSENT_LOWAT, 2 * FRAME_BYTES)
+                self._set_option(linux.TCP_NOTSENT_LOWAT, 2 * FRAME_BYTES)
                 if not self._writer.is_closing():
                     self._writer.transport.set_write_buffer_limits(FRAME_BYTES)
                 if self.resources.congestion not in {"auto", "system"}:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from ....storage import linux
 from ..tensors.ring import Ring
 from .schedule import ROUND_BYTES
 
@@ -159,11 +160,11 @@ class Neighbours:
     def _new_outbox(self) -> _Bytes:
         try:
             with contextlib.ExitStack() as stack:
-                stack.callback(os.close, descriptor := os.memfd_create("patchswarm-shards", os.MFD_CLOEXEC))
+                stack.callback(os.close, descriptor := linux.memfd_create("patchswarm-shards"))
                 os.ftruncate(descriptor, OUTBOX_BYTES)
                 outbox = np.frombuffer(Ring(descriptor, 0), np.uint8)
                 weakref.finalize(outbox, stack.pop_all().close)
-        except (OSError, AttributeError):  # some builds of Python lack memfd_create
+        except OSError:
             return np.empty(0, np.uint8)
         self._descriptor = descriptor
         return outbox

@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
+from patchswarm.storage import linux
+
 from . import builds, cgroups, tools
 from .tools import CACHE, STATE, LabError
 
@@ -70,7 +72,7 @@ class Cluster:
         with tools.locked("cluster"):
             if self.attach() != self:
                 return
-            parent = os.pidfd_open(int((STATE / "pid").read_text()))
+            parent = linux.pidfd_open(int((STATE / "pid").read_text()))
             os.kill(self.pid, signal.SIGKILL)
             select.select([parent], [], [])
             os.close(parent)

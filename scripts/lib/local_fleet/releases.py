@@ -30,6 +30,7 @@ def python_of(commit: str) -> tuple[str, ...]:
     The source comes from the git history. It stays in the user's cache folder, so its kernels compile at most once.
     """
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / f"release-{commit}"
+    folder /= sys.implementation.cache_tag  # kernels are compiled for one version of Python
     package = folder / "patchswarm"
     package.mkdir(parents=True, exist_ok=True)
     python = python_in(folder)
@@ -41,6 +42,8 @@ def python_of(commit: str) -> tuple[str, ...]:
             if archive.returncode:
                 raise UnknownCommitError(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
             subprocess.run(["tar", "-xC", package], input=archive.stdout, check=True)
+            shutil.copy(ROOT / "storage/linux.py", folder)
+            shutil.copy(Path(__file__).with_name("release_site.py"), folder / "sitecustomize.py")
             subprocess.run([*python, "-m", "compileall", "-q", package], check=True)
             _share_kernels(package)
             compile_kernels(python)

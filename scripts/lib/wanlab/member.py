@@ -22,6 +22,7 @@ from patchswarm.daemon.node.net.peer import Peer
 from patchswarm.daemon.node.net.peers import Peers
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import Have, Message
+from patchswarm.storage import linux
 from patchswarm.storage.chunk_store import ChunkFile
 
 LIES = {
@@ -105,7 +106,7 @@ def lie_about_bytes(lies: Lies) -> None:
         sealed = await corrupted(self, name)
         if sealed is None:
             return None
-        descriptor = os.memfd_create("lie")
+        descriptor = linux.memfd_create("lie")
         os.write(descriptor, sealed)
         return ChunkFile(descriptor, len(sealed), lambda: os.close(descriptor))
 

@@ -33,6 +33,7 @@ from patchswarm.daemon.node.kernel_loader import KernelLoader
 from patchswarm.daemon.node.pki.identity import Identity
 from patchswarm.daemon.node.systemd import ServiceManager
 from patchswarm.daemon.runtime.compiler import Budget, Compiler, CompilerError, Variant, all_variants, store_all
+from patchswarm.storage import linux
 
 GIB = 1 << 30
 TWO_CORES = Budget(2, None, 8 * GIB)
@@ -403,7 +404,7 @@ def test_even_a_paused_child_dies_with_its_killed_parent():
     with subprocess.Popen(
         [sys.executable, "-P", "-c", PARENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as parent:
-        child = os.pidfd_open(int(parent.stdout.readline()))
+        child = linux.pidfd_open(int(parent.stdout.readline()))
         parent.kill()
         assert select.select([child], [], [], PATIENCE_S)[0]
         os.close(child)

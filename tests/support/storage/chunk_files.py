@@ -2,11 +2,12 @@
 
 import os
 
+from patchswarm.storage import linux
 from patchswarm.storage.chunk_store import ChunkFile
 
 
 def chunk_file(sealed):
-    descriptor = os.memfd_create("chunk")
+    descriptor = linux.memfd_create("chunk")
     os.write(descriptor, sealed)
     return ChunkFile(descriptor, len(sealed), lambda: os.close(descriptor))
 

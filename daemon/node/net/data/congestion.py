@@ -19,6 +19,8 @@ from typing import Final
 
 import structlog
 
+from .....storage import linux
+
 _log: Final = structlog.get_logger(__name__)
 
 _REFUSALS: Final = {
@@ -342,4 +344,4 @@ def limit_unsent(connection: socket.socket, rate: float) -> None:
     """Limit the unsent data in the kernel to UNSENT_S at `rate` bytes per second."""
     with contextlib.suppress(OSError, AttributeError):
         unsent = max(int(rate * UNSENT_S), LEAST_UNSENT_BYTES)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent)
+        connection.setsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT, unsent)

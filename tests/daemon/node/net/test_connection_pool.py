@@ -24,6 +24,7 @@ from patchswarm.daemon.node.net.data.data_connection import FIRST_BUFFER_BYTES, 
 from patchswarm.daemon.node.net.data.priority import TrafficPriority
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.data_frames import DataFrameCodec, encode_preamble
+from patchswarm.storage import linux
 
 
 @pytest.fixture(autouse=True)
@@ -289,7 +290,7 @@ async def test_unsent_data_in_the_kernel_is_limited_on_wan_paths(head, member, m
     connection._sent_at_s = time.monotonic()
     for _ in range(2):
         assert connection.watch()
-    held = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
+    held = sock.getsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT)
     assert (held == LEAST_UNSENT_BYTES) == holds_little
 
 

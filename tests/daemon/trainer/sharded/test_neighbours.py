@@ -52,7 +52,7 @@ def test_only_bytes_for_another_node_cross_gloo(nodes):
 
 @pytest.mark.parametrize("step", ["bind", "connect", "accept", "offer", "attach", "memfd_create"])
 def test_two_ranks_use_gloo_if_either_cannot_share_memory(step, monkeypatch):
-    owner, first = neighbours.os if step == "memfd_create" else neighbours._Line, threading.Lock()
+    owner, first = neighbours.linux if step == "memfd_create" else neighbours._Line, threading.Lock()
     real = getattr(owner, step)
 
     def fail_once(*arguments):

@@ -15,13 +15,14 @@ import torch
 
 from benchmarks import engine_rank
 from patchswarm.daemon.engines.checkpoint import MappedCheckpoint
+from patchswarm.storage import linux
 
 from .synthetic import PERIOD
 
 
 @cache
 def _memory(_layer: int, shape: tuple[int, ...]) -> int:
-    descriptor = os.memfd_create("parameter")
+    descriptor = linux.memfd_create("parameter")
     os.posix_fallocate(descriptor, 0, 2 * prod(shape))
     mmap.mmap(descriptor, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE).close()  # later mappings find the pages zeroed
     return descriptor
