@@ -23,6 +23,7 @@ import msgspec
 
 from ..protocol.errors import ProtocolError
 from ..protocol.wire.layout import Layout, decode_layout
+from . import lookup
 from .checkpoint.base import verify_base
 from .errors import StorageError
 from .files import Files, remove_tree, sync_folder, write_file
@@ -81,7 +82,7 @@ class PinStore:
 
     def has(self, pin: VersionId) -> bool:
         """Return whether a pin's directory exists."""
-        return self._folder(pin).exists()
+        return lookup.exists(self._folder(pin))
 
     def describe(self, pin: VersionId) -> Checkout:
         """Return a pin without verifying its files. Raises StorageError if its tables are damaged."""
@@ -97,7 +98,7 @@ class PinStore:
         files, layout = checkout.files, checkout.layout
         with _reading(self._folder(pin)):
             verify_base(files, layout, checkout.digests, pin.manifest, threads).close()
-            present = {str(path.relative_to(files)) for path in files.rglob("*") if not path.is_dir()}
+            present = {str(path.relative_to(files)) for path in lookup.descendants(files) if not lookup.is_dir(path)}
             if extra := present - {file.path for file in layout.files}:
                 raise StorageError(f"{min(extra)} is not part of the version")
         return checkout
@@ -112,7 +113,7 @@ class PinStore:
         write_file(self._files, staged / "pin.json", msgspec.json.encode(checkout.id), sync=False)
         for name, data in (extra or {}).items():
             write_file(self._files, staged / name, data, sync=False)
-        for path in (*staged.rglob("*"), staged):
+        for path in (*lookup.descendants(staged), staged):
             descriptor = os.open(path, os.O_RDONLY)
             try:
                 os.fsync(descriptor)
@@ -130,7 +131,7 @@ class PinStore:
 
     def remove_stream(self, stream: str) -> None:
         """Delete all pins of a stream."""
-        if (self._root / stream).exists():
+        if lookup.exists(self._root / stream):
             self._discard(self._root / stream)
 
     def _discard(self, folder: Path) -> None:
@@ -144,7 +145,7 @@ class PinStore:
 def list_pins(root: Path, stream: str) -> list[VersionId]:
     """Return a stream's pins. One whose record is unreadable has no manifest: it can be removed, but not opened."""
     pins = []
-    for folder in (root / stream).glob("*"):
+    for folder in lookup.glob(root / stream, "*"):
         if name := _FOLDER.fullmatch(folder.name):
             try:
                 pins.append(msgspec.json.decode((folder / "pin.json").read_bytes(), type=VersionId))

@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from . import lookup
 from .cgroup import free_memory_bytes
 from .cleaners import protected
 from .errors import NoSpaceError
@@ -49,7 +50,7 @@ class RamFolder:
 
     def open(self) -> None:
         """Claim the folder in RAM, or drop a link whose folder is gone or belongs to the original of a copied home."""
-        if self._aside.exists() and not os.path.lexists(self.path):  # a crash has interrupted `_switch`
+        if lookup.exists(self._aside) and not os.path.lexists(self.path):  # a crash has interrupted `_switch`
             self._aside.rename(self.path)
         remove_tree(Files(), self._aside)
         if (outer := _outer(self.path)) is not None:
@@ -60,7 +61,7 @@ class RamFolder:
 
     def heal(self) -> None:
         """Drop the link if another process has deleted the folder in RAM."""
-        if not self.path.exists() and self.is_in_ram:
+        if not lookup.exists(self.path) and self.is_in_ram:
             self.path.unlink()
 
     def room_bytes(self) -> int:

@@ -16,6 +16,7 @@ from typing import Any
 from ..protocol.errors import MessageError
 from ..protocol.ids import check_stream_name
 from ..protocol.wire.messages import ObjectKind
+from . import lookup
 from .catalog.database import Catalog, LeaseRow, Mark, log_path
 from .catalog.signed_log import SETTING, SignedLog
 from .errors import CatalogError, HomeError, NotNewerError, SlotStateError
@@ -149,7 +150,7 @@ def _slot_states(files: Files, slot_dir: Path) -> Iterator[SlotState]:
     if not exists(files, slot_dir):
         return
     for stream in files.entries(slot_dir):
-        if stream.is_folder or (slot_dir / stream.name).is_dir():  # a link leads to slots in RAM
+        if stream.is_folder or lookup.is_dir(slot_dir / stream.name):  # a link leads to slots in RAM
             for entry in files.entries(slot_dir / stream.name):
                 with suppress(FileNotFoundError, NotADirectoryError, SlotStateError, HomeError):
                     state = read_state(files, slot_dir / stream.name / entry.name)

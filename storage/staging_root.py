@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from . import lookup
 from .files import Files
 
 DEFAULT_NAME: Final = ".staging"
@@ -68,9 +69,9 @@ def _has_ended(folder: Path, attempts: set[str]) -> bool:
     A file system may not show the locks of other machines. So their ranks count as ended only with those of this
     machine, on which the job would commit, and only once another attempt has begun.
     """
-    commits = list(folder.glob(f"{LOCK}-*"))
-    ranks = [next(each.glob(f"{LOCK}-*"), None) for each in folder.glob("rank-*")]
-    if None in ranks or (any(folder.glob("rank-*.taken")) and not commits):  # releases up to 0.5.0 take no lock
+    commits = lookup.glob(folder, f"{LOCK}-*")
+    ranks = [min(lookup.glob(each, f"{LOCK}-*"), default=None) for each in lookup.glob(folder, "rank-*")]
+    if None in ranks or (any(lookup.glob(folder, "rank-*.taken")) and not commits):  # releases up to 0.5.0 take no lock
         return False
     _, own_boot, own_host, _ = rank_lock_name("").split("-")
     is_local, is_replaced = [], bool(attempts)

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from ...storage import lookup
 from ...storage.checkpoint.completeness import find_problem
 from ...storage.checkpoint.reader import Source, scan
 from ...storage.cleaners import protected
@@ -62,7 +63,7 @@ def _remove_if_abandoned(lock: Path) -> None:
 
 def open_model(model: Path, links: Path) -> Source:
     """Link the files that `publish` would choose into `links`, and scan them. Raises BadInputError."""
-    if not any((model / name).is_file() for name in ("config.json", "params.json")):
+    if not any(lookup.is_file(model / name) for name in ("config.json", "params.json")):
         raise BadInputError(f"{model} has no config.json", remedy="give the folder of a whole model")
     for name in chosen_files(files_below(model), (*DEFAULT_EXCLUDES, ".git", ".cache")):
         (links / name).parent.mkdir(parents=True, exist_ok=True)

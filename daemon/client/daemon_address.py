@@ -10,6 +10,7 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
+from ...storage import lookup
 from .train_notes import train_home
 
 SOCKET_NAME: Final = "patchswarm.sock"
@@ -43,7 +44,7 @@ def find_home(given: Path | None = None) -> Path:
     """
     root = given or _expanded(os.environ.get("PATCHSWARM_HOME") or "~/.patchswarm")
     try:
-        is_home = any((root / name).exists() for name in ("format", "config.toml", SOCKET_NAME))
+        is_home = any(lookup.exists(root / name) for name in ("format", "config.toml", SOCKET_NAME))
     except OSError:  # another user's
         return root
     return root if is_home else train_home(root) or root

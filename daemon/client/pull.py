@@ -18,6 +18,7 @@ from typing import IO, Final
 from ...protocol.errors import LayoutError
 from ...protocol.wire.file_digest import FileHasher
 from ...protocol.wire.layout import check_path
+from ...storage import lookup
 from ...storage.limits import usable_threads
 from ..errors import BadInputError, reason
 from ..ipc.errors import ConnectionLostError, LocalError, StorageFailedError
@@ -98,11 +99,11 @@ def pull_archive(address: DaemonAddress, version: VersionInfo, out: Path, progre
 def check_free(out: Path) -> None:
     """Raise BadInputError unless `out` does not exist or is an empty directory."""
     try:
-        if out.is_dir() and all(each.name in _IGNORED for each in out.iterdir()):
+        if lookup.is_dir(out) and all(each.name in _IGNORED for each in out.iterdir()):
             return
     except OSError as error:
         raise BadInputError(f"{out}: cannot be listed: {reason(error)}") from None
-    if out.exists() or out.is_symlink():
+    if lookup.exists(out) or lookup.is_symlink(out):
         raise BadInputError(f"{out}: exists and is not an empty directory; choose another path")
 
 

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ...storage import lookup
 from ...storage.cleaners import protected
 from ..errors import HomeError, InUseError, reason
 from ..runtime import home_holder
@@ -91,7 +92,7 @@ class Home:
     def is_initialised(self) -> bool:
         """Whether `init` or `join` once finished here. Raises HomeError when it cannot be seen."""
         try:
-            return (self.root / "format").exists()
+            return lookup.exists(self.root / "format")
         except OSError as error:
             raise HomeError(
                 f"{self.root}: cannot open the home: {error.strerror}; run as its owner, "
@@ -101,7 +102,7 @@ class Home:
     def check(self, *, write: bool = True) -> None:
         """Raise HomeError unless this is a complete home that this user may use. Clients pass `write=False`."""
         if not self.is_initialised():
-            state = "not a home yet" if self.root.exists() else "no such home"
+            state = "not a home yet" if lookup.exists(self.root) else "no such home"
             raise HomeError(f"{self.root}: {state}; make one there with 'patchswarm init' or 'patchswarm join'")
         if not write and not os.access(self.root / "format", os.R_OK):
             return
@@ -128,7 +129,7 @@ class Home:
         Raises HomeError if the directory is already a home, holds other files or cannot be created. An attempt
         that crashed left no format file and can be repeated.
         """
-        created = not self.root.exists()
+        created = not lookup.exists(self.root)
         try:
             self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._check_free()
@@ -162,10 +163,10 @@ class Home:
 
     def _half_restored(self) -> list[Path]:
         """Return what an unfinished restore may have written. The marker, which it writes first, comes last."""
-        if not ((marker := self.root / RESTORED).is_file() and _read(marker) == RESTORED_TEXT):
+        if not (lookup.is_file(marker := self.root / RESTORED) and _read(marker) == RESTORED_TEXT):
             return []
         names = "keys", "invites", WATCH, "catalog.*", "config.toml", "group-token", *TOKENS, TERM, RESTORED
-        return [path for name in names for path in self.root.glob(name)]
+        return [path for name in names for path in lookup.glob(self.root, name)]
 
     def _undo_restore(self) -> None:
         for path in self._half_restored():

@@ -13,6 +13,7 @@ from typing import Final
 from safetensors import SafetensorError, safe_open
 
 from ...protocol.dtypes import FLOAT_BYTES
+from ...storage import lookup
 from ..errors import BadInputError
 
 Shapes = dict[str, list[int]]
@@ -25,9 +26,9 @@ _PREFIXES: Final = ("module.", "base_model.model.")
 def weight_files(folder: Path) -> list[Path]:
     """Return the safetensors files that an engine loads: those in the index, or all if there is no index."""
     index = folder / "model.safetensors.index.json"
-    if index.exists():
+    if lookup.exists(index):
         return [folder / name for name in sorted(set(json.loads(index.read_bytes())["weight_map"].values()))]
-    return sorted(folder.glob("*.safetensors"))
+    return sorted(lookup.glob(folder, "*.safetensors"))
 
 
 def read_tensors(folder: Path) -> tuple[Shapes, Dtypes]:

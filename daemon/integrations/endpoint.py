@@ -21,6 +21,7 @@ import msgspec
 from ...protocol.text import shorten
 from ..errors import Exit, InProcessError
 from ..runtime.keepalive import CONNECT_S, keep_alive
+from ..runtime.trust import client_tls
 from ..trainer.outage import Outage, outage_limit_s
 from .router_watch import RouterFrozenError, RouterWatch
 from .settings import global_rank, is_set
@@ -180,7 +181,7 @@ class Endpoint:
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[Connection]:
         """Open a connection pool on the running event loop."""
-        tls = ssl.create_default_context(cafile=self.ca_file) if self.ca_file else True
+        tls = client_tls(self.ca_file) if self.ca_file else True
         async with aiohttp.ClientSession(
             connector=_Connector(limit=0, ssl=tls),
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},

@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
+from ...storage import lookup
 from ..errors import BadInputError, DaemonError
 from ..trainer import collective
 from ..trainer.export.side_files import base_directory
@@ -205,7 +206,11 @@ class PatchswarmCallback:
 
         def publish() -> int | None:
             folder = _checkpoint(args, state) if state.global_step else base_directory(model)
-            if folder is not None and folder.is_dir() and (state.global_step or not hasattr(model, "peft_config")):
+            if (
+                folder is not None
+                and lookup.is_dir(folder)
+                and (state.global_step or not hasattr(model, "peft_config"))
+            ):
                 return self.publisher.publish(folder, **self._options(state))
             logging.getLogger("patchswarm").warning("the fleet keeps its weights until the first save: %s", reason)
             return None

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Se
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from ...storage import lookup
 from ..client.client import Client
 from ..ipc.errors import LocalError, UnknownStreamError, VersionNotReadyError
 from ..ipc.schemas import VersionInfo
@@ -204,7 +205,7 @@ def _worker_device() -> str:
 
 def _tied_copies(base: Path) -> set[str]:
     """Return the name of a tied head that the base checkpoint omits. verl gathers it as a separate tensor."""
-    tied = (base / CONFIG).is_file() and json.loads((base / CONFIG).read_bytes()).get("tie_word_embeddings")
+    tied = lookup.is_file(base / CONFIG) and json.loads((base / CONFIG).read_bytes()).get("tie_word_embeddings")
     return {"lm_head.weight"} - tensors_in(base).keys() if tied else set()
 
 

@@ -25,6 +25,7 @@ from ...protocol.wire.encryption import index_entries
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Header, IndexPage, Manifest, Opening, StreamRecord, Transition
 from ...protocol.wire.serialization import expect
+from ...storage import lookup
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.sigbus import outlive_cut_files
 from ...storage.chunk_store import ChunkStore
@@ -623,7 +624,7 @@ class Node:
 
     def _resume_role(self, stream: str) -> None:
         if stream in self.replicas and self.publisher.owns(stream):
-            self._trainer.resume_role(self.replicas[stream], is_restored=self._restored.exists())
+            self._trainer.resume_role(self.replicas[stream], is_restored=lookup.exists(self._restored))
 
     def _report(self, stream: str, what: str) -> None:
         """Put what went wrong with a stream where the operator sees it."""
@@ -687,7 +688,7 @@ def _local_config(local: Local) -> LocalConfig:
     if not local.tcp:
         return LocalConfig(local.socket, local.mode_bits, others=others)
     publish, admin = (
-        read_token(path) if path.exists() else "" for path in (local.publish_token_file, local.admin_token_file)
+        read_token(path) if lookup.exists(path) else "" for path in (local.publish_token_file, local.admin_token_file)
     )
     return LocalConfig(
         local.socket, local.mode_bits, parse_address(local.tcp), read_token(local.token_file), publish, admin, others

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -28,6 +27,7 @@ from ..gateway.errors import GatewayError
 from ..gateway.version_policy import Order
 from ..ipc.router_answers import is_no_gateway
 from ..runtime.threads import within
+from ..runtime.trust import client_tls
 from .caller import Caller
 from .workers import Worker
 
@@ -184,10 +184,10 @@ class FanOut:
         self._caller = caller
         self._gateways = gateways
         self._session: aiohttp.ClientSession | None = None
-        self._by_name = ssl.create_default_context(cafile=ca_file)
+        self._by_name = client_tls(ca_file)
         self._by_address = self._by_name
         if ca_file is not None:  # as in HAProxy, a private CA alone vouches for a gateway that has no name
-            self._by_address = ssl.create_default_context(cafile=ca_file)
+            self._by_address = client_tls(ca_file)
             self._by_address.check_hostname = False
 
     async def lifetime(self, _app: web.Application) -> AsyncIterator[None]:

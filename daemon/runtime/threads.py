@@ -176,6 +176,16 @@ async def finish(work: Awaitable[T], hurry: Callable[[], object] = lambda: None)
     return task.result()
 
 
+async def shielded(future: asyncio.Future[T]) -> T:
+    """Await `future`, which goes on if the caller is cancelled. The caller must then look at its outcome.
+
+    On Python 3.14, `asyncio.shield` logs such a future's error with a traceback, even if the caller handles it.
+    """
+    if not future.done():
+        await asyncio.wait([future])
+    return future.result()
+
+
 async def first(*works: Awaitable[T]) -> T:
     """Return the result of the work that ends first, after the others have been cancelled."""
     tasks = [asyncio.ensure_future(work) for work in works]

@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from ...storage import lookup
 from ..errors import BadInputError, UnreachableError
 from ..telemetry.phases import phase
 from . import download
@@ -70,7 +71,7 @@ class Repository:
 
 def parse(text: str, engine_bin: Path, option: str = "--base") -> Path | Repository:
     """Read a folder, or OWNER/NAME with an optional @REVISION. Raises BadInputError."""
-    if (folder := Path(text).expanduser()).is_dir():
+    if lookup.is_dir(folder := Path(text).expanduser()):
         return folder.absolute()
     if not (match := _REPOSITORY.fullmatch(text)):
         raise BadInputError(

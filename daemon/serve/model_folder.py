@@ -20,6 +20,7 @@ from typing import Final
 import numpy as np
 
 from ...protocol.dtypes import FLOAT_FIELDS, Kind, width_bytes
+from ...storage import lookup
 from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_weights, matches
 from ...storage.checkpoint.safetensors import file_regions, header_length
 from ...storage.cleaners import protected
@@ -57,7 +58,7 @@ def fill(folder: Path, slot: Path) -> None:
 
     Raises BadInputError if no engine can start on the version.
     """
-    if not any((slot / name).exists() for name in ("config.json", "params.json")):
+    if not any(lookup.exists(slot / name) for name in ("config.json", "params.json")):
         raise BadInputError("it has no config.json", remedy="publish a whole model, as publish_model does")
     # SGLang would skip such tensors and keep its random ones.
     if wrapped := next(filter(tensor_names.is_wrapped, tensor_names.read_tensors(slot)[0]), None):
@@ -110,5 +111,5 @@ def _has_nan(path: Path, step: int) -> bool:
 
 
 def _names(slot: Path) -> list[str]:
-    names = (path.relative_to(slot).as_posix() for path in slot.rglob("*") if path.is_file())
+    names = (path.relative_to(slot).as_posix() for path in lookup.descendants(slot) if lookup.is_file(path))
     return sorted(name for name in names if not matches(name, (".patchswarm-*", *TRAINING_STATE)))

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from ...storage import lookup
 from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_index, is_weights, matches
 from ..errors import BadInputError, reason
 
@@ -78,7 +79,7 @@ def link_side_files(directory: Path, files: Path) -> None:
 def copy_side_files(directory: Path, files: Path) -> None:
     """Like `link_side_files`, but copy them, so that the daemon needs no access to `directory`."""
     for path in side_files_in(directory):
-        if not (files / path).exists():
+        if not lookup.exists(files / path):
             (files / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(directory / path, files / path)
 

@@ -82,7 +82,7 @@ class _Memory(io.RawIOBase):
 
 class _Pickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO, views: list[memoryview] | None = None) -> None:
-        super().__init__(file)
+        super().__init__(file, protocol=4)  # with 5, the default from Python 3.14, a read-only array arrives read-only
         self._views = views
 
     def reducer_override(self, value: Any) -> Any:

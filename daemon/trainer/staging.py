@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Final
 
+from ...storage import lookup
 from ...storage.staging_root import DEFAULT_NAME, LOCK, locked, rank_lock_name, remove_unheld
 from ..client.client import Client
 from .errors import StagingError
@@ -122,7 +123,9 @@ def remove_older_ranks(root: Path, stream: str, than: Path) -> None:
 
 def _newest(folder: Path) -> int:
     """Return the latest ctime, in nanoseconds, of a shared staging folder, its ranks' folders and their files."""
-    return max(path.stat().st_ctime_ns for path in (folder, *folder.glob("rank-*"), *folder.glob("rank-*/*")))
+    return max(
+        path.stat().st_ctime_ns for path in (folder, *lookup.glob(folder, "rank-*"), *lookup.glob(folder, "rank-*/*"))
+    )
 
 
 @contextlib.contextmanager

@@ -24,6 +24,7 @@ import xxhash
 from ...protocol.codec.decode.apply import Views
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.sharding.records import BATCH_BYTES
+from .. import lookup
 from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, sync_folder, write_file
 from ..memory_map import map_array, mapping_limit, spare_mappings
@@ -196,7 +197,7 @@ class Baseline:
     @property
     def is_abandoned(self) -> bool:
         """Between publishes, whether one that never finished its part has left something for `rewind` to undo."""
-        return not self.pending.attempt and ((self.folder / "undo-across").exists() or self.scratch.exists())
+        return not self.pending.attempt and (lookup.exists(self.folder / "undo-across") or lookup.exists(self.scratch))
 
     def confirm(self, attempt: bytes) -> None:
         """Make the pending part final if it belongs to the committed version with this publish id."""

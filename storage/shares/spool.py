@@ -9,6 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from .. import lookup
 from ..files import named
 
 _LENGTH_BYTES: Final = 4
@@ -29,7 +30,7 @@ class Spool:
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the entries up to the first truncated one."""
-        if not self._path.exists():
+        if not lookup.exists(self._path):
             return
         end = self._path.stat().st_size
         with self._path.open("rb") as file:
@@ -38,7 +39,7 @@ class Spool:
 
     def drain(self) -> Iterator[bytes]:
         """Yield the entries from the last to the first, and free the space of each before it is used."""
-        if not self._path.exists():
+        if not lookup.exists(self._path):
             return
         starts, end = [0], self._path.stat().st_size
         with self._path.open("r+b") as file:

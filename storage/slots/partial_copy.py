@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from .. import lookup
 from ..block_table import block_table
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError
@@ -220,7 +221,7 @@ class PartialCopy:
         self._mapped.close()
         make_folders(self._files, self.directory)
         sizes = {self.directory / file.path: file.size for file in layout.files}
-        for path in sorted(self.directory.rglob("*"), reverse=True):
+        for path in sorted(lookup.descendants(self.directory), reverse=True):
             if path.is_symlink() or (
                 not path.is_dir() and path.name != _MANIFEST_NAME and path.stat().st_size != sizes.get(path)
             ):

@@ -2,6 +2,7 @@
 
 import pytest
 from support.streams import flip, manifest_of, model, read_tree, write_tree
+from support.system.failing_paths import fail
 
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.errors import StorageError
@@ -57,3 +58,10 @@ def test_a_removal_spares_other_epochs_and_other_streams(pins):
     assert list(map(pins.has, names)) == [False, True, True]
     pins.remove_stream("qwen")
     assert list(map(pins.has, names)) == [False, False, True]
+
+
+def test_pins_on_a_failing_disk_are_not_taken_for_absent(pins, tmp_path, monkeypatch):
+    pin(pins)
+    fail(monkeypatch, "scandir", tmp_path / "pins/qwen")
+    with pytest.raises(OSError, match="Input/output"):
+        pins.list("qwen")

@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from ....storage import lookup
 from ...config.home import Home, write_private
 from ...errors import BadInputError
 from .. import console, options
@@ -41,9 +42,9 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool, small: bool = 
             raise BadInputError("standard output is a terminal; name a file, or use a pipe")
         output.write(data)
         return
-    if file.is_symlink() or (file.exists() and not file.is_file()):
+    if lookup.is_symlink(file) or (lookup.exists(file) and not lookup.is_file(file)):
         raise BadInputError(f"{file}: not a regular file; name one, or use '-' for standard output")
-    if file.exists() and not force:
+    if lookup.exists(file) and not force:
         raise BadInputError(f"{file}: already exists; choose another name, or pass --force")
     write_private(file, data)
     text = f"wrote {file}; it contains private keys, so store it safely"

@@ -8,6 +8,7 @@ from typing import Final, Literal
 
 import click
 
+from ....storage import lookup
 from ...config.home import Home
 from ...errors import BadInputError, RefusedError
 from .. import completers, console, options
@@ -98,7 +99,7 @@ def confirm(*, home: Home, as_json: bool) -> None:
     from ...config.home import RESTORED, sync_folder
 
     home.check()
-    if was_restored := (marker := home.root / RESTORED).exists():
+    if was_restored := lookup.exists(marker := home.root / RESTORED):
         marker.unlink(missing_ok=True)
         sync_folder(home.root)
     text = "this head goes on from the versions that it knows" if was_restored else "nothing to confirm"
@@ -187,7 +188,7 @@ def mirror_change(home: Home, *, is_token: bool = False) -> None:
 
     refuse_if_replaced(home.root)
     config = Config.load(home)
-    if not (is_writable(config.mirror.url) and (home.keys / PUBLISHER_KEY).exists()):
+    if not (is_writable(config.mirror.url) and lookup.exists(home.keys / PUBLISHER_KEY)):
         return
     from ...client.admin import save_state
 

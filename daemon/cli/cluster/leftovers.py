@@ -9,6 +9,7 @@ from typing import Final
 
 import click
 
+from ....storage import lookup
 from ....storage.cleaners import is_temporary
 from ...config.home import Home
 from ...errors import InUseError
@@ -20,7 +21,7 @@ def is_half_deleted(home: Home) -> bool:
     """Return whether a folder was a home, and lacks a file without which no daemon starts. Raises OSError."""
 
     def has(name: str) -> bool:
-        return (home.root / name).exists()
+        return lookup.exists(home.root / name)
 
     has_catalog, has_slots = has("catalog.sqlite") or has("catalog.signed"), has("slots/.patchswarm-home")
     signs = (has_catalog, has_slots, *map(has, ("format", "lock", "keys", "chunks", "slots", "serve")))
@@ -33,7 +34,7 @@ def set_aside(home: Home) -> None:
     """Rename a half-deleted home in a temporary folder, so that a token can make a new one. Nothing is deleted."""
     with contextlib.suppress(InUseError, OSError):  # the command goes on, and says what is wrong with the home
         is_movable = is_temporary(home.root) and not home.root.is_symlink() and os.access(home.root, os.W_OK)
-        if is_movable and is_half_deleted(home) and not (home.keys / "publisher.key").exists():
+        if is_movable and is_half_deleted(home) and not lookup.exists(home.keys / "publisher.key"):
             with home.lock():
                 if is_half_deleted(home):  # another command may have been faster
                     aside = home.root.rename(f"{home.root}.damaged-{secrets.token_hex(3)}")

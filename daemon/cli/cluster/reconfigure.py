@@ -11,6 +11,7 @@ import click
 import msgspec
 import structlog
 
+from ....storage import lookup
 from ....storage.slots.disk.state import STATE_NAME
 from ...config.home import Home
 from ...config.proxy import split_exceptions
@@ -55,7 +56,7 @@ def changes_for(
         _check_addresses(config.node, node)
     if differing.get("rebuild") == "on_demand":
         changes["storage"]["slots"] = 1
-    if "slot_dir" in differing and any(config.storage.slot_dir.glob(f"*/*/{STATE_NAME}")):
+    if "slot_dir" in differing and any(lookup.glob(config.storage.slot_dir, f"*/*/{STATE_NAME}")):
         raise BadInputError(
             f"--slot-dir: this node's weights are in {config.storage.slot_dir}, and --reconfigure does not move them",
             remedy=f"stop the daemon and move that folder to {differing['slot_dir']}, or leave the option out",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ....storage import lookup
 from ...config.home import Home
 from ...errors import BadInputError
 from .. import console, options, sections
@@ -113,9 +114,9 @@ def watch(
     from ...trainer.file_filter import DEFAULT_EXCLUDES
     from ...trainer.watch.watcher import Options, run
 
-    if not directory.is_dir():
+    if not lookup.is_dir(directory):
         raise BadInputError(f"{directory}: no such directory; give the trainer's output directory")
-    if (base := given["side_files"]) and not base.is_dir():
+    if (base := given["side_files"]) and not lookup.is_dir(base):
         raise BadInputError(f"--side-files {base}: no such directory; give the base model's directory")
     settings = Options(
         directory=directory.absolute(),

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from blake3 import blake3
 
+from ....storage import lookup
 from ....storage.checkpoint.file_kinds import matches
 from ..version_policy import is_read_at_start
 from . import model_config
@@ -74,8 +75,8 @@ def _setup(meaning: Meaning, settings: model_config.Settings) -> str:
 
 
 def _files(folder: Path) -> Iterator[tuple[str, Path]]:
-    named = ((path.relative_to(folder).as_posix(), path) for path in sorted(folder.rglob("*")))
-    return ((name, path) for name, path in named if is_read_at_start(name) and path.is_file())
+    named = ((path.relative_to(folder).as_posix(), path) for path in sorted(lookup.descendants(folder)))
+    return ((name, path) for name, path in named if is_read_at_start(name) and lookup.is_file(path))
 
 
 def _digest(folder: Path) -> bytes:

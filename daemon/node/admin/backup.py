@@ -22,6 +22,7 @@ from cryptography import x509
 from ....protocol.wire.manifest import Header
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
+from ....storage import lookup
 from ....storage.catalog.database import Mark
 from ....storage.catalog.signed_log import FORGOTTEN, SETTING, decode_log, encode_log
 from ....storage.slots.disk.root import HOME_KEY
@@ -118,7 +119,7 @@ def omitted(home: Home) -> list[Path]:
     saved, streams = inventory.saved(), read_gossip(Identity.load(home), home).streams
     is_fenced = config.mirror.is_fenced(inherited=stored_term(home.root).inherits_fence) and config.mirror.url
     pins = [] if is_fenced and Identity.load(home).publisher_key else inventory.irreplaceable(sorted(streams))
-    return [path for path in secrets if path.exists() and path not in saved] + pins
+    return [path for path in secrets if lookup.exists(path) and path not in saved] + pins
 
 
 def ensure_restored(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]]) -> str:
@@ -181,7 +182,7 @@ def restore_over(archive: Archive, home: Home) -> None:
     saved = [each for each in saved if not (each.what == SETTING and each.name.startswith(_OF_SLOTS))]
     with home.lock():
         # After a power cut, only the log has the home's last records.
-        own = decode_log(log.read_bytes()) if (log := home.root / _LOG).exists() else []
+        own = decode_log(log.read_bytes()) if lookup.exists(log := home.root / _LOG) else []
         write_private(home.root / RESTORED, RESTORED_TEXT)
         begin_term(home.root, takes_over=True)
         known = invites.files(home.invites)

@@ -18,7 +18,7 @@ from typing import Final
 
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.reports import Order
-from ....storage import linux
+from ....storage import linux, lookup
 from ....storage.ram_folder import RamFolder
 from ....storage.slots.disk.root import HOME_KEY, home_of
 from ...client.client import Client
@@ -79,7 +79,8 @@ def _check(home: Home, own: Identity, config: Config, mirrored: Mapping[str, Ord
     gossip = read_gossip(own, home, ObjectKind.HEADER, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
     marks = {row[0]: row[1:] for row in query(home, "SELECT stream, epoch, version FROM marks")}
     copies = Copies(gossip, own.node_id, StateInventory(home.root, config.storage.slot_dir), marks)
-    shared = {each.name for each in home.root.glob("shares/*/")} - gossip.deleted.keys()  # a power cut loses records
+    shares = lookup.glob(home.root, "shares/*/")  # a power cut loses records
+    shared = {each.name for each in shares} - gossip.deleted.keys()
     known = {each: mirrored.get(each) for each in sorted({*gossip.streams, *shared})}
     if cause := asyncio.run(copies.unconfirmed(own, config.node, known)):
         raise RefusedError(f"{cause}, or pass --force")

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ....storage import staging_root
+from ....storage import lookup, staging_root
 from ....storage.ram_folder import RamFolder
 from ....storage.slots.disk.root import MARKER_NAME
 from ....storage.slots.disk.state import STATE_NAME
@@ -42,7 +42,7 @@ class StateKind:
 
 
 def _is_slot(path: Path) -> bool:
-    return path.name.startswith((".building", ".trash-", ".patchswarm")) or (path / STATE_NAME).exists()
+    return path.name.startswith((".building", ".trash-", ".patchswarm")) or lookup.exists(path / STATE_NAME)
 
 
 # `leave` deletes in this order. If it is interrupted, the home can leave again until `format` is gone, and join after.
@@ -97,8 +97,8 @@ class StateInventory:
     def saved(self) -> list[Path]:
         """Return the files that a backup holds."""
         found = (path for kind in KINDS if kind.saved for path in self._glob(kind, kind.paths))
-        files = (file for path in found for file in (sorted(path.iterdir()) if path.is_dir() else (path,)))
-        return [file for file in files if file.is_file() and is_saved(str(file.relative_to(self.home)))]
+        files = (file for path in found for file in (sorted(path.iterdir()) if lookup.is_dir(path) else (path,)))
+        return [file for file in files if lookup.is_file(file) and is_saved(str(file.relative_to(self.home)))]
 
     def irreplaceable(self, streams: Iterable[str]) -> list[Path]:
         """Return the directories whose contents a restored node would never get back."""
@@ -122,7 +122,7 @@ class StateInventory:
 
     def _glob(self, kind: StateKind, patterns: Iterable[str]) -> list[Path]:
         root = self.slot_dir if kind.in_slot_dir else self.home
-        return [] if root is None else [path for pattern in patterns for path in root.glob(pattern)]
+        return [] if root is None else [path for pattern in patterns for path in lookup.glob(root, pattern)]
 
 
 def delete(paths: Iterable[Path]) -> None:

@@ -55,7 +55,7 @@ from ...ipc.errors import (
     require_published,
 )
 from ...ipc.schemas import FORMAT, RELATIVE_FORMAT, NextDelta, TensorSums
-from ...runtime.threads import Reserved, finish
+from ...runtime.threads import Reserved, finish, shielded
 from ..api.backend import OpenDelta
 from ..net.driver import SwarmDriver
 from ..net.view import View
@@ -402,7 +402,7 @@ class _Deltas(ABC):
 
         making = self._threads.do(work)
         try:
-            return await asyncio.shield(making)
+            return await shielded(making)
         except asyncio.CancelledError:
             stop.set()
             with contextlib.suppress(Exception):  # the cancellation is what counts now

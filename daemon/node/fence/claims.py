@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from ....protocol.gossip.state import MAX_STREAMS, Gossip
 from ....protocol.wire.serialization import pack
+from ....storage import lookup
 from ....storage.catalog.database import Catalog
 from ....storage.errors import StorageError
 from ...config.home import RESTORED
@@ -241,7 +242,7 @@ class Fence:
                 raise MovedError(f"{head.url}: the head's mirror has moved to {found.moved_to}")
             self._learn(found)
             if is_on:
-                is_complete = found.is_complete or not self._identity.keys.with_name(RESTORED).exists()
+                is_complete = found.is_complete or not lookup.exists(self._identity.keys.with_name(RESTORED))
                 state = HeadState(term.number, self._claims(found), is_complete)
                 term.store(fenced_at=tuple(sorted({*term.stored.fenced_at, head.url})))
                 await term.save()

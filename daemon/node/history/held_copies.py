@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from ....storage import lookup
 from ....storage.errors import LeaseGoneError, StorageError
 from ....storage.files import Files, remove_tree
 from ....storage.pins import PinStore, VersionId
@@ -46,7 +47,7 @@ class HeldStore(PinStore):
 
     def __init__(self, slot_dir: SlotDirectory, home: Path, space: Space) -> None:
         self.outlasts_slots = slot_dir.in_memory and not Files().is_in_memory(home)
-        is_in_home = self.outlasts_slots or any((home / _FOLDER).glob("*/*"))  # the slots may have left RAM since
+        is_in_home = self.outlasts_slots or any(lookup.glob(home / _FOLDER, "*/*"))  # the slots may have left RAM since
         self.place, self._space = home if is_in_home else slot_dir.path, space
         self._beside_slots = slot_dir.path / _FOLDER
         if self._beside_slots.is_symlink():  # the home may have moved
@@ -124,7 +125,7 @@ class HeldCopies:
         return version not in self._damaged
 
     def _metadata(self, version: VersionId) -> object:
-        found = {path: path.lstat() for path in self._store.files_of(version).rglob("*")}
+        found = {path: path.lstat() for path in lookup.descendants(self._store.files_of(version))}
         return {path: (each.st_ino, each.st_size, each.st_ctime_ns) for path, each in found.items()}
 
     def sums(self, version: VersionId) -> TensorSums | None:

@@ -10,6 +10,7 @@ from typing import Final
 
 import structlog
 
+from ....storage import lookup
 from ...config import schema
 from ...config.home import Home
 from ...config.schema import Config, Local, Storage
@@ -107,7 +108,7 @@ def _configure(home: Home, settings: Settings) -> None:
         "stream": {settings.stream: {"keep_replica": settings.keep_copy}},
         "local": {"socket": Local().socket},
     }
-    if not (config.storage.slot_dir.is_relative_to(home.root) or config.storage.slot_dir.is_dir()):
+    if not (config.storage.slot_dir.is_relative_to(home.root) or lookup.is_dir(config.storage.slot_dir)):
         changes["storage"] = {"slot_dir": Storage().slot_dir, "baseline": "slot_dir"}  # 0.4.0 used a host path
     if settings.mirror or state.mirror:
         changes["mirror"] = {"url": settings.mirror, "fence": bool(settings.mirror) and not settings.no_fence}

@@ -28,6 +28,7 @@ from obstore.store import ObjectStore, from_url
 
 from ....protocol.backoff import doubled
 from ....protocol.ids import digest
+from ....storage import lookup
 from ....storage.errors import NoSpaceError
 from ....storage.files import Files, sync_folder, write_file
 from ....storage.limits import waiting_threads
@@ -44,7 +45,7 @@ from ...errors.bucket import (
     SettingsError,
     TooLongError,
 )
-from ...runtime.threads import Reserved, first, together
+from ...runtime.threads import Reserved, first, shielded, together
 from .diagnosis import diagnose
 
 __all__ = ["AccessDeniedError", "Bucket", "BucketError", "Got", "NotThereError", "Revision", "TooLongError"]
@@ -179,7 +180,7 @@ class Bucket:
         await self._free_threads.acquire()
         (done := self._threads.do(work)).add_done_callback(free)
         try:
-            return await asyncio.shield(done)
+            return await shielded(done)
         except asyncio.CancelledError:
             await asyncio.wait([done], timeout=PATIENCE_S / 10)  # a healthy write should not outlive its task
             raise
@@ -219,7 +220,7 @@ class Bucket:
 
     def _require_directory(self) -> Path:
         """Refuse a missing directory. obstore would create it, and fill the disk below a missing mount."""
-        if not (root := Path(unquote(urlsplit(self.url).path))).is_dir():
+        if not lookup.is_dir(root := Path(unquote(urlsplit(self.url).path))):
             raise BucketError(f"{self.url}: no such directory", remedy="mount it, or make it if the mirror is new")
         return root
 

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from ....protocol.errors import ProtocolError
 from ....protocol.gossip.membership import verify_issuer, verify_membership
+from ....storage import lookup
 from ...config import schema as configuration
 from ...config.home import TOKENS, Home, write_private
 from ...config.schema import Config
@@ -99,8 +100,8 @@ class Identity:
         node_key = read_key(keys / NODE_KEY)
         certificates = read_certificates(keys / NODE_CERTIFICATE)
         ca_certificate = read_certificate(keys / CA_CERTIFICATE)
-        ca_key = read_key(keys / CA_KEY) if (keys / CA_KEY).exists() else None
-        publisher_key = read_key(keys / PUBLISHER_KEY) if (keys / PUBLISHER_KEY).exists() else None
+        ca_key = read_key(keys / CA_KEY) if lookup.exists(keys / CA_KEY) else None
+        publisher_key = read_key(keys / PUBLISHER_KEY) if lookup.exists(keys / PUBLISHER_KEY) else None
         public_key = node_key.public_key().public_bytes_raw()
         identity = cls(
             node_id=ca.node_id(public_key),
@@ -219,7 +220,7 @@ def write_issuer(home: Home, issuing: ca.Issuing) -> None:
 
 def read_issuer(keys: Path) -> ca.Issuing | None:
     """The issuing key in a home, if there is one. Raises HomeError."""
-    if not (keys / ISSUER_KEY).exists():
+    if not lookup.exists(keys / ISSUER_KEY):
         return None
     return ca.Issuing(
         read_key(keys / ISSUER_KEY), read_certificate(keys / ISSUER_CERTIFICATE), read_file(keys / ISSUER_RECORD)

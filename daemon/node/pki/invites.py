@@ -19,6 +19,7 @@ import msgspec
 
 from ....protocol.ids import digest
 from ....protocol.wire.enrollment import Grant, Reason
+from ....storage import lookup
 from ...config.home import sync_folder, write_private
 from ...errors import HomeError, reason
 
@@ -57,7 +58,7 @@ def create(folder: Path, *, ttl_s: float, uses: int, now_s: float, publish: str 
                 _path(folder, old.id).unlink(missing_ok=True)
                 _path(folder, old.id).with_suffix(".uses").unlink(missing_ok=True)
         for path in folder.glob("*.uses"):
-            if now_s > path.stat().st_mtime + _KEEP_USES_S and not path.with_suffix(".json").exists():
+            if now_s > path.stat().st_mtime + _KEEP_USES_S and not lookup.exists(path.with_suffix(".json")):
                 path.unlink()
         if publish:
             write_private(_path(folder, invite.hex()).with_suffix(".publish"), publish.encode(), inherit_owner=True)
@@ -78,7 +79,7 @@ def adopt(folder: Path, grant: Grant, *, now_s: float) -> None:
     """Store the invite of a verified grant, unless it is known already or was withdrawn here."""
     with _lock(folder):
         path = _path(folder, grant.invite.hex())
-        if not path.exists() and not path.with_suffix(".withdrawn").exists():
+        if not lookup.exists(path) and not lookup.exists(path.with_suffix(".withdrawn")):
             _write(folder, Invite(grant.invite.hex(), grant.secret_digest.hex(), now_s, grant.not_after, grant.uses))
 
 
@@ -136,7 +137,7 @@ def abridged(folder: Path, most_nodes: int) -> dict[str, bytes]:
 
     No use comes back. A node that is left out is counted again, and regains its rights, when gossip shows it.
     """
-    found = {path.name: b"" for path in folder.glob("*.withdrawn")}
+    found = {path.name: b"" for path in lookup.glob(folder, "*.withdrawn")}
     for each in sorted(_all(folder), key=lambda each: (publishes(folder, each.id), each.created_s), reverse=True):
         kept = each.spent_by[max(0, len(each.spent_by) - most_nodes // 2) :]
         most_nodes -= len(kept)
@@ -152,17 +153,17 @@ def merge(folder: Path, others: Mapping[str, bytes]) -> None:
             found = {suffix: others[invite_id + suffix] for suffix in _SUFFIXES if invite_id + suffix in others}
             uses = set(found.pop(".uses", b"").decode("ascii", "replace").split())
             try:
-                if ".json" in found and path.exists():
+                if ".json" in found and lookup.exists(path):
                     uses.update(msgspec.json.decode(found[".json"], type=Invite).spent_by)
             except msgspec.DecodeError:  # its uses are unknown
                 found[".withdrawn"] = b""
             if not uses <= (known := _uses(path)):
                 write_private(path.with_suffix(".uses"), "\n".join(sorted(known | uses)).encode())
-            if ".withdrawn" in found or path.with_suffix(".withdrawn").exists():
+            if ".withdrawn" in found or lookup.exists(path.with_suffix(".withdrawn")):
                 found.pop(".json", None)
                 path.unlink(missing_ok=True)
             for suffix, data in found.items():
-                if not path.with_suffix(suffix).exists():
+                if not lookup.exists(path.with_suffix(suffix)):
                     write_private(path.with_suffix(suffix), data)
 
 
@@ -174,7 +175,7 @@ def listing(folder: Path) -> list[Invite]:
 def usable(folder: Path, *, now_s: float) -> list[bytes]:
     """Return the IDs of the invites that are not withdrawn here, spent, expired or damaged."""
     found = []
-    for path in sorted(folder.glob("*.json")):
+    for path in sorted(lookup.glob(folder, "*.json")):
         with contextlib.suppress(HomeError, ValueError):
             if (held := _read(path)) and held.uses_left and now_s < held.expires_s:
                 found.append(bytes.fromhex(held.id))
@@ -183,13 +184,13 @@ def usable(folder: Path, *, now_s: float) -> list[bytes]:
 
 def publishes(folder: Path, invite_id: str) -> bool:
     """Return whether an invite carries the right to publish."""
-    return _path(folder, invite_id).with_suffix(".publish").exists()
+    return lookup.exists(_path(folder, invite_id).with_suffix(".publish"))
 
 
 def for_publishing(folder: Path) -> list[tuple[str, Invite]]:
     """Return the invites that carry the right to publish, oldest first, each after its stream. Raises HomeError."""
     try:
-        found = ((path, _read(path.with_suffix(".json"))) for path in folder.glob("*.publish"))
+        found = ((path, _read(path.with_suffix(".json"))) for path in lookup.glob(folder, "*.publish"))
         rights = [(path.read_text("ascii", "replace"), invite) for path, invite in found if invite]
         return sorted(rights, key=lambda each: each[1].created_s)
     except OSError as error:
@@ -200,7 +201,7 @@ def withdraw(folder: Path, invite_id: str) -> bool:
     """Withdraw an invite on this node; return whether it existed."""
     with _lock(folder):
         path = _path(folder, invite_id)
-        if not invite_id.isalnum() or not path.exists():
+        if not invite_id.isalnum() or not lookup.exists(path):
             return False
         path.replace(path.with_suffix(".withdrawn"))
         sync_folder(folder)
@@ -227,7 +228,7 @@ def _path(folder: Path, invite_id: str) -> Path:
 
 
 def _all(folder: Path) -> list[Invite]:
-    return [invite for path in folder.glob("*.json") if (invite := _read(path))]
+    return [invite for path in lookup.glob(folder, "*.json") if (invite := _read(path))]
 
 
 def _read(path: Path) -> Invite | None:

@@ -8,6 +8,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ....storage import lookup
 from ...config.home import write_private
 from ...errors import BadInputError, HomeError, RefusedError, reason
 from . import ca
@@ -19,7 +20,7 @@ CA_CERTIFICATE: Final = "ca.crt"
 
 def check_free(folder: Path) -> None:
     """Raise BadInputError when there is a CA in this folder already."""
-    if (folder / CA_KEY).exists():
+    if lookup.exists(folder / CA_KEY):
         raise BadInputError(f"{folder}: holds the key of a CA already; choose another --ca-dir")
 
 

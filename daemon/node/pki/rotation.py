@@ -10,6 +10,7 @@ from ....protocol.gossip.state import MAX_STREAMS
 from ....protocol.wire.manifest import StreamRecord
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import object_digest, sign
+from ....storage import lookup
 from ....storage.catalog.database import Catalog
 from ...config.home import Home, sync_folder
 from ...errors import RefusedError
@@ -46,7 +47,7 @@ def rotate(home: Home, own: Identity, ca_key: Ed25519PrivateKey) -> dict[str, in
         raise RefusedError("this node has no publisher key to rotate; 'patchswarm publisher adopt' gives it one")
     old = own.publisher_key.public_key().public_bytes_raw()
     new_file = home.keys / _NEXT_KEY
-    if not new_file.exists():
+    if not lookup.exists(new_file):
         write_key(new_file, Ed25519PrivateKey.generate())
     key = read_key(new_file)
     new = key.public_key().public_bytes_raw()

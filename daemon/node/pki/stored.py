@@ -10,6 +10,7 @@ from typing import Any
 from ....protocol.errors import ProtocolError
 from ....protocol.gossip.state import Gossip
 from ....protocol.wire.messages import ObjectKind
+from ....storage import lookup
 from ....storage.catalog.database import Catalog
 from ....storage.errors import StorageError
 from ...config.home import Home
@@ -29,7 +30,7 @@ def read_gossip(own: Identity, home: Home, *also: ObjectKind) -> Gossip:
 
 def query(home: Home, statement: str, *values: object) -> list[Any]:
     """Read rows from the catalog. Unlike `open_catalog`, this never rewrites a running daemon's signed log."""
-    if not home.catalog.exists():
+    if not lookup.exists(home.catalog):
         return []
     try:
         with contextlib.closing(sqlite3.connect(home.catalog)) as database:

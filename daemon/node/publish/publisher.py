@@ -17,6 +17,7 @@ from ....protocol.gossip.state import MAX_STREAMS
 from ....protocol.ids import check_stream_name
 from ....protocol.wire.manifest import StreamRecord
 from ....protocol.wire.messages import ObjectKind
+from ....storage import lookup
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import CatalogError, NoSpaceError, StorageError
 from ....storage.files import Files, named
@@ -265,8 +266,12 @@ class Publisher:
     def check_source(self, source: Source) -> None:
         """Raise RefusedError when a file to be published is one of this node's secrets, whatever name led there."""
         home = self._identity.keys.parent
-        secret = [*self._identity.keys.glob("*"), *home.glob("invites/*"), *(home / name for name in TOKENS)]
-        inodes = {(found.st_dev, found.st_ino) for path in secret if path.exists() for found in (path.stat(),)}
+        secret = [
+            *lookup.glob(self._identity.keys, "*"),
+            *lookup.glob(home, "invites/*"),
+            *(home / name for name in TOKENS),
+        ]
+        inodes = {(found.st_dev, found.st_ino) for path in secret if lookup.exists(path) for found in (path.stat(),)}
         if inodes & source.inodes():
             raise RefusedError(
                 f"{source.directory}: holds keys or tokens of this node, which must not be published: "

@@ -18,6 +18,7 @@ import structlog
 from ....protocol.gossip.membership import Member, said_at_s, verify_membership
 from ....protocol.ids import short
 from ....protocol.wire.manifest import COUNTING_REVISION, Beacon, Head, NodeRecord, Subject
+from ....storage import lookup
 from ....storage.errors import StorageError
 from ...config.home import RESTORED, write_private
 from ...errors import HomeError
@@ -47,12 +48,12 @@ class RestoreEvidence:
         self._members: dict[bytes, Member] = {}
         self._heard: dict[bytes, NodeRecord] = {}
         self._has_member = self._has_survivor = False
-        is_restored = driver.identity.publisher_key is not None and self._marker.exists()
+        is_restored = driver.identity.publisher_key is not None and lookup.exists(self._marker)
         self._reason = "it has just started" if is_restored and self._marker.read_bytes() != _CONFIRMED else ""
         driver.doubt_while(self._unconfirmed)
 
     def _unconfirmed(self) -> str:
-        return self._reason if self._reason and self._marker.exists() else ""
+        return self._reason if self._reason and lookup.exists(self._marker) else ""
 
     def problems(self) -> list[str]:
         """Say why this head signs nothing, once that has lasted longer than usual."""
@@ -79,7 +80,7 @@ class RestoreEvidence:
     async def _confirm(self) -> str:
         try:
             await self._driver.persist()
-            if self._marker.exists():
+            if lookup.exists(self._marker):
                 await finish(asyncio.to_thread(write_private, self._marker, _CONFIRMED))
         except (StorageError, HomeError) as error:
             return f"it cannot store what it has learned ({error})"

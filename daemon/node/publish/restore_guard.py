@@ -13,6 +13,7 @@ import structlog
 
 from ....protocol.gossip.dialer import LAST_RETRY_S
 from ....protocol.swarm.availability import DOUBT_S
+from ....storage import lookup
 from ....storage.catalog.database import Catalog
 from ....storage.files import Files
 from ....storage.slots.manager import Slot
@@ -80,7 +81,7 @@ async def wait_for_evidence(view: View) -> None:
 async def wait_for_peers(swarm: View, home: Path) -> bool:
     """Do as `wait_for_evidence` before a publish, and return whether that ends a home's time as a restored one."""
     await wait_for_evidence(swarm)
-    if is_restored := (marker := home / RESTORED).exists():
+    if is_restored := lookup.exists(marker := home / RESTORED):
         await asyncio.to_thread(marker.unlink, missing_ok=True)
     return is_restored
 

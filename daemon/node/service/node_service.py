@@ -55,7 +55,7 @@ from ...ipc.schemas import (
     VersionInfo,
     VersionLife,
 )
-from ...runtime.threads import Reserved, finish, within
+from ...runtime.threads import Reserved, finish, shielded, within
 from ..api.auth import describe_caller
 from ..api.backend import ExcerptBackend, HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
 from ..api.readiness_query import ReadinessQuery
@@ -513,7 +513,7 @@ class NodeService:
         asked_at = time.time()
         taking = self._threads.do(replica.slots.leases.take, version, ttl_s, asked_at, durable=durable)
         try:
-            lease = await asyncio.shield(taking)
+            lease = await shielded(taking)
         except asyncio.CancelledError:
             with contextlib.suppress(SlotGoneError):  # nobody will hear of it: a slot must not be held for that
                 await self._let_go(replica, await taking)

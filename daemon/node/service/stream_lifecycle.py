@@ -14,6 +14,7 @@ import structlog
 from ....protocol.chain.durability import MIRROR
 from ....protocol.gossip.carriers import streams_to_carry
 from ....protocol.gossip.state import MAX_STREAMS
+from ....storage import lookup
 from ....storage.errors import StorageError
 from ....storage.pins import PinStore
 from ....storage.slots.manager import StreamSlots
@@ -271,7 +272,7 @@ class StreamLifecycle:
         return f"{left} slot(s) are still being read" if left else None
 
     def _is_stored(self, stream: str) -> bool:
-        return (self._host.config.storage.slot_dir / stream).is_dir()
+        return lookup.is_dir(self._host.config.storage.slot_dir / stream)
 
     def _open_slots(self, stream: str, *, is_kept: bool = False) -> StreamSlots | None:
         if not self._is_stored(stream):

@@ -20,6 +20,7 @@ from ....protocol.wire.layout import BLOCK_BYTES
 from ....protocol.wire.manifest import Transition
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek, verify
+from ....storage import lookup
 from ....storage.errors import SlotGoneError, SlotsBusyError, StorageError
 from ....storage.patch.sources import Parent
 from ....storage.ram_folder import RamFolder
@@ -82,9 +83,9 @@ class TrainerNode:
         self._parts: dict[str, Part] = {}
         self._unnamed: dict[tuple[str, int], set[bytes]] = {}  # by stream and epoch
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        for path in folder.glob("*/"):
+        for path in lookup.glob(folder, "*/"):
             self._baseline(path.name)
-            if (path / _SEEDING).exists():
+            if lookup.exists(path / _SEEDING):
                 self.seed_only(path.name)
 
     def seed_only(self, stream: str) -> None:

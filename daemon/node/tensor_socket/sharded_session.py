@@ -39,7 +39,7 @@ from ...ipc.errors import (
 )
 from ...ipc.scale_rule import RECORDED, NoRule, Rule, describe
 from ...ipc.schemas import PublishProgress, PublishRequest, PublishResult
-from ...runtime.threads import finish, hand_over
+from ...runtime.threads import finish, hand_over, shielded
 from ...trainer.sharded.lone_rank import LoneRank
 from ..api.problems import told_of
 from ..publish.context import PublishContext
@@ -127,7 +127,7 @@ class ShardedSessions:
             work = thread.submit(lambda: context.run(lambda: rank.publish(*arguments)))
             result = asyncio.wrap_future(work)
             try:
-                return await asyncio.shield(result)
+                return await shielded(result)
             finally:
                 rank.abort()
                 await finish(asyncio.wait([result]))

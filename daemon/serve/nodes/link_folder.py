@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from ....storage import lookup
 from ....storage.cleaners import protected
 from ...errors import InUseError, reason
 from ...gateway.update.links import Links, make_private
@@ -32,7 +33,7 @@ def reserve(name: str, engine: str) -> Iterator[Links]:
             stack.enter_context(protected(root))
             lock = stack.enter_context(own.open("a"))
             fcntl.flock(lock, fcntl.LOCK_SH)
-            if any(each != own and _is_locked(each) for each in root.glob(".*.lock")):
+            if any(each != own and _is_locked(each) for each in lookup.glob(root, ".*.lock")):
                 raise InUseError(f"another engine on this node uses {root}", remedy=_REMEDY)
         except OSError as error:
             raise InUseError(f"cannot use {root}: {reason(error)}", remedy=_REMEDY) from None

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ....storage import lookup
 from ....storage.checkpoint.file_kinds import is_index, is_weights
 from ...errors import BadInputError
 from ..layout_check import Known
@@ -45,7 +46,7 @@ def _read(directory: Path, *, everything: bool) -> Base:
     side_files.check_files(files, directory)
     others = [path for path in side_files.model_files(directory) if path not in files and not is_index(path)]
     shards = [path for path in others if path.endswith(".safetensors") and "/" not in path]
-    if (directory / INDEX_NAME).is_file() and "model.safetensors" not in shards:
+    if lookup.is_file(directory / INDEX_NAME) and "model.safetensors" not in shards:
         listed = (directory / INDEX_NAME).read_text(encoding="utf-8", errors="replace")
         shards = [path for path in shards if path in listed]
     paths = {name: directory / path for path in shards for name in tensors_of(directory / path)}

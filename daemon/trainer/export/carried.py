@@ -19,6 +19,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from ....protocol.dtypes import TORCH
+from ....storage import lookup
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..layout_check import Known
@@ -134,7 +135,7 @@ class Carried:
             return f"they are quantized with {method}, and the model is not"
         if odd := next((name for name in names if self._tensors[name][0] not in _TORCH.keys() - {"F4"}), None):
             return f"torch cannot read {self._tensors[odd][0]}"
-        if gone := next((path for path in {self._paths[name] for name in names} if not path.exists()), None):
+        if gone := next((path for path in {self._paths[name] for name in names} if not lookup.exists(path)), None):
             return f"{gone} no longer exists"
         return None
 

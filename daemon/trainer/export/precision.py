@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ....protocol.wire.layout import Role
+from ....storage import lookup
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..layout_check import Known
@@ -32,7 +33,7 @@ def is_auto(dtype: Any) -> bool:
 
 def tensors_in(directory: Path | None) -> Known:
     """Return the dtype and shape of each tensor in a directory's readable safetensors files."""
-    paths = [] if directory is None else sorted(directory.glob("*.safetensors"))
+    paths = [] if directory is None else sorted(lookup.glob(directory, "*.safetensors"))
     shared: dict[object, tuple[str, tuple[int, ...]]] = {}  # few entries differ, and walking few objects is faster
     return {name: shared.setdefault(entry, entry) for path in paths for name, entry in tensors_of(path).items()}
 

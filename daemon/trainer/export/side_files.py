@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from ....storage import lookup
 from ....storage.checkpoint.completeness import side_file_problem
 from ....storage.checkpoint.file_kinds import PROCESSOR_FOLDERS, is_index, is_weights, matches
 from ...errors import BadInputError
@@ -38,7 +39,7 @@ def base_directory(model: Any) -> Path | None:
 
 def local_copy(name: str, revision: str | None = None) -> Path | None:
     """Return the directory that a path or the ID of a cached Hugging Face model names, or None."""
-    if (path := Path(name).expanduser()).is_dir():
+    if lookup.is_dir(path := Path(name).expanduser()):
         return path
     try:
         found = importlib.import_module("huggingface_hub").try_to_load_from_cache(name, CONFIG, revision=revision)
@@ -56,7 +57,7 @@ def model_files(base: Path | None) -> list[str]:
     for folder, folders, names in os.walk(base, followlinks=True):
         folders[:] = [name for name in folders if not matches(name, _NOT_THE_MODEL)]
         files = (Path(folder, name) for name in names if not matches(name, _NOT_THE_MODEL))
-        paths += [file.relative_to(base).as_posix() for file in files if file.is_file()]
+        paths += [file.relative_to(base).as_posix() for file in files if lookup.is_file(file)]
     return chosen_files(sorted(paths), DEFAULT_EXCLUDES)
 
 
@@ -190,5 +191,5 @@ def _normalized(data: bytes) -> bytes:
 def _saved(save: Callable[[str], object]) -> dict[str, bytes]:
     with tempfile.TemporaryDirectory() as folder:
         save(folder)
-        paths = sorted(path for path in Path(folder).rglob("*") if path.is_file())
+        paths = sorted(path for path in lookup.descendants(Path(folder)) if lookup.is_file(path))
         return {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}

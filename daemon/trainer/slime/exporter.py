@@ -24,6 +24,7 @@ import msgspec
 
 from ....protocol.wire.file_digest import FileHasher
 from ....protocol.wire.layout import BLOCK_BYTES
+from ....storage import lookup
 from ...client.client import Client
 from ...client.connection import read_json, stream_path
 from ...client.lease import Lease
@@ -341,14 +342,14 @@ class Exporter:
         """Undo what a crash left half-done."""
         for each in self._out.glob(f"{_MAKING}*"):
             shutil.rmtree(each, ignore_errors=True)
-        there = [each for each in self._state.folders if each.number == 0 or self._path(each.number).is_dir()]
+        there = [each for each in self._state.folders if each.number == 0 or lookup.is_dir(self._path(each.number))]
         if there != self._state.folders:
             self._keep(there)
 
     def _remove(self, number: int) -> None:
         """Take a folder away in one step, so that no host reads half of it."""
         path = self._path(number)
-        if path.is_dir():
+        if lookup.is_dir(path):
             doomed = self._out / f"{_MAKING}gone-{path.name}"
             path.rename(doomed)
             shutil.rmtree(doomed, ignore_errors=True)
@@ -372,7 +373,7 @@ def why_not_current(out: Path, number: int) -> str | None:
         state = None  # the trainer's own directory, which it empties itself
     except (OSError, msgspec.DecodeError) as error:
         return f"cannot be checked against {STATE_NAME} ({error})"
-    if not (out / folder_name(number)).is_dir():
+    if not lookup.is_dir(out / folder_name(number)):
         return "has not been written"
     if state is None or not state.labelled:
         return None

@@ -13,6 +13,7 @@ from typing import Final
 
 from ....protocol.safetensors import LENGTH_BYTES, parse_header
 from ....protocol.wire.layout import Placed, Role
+from ....storage import lookup
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
 from ....storage.limits import usable_threads
@@ -66,7 +67,7 @@ def applied(folder: Path, client: Client, stream: str, root: Path) -> Iterator[P
 
 
 def _copy_links(directory: Path) -> None:
-    for link in [path for path in directory.rglob("*") if path.is_symlink()]:
+    for link in [path for path in lookup.descendants(directory) if lookup.is_symlink(path)]:
         target = link.resolve()
         link.unlink()
         shutil.copyfile(target, link)

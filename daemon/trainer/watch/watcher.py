@@ -38,7 +38,7 @@ from ...ipc.errors import (
 from ...ipc.schemas import ClusterStreams, PublishResult, VersionInfo
 from ...ipc.text import check_label
 from ...runtime.signals import on_stop
-from ...runtime.threads import within
+from ...runtime.threads import shielded, within
 from .. import staging
 from ..errors import StagingError
 from ..file_filter import DEFAULT_EXCLUDES
@@ -492,7 +492,7 @@ class Watcher:
     async def _in_thread(making: AbstractContextManager[Prepared]) -> AsyncIterator[Prepared]:
         entering = asyncio.ensure_future(asyncio.to_thread(making.__enter__))
         try:
-            prepared = await asyncio.shield(entering)
+            prepared = await shielded(entering)
         except asyncio.CancelledError:
             with contextlib.suppress(Exception):  # the cancellation is what counts now
                 await entering

@@ -16,6 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from ....storage import lookup
 from ...config.home import write_private
 from ...errors import HomeError, InUseError
 from ...runtime.file_lock import alone
@@ -71,7 +72,7 @@ class WatcherState:
     def __init__(self, path: Path, state: _State) -> None:
         self._path = path
         self._state = state
-        self.opened_mtime_ns = path.stat().st_mtime_ns if path.exists() else 0
+        self.opened_mtime_ns = path.stat().st_mtime_ns if lookup.exists(path) else 0
         """When the previous process last wrote the state."""
 
     @property

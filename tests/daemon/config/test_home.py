@@ -1,6 +1,7 @@
 """The home: made whole or not at all, one daemon at a time, clear words for each thing that can be wrong."""
 
 import contextlib
+import errno
 import os
 import stat
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from support.system.failing_paths import fail
 from support.timing import PATIENCE_S
 
 from patchswarm.daemon.config.home import Home, write_private
@@ -239,3 +241,9 @@ def test_the_home_of_a_user_is_found(monkeypatch, tmp_path):
 def test_the_home_of_a_user_that_does_not_exist_is_named():
     with pytest.raises(HomeError, match="~no-such-user/x: no such user"):
         Home.at("~no-such-user/x")
+
+
+def test_a_home_that_may_not_be_entered_is_not_called_missing(tmp_path, monkeypatch):
+    fail(monkeypatch, "stat", tmp_path / "format", errno.EACCES)
+    with pytest.raises(HomeError, match="cannot open the home: Permission denied"):
+        Home.at(tmp_path).check()

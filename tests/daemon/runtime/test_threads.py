@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from support.timing import MS, PATIENCE_S, until
 
-from patchswarm.daemon.runtime.threads import Workers, cancellable
+from patchswarm.daemon.runtime.threads import Workers, cancellable, shielded
 
 
 @pytest.fixture
@@ -128,3 +128,19 @@ asyncio.run(main())
 def test_a_process_that_ends_finishes_what_was_begun(tmp_path, how):
     subprocess.run([sys.executable, "-c", ENDING, str(tmp_path / "file"), how], check=True, timeout=PATIENCE_S)
     assert (tmp_path / "file").read_text() == "whole"
+
+
+async def test_shielded_work_outlasts_its_caller_and_its_error_is_not_logged(monkeypatch):
+    loop, logged = asyncio.get_running_loop(), []
+    monkeypatch.setattr(loop, "call_exception_handler", logged.append)
+    work = loop.create_future()
+    caller = asyncio.create_task(shielded(work))
+    await asyncio.sleep(0)
+    caller.cancel()
+    await asyncio.wait([caller])
+    work.set_exception(ValueError("stopped"))
+    await asyncio.sleep(0)
+    with pytest.raises(ValueError, match="stopped"):
+        await shielded(work)
+    assert caller.cancelled()
+    assert not logged

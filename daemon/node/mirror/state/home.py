@@ -14,6 +14,7 @@ import msgspec
 from .....protocol.wire.manifest import Revocation, StreamRecord
 from .....protocol.wire.messages import ObjectKind
 from .....protocol.wire.signatures import object_digest
+from .....storage import lookup
 from .....storage.catalog.database import Catalog
 from ....config.home import Home
 from ...net.node_record import GRANTS, VOUCHES
@@ -33,7 +34,7 @@ def collect(home: Home, catalog: Catalog, revocations: list[bytes], peers: list[
     """Return the home's state, with what gossip knows. Raises HomeError, StorageError and OSError."""
     return State(
         invites.files(home.invites),
-        {path.name: path.read_bytes() for path in sorted(home.invites.glob("*.jobs"))},
+        {path.name: path.read_bytes() for path in sorted(lookup.glob(home.invites, "*.jobs"))},
         {key: value for key in _SETTINGS if (value := catalog.get(key)) is not None},
         tuple(revocations),
         tuple(dict.fromkeys((*peers, *stored_peers(catalog))))[:_MAX_PEERS],

@@ -1,0 +1,16 @@
+"""Make chosen paths fail as on a sick or forbidden disk. Root cannot get a real EACCES."""
+
+import errno
+import os
+
+
+def fail(monkeypatch, call, path, number=errno.EIO):
+    """Make `os.stat` or `os.scandir` raise an error for one path."""
+    real = getattr(os, call)
+
+    def failing(asked, **options):
+        if str(asked) == str(path):
+            raise OSError(number, os.strerror(number), str(path))
+        return real(asked, **options)
+
+    monkeypatch.setattr(os, call, failing)
