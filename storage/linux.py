@@ -29,9 +29,9 @@ def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
     return _checked(_LIBC.memfd_create(os.fsencode(name), flags))
 
 
-def pidfd_open(pid: int) -> int:
+def pidfd_open(pid: int, flags: int = 0) -> int:
     """Return a descriptor that refers to a process, and becomes readable when it ends. Raises OSError."""
-    return _checked(_LIBC.syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0))))
+    return _checked(_LIBC.syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, flags))))
 
 
 def pidfd_send_signal(descriptor: int, number: int) -> None:

@@ -136,7 +136,8 @@ def _blocking(function: Callable[..., Any], *arguments: Any) -> Any:
     real = dist.all_gather
 
     def all_gather(*given: Any, **options: Any) -> SimpleNamespace:
-        real(*given, **options | {"async_op": False})
+        options["async_op"] = False
+        real(*given, **options)
         return SimpleNamespace(wait=lambda: True)
 
     with replaced(dist, "all_gather", all_gather):

@@ -194,7 +194,7 @@ class PatchswarmCallback:
     ) -> None:
         if collective.world_size() == 1 and not state.is_world_process_zero:
             return  # replicas that do not use torch.distributed
-        options = self._options(state) | self._fp8 | {"layout_change": layout_change}
+        options: dict[str, Any] = self._options(state) | self._fp8 | {"layout_change": layout_change}
         if blocking:
             gather = self._every_steps is None  # saved checkpoints follow
             self.version = self.publisher.publish_model(model, tokenizer=tokenizer, gather=gather, **options)

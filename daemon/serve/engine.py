@@ -219,7 +219,8 @@ class EngineSupervisor:
     def _blames_options(self, end: _End) -> bool:
         """Record a failed start, and return whether the next one will lack options that may be the reason."""
         cause, hopeless = end.cause or end.why, end.code in _HOPELESS
-        suspects = (self._room, "room for its adapters"), (self._declared, "the declared settings")
+        suspects: list[tuple[AdapterRoom | DeclaredStarts, str]]
+        suspects = [(self._room, "room for its adapters"), (self._declared, "the declared settings")]
         for trials, what in sorted(suspects, key=lambda each: not each[0].is_retry):
             if trials.failed(cause, hopeless=hopeless):
                 _log.error(f"the engine did not start with {what}", flags=trials.flags(trials.added), reason=end.why)

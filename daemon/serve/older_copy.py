@@ -104,7 +104,7 @@ class OlderCopy:
     async def _remove(self) -> None:
         """Delete the copy, or what a `serve` that was killed has left of one."""
         self._copy = None
-        await finish(asyncio.to_thread(shutil.rmtree, self._root, ignore_errors=True))
+        await finish(asyncio.to_thread(lambda: shutil.rmtree(self._root, ignore_errors=True)))
 
     async def _pull(self, version: VersionInfo) -> VersionInfo:
         needed_bytes = 2 * version.size_bytes  # the daemon rebuilds the version in its home, and then sends it

@@ -121,8 +121,8 @@ class ParentVerifier:
         blocks = self.first_blocks[-1]
         has_checks = len(parent.checks) == blocks * CHECK_BYTES
         hashes, width = (parent.checks, CHECK_BYTES) if has_checks else (parent.digests, DIGEST_BYTES)
-        self.expected = np.frombuffer(bytearray(hashes[: blocks * width].ljust(blocks * width, b"\0")), np.uint8)
-        self.expected = self.expected.reshape(blocks, width)
+        padded = bytearray(hashes[: blocks * width].ljust(blocks * width, b"\0"))
+        self.expected = np.frombuffer(padded, np.uint8).reshape(blocks, width)
         self.states = np.full(blocks, UNKNOWN if hashes else SOUND, np.int8)
         self.states[list(parent.verified)] = [SOUND if sound else DAMAGED for sound in parent.verified.values()]
         self._is_trusted = not hashes

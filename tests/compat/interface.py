@@ -76,11 +76,20 @@ def source_of(kind):
     return "\n".join(ast.unparse(node) for node in nodes if node.name == kind.__name__)
 
 
+def annotated(kind):
+    """Return the names that a class's own body annotates."""
+    try:
+        from annotationlib import Format, get_annotations
+    except ImportError:  # before Python 3.14
+        return vars(kind).get("__annotations__", ())
+    return get_annotations(kind, format=Format.FORWARDREF)
+
+
 def members(kind):
     """Return the public members that our code gives a class, including the attributes that only instances have."""
     names = set()
     for base in filter(is_ours, kind.__mro__):
-        names |= {*vars(base), *vars(base).get("__annotations__", ())}
+        names |= {*vars(base), *annotated(base)}
         for node in ast.walk(ast.parse(source_of(base))):
             match node:
                 case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Store()):

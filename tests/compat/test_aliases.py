@@ -47,6 +47,7 @@ def test_every_module_of_the_daemon_that_has_moved_since_0_5_0_gives_the_very_ob
         assert successor.__file__
         ours = (successor.__name__, "patchswarm") if path.startswith("daemon.ipc.") else (successor.__name__,)
         defined = {key: each for key, each in vars(successor).items() if getattr(each, "__module__", "") in ours}
+        defined.pop("__annotate__", None)  # Python 3.14 gives modules their own
         assert all(getattr(alias, key) is each for key, each in defined.items()), name
 
 

@@ -209,7 +209,7 @@ def _join(home: Home, token: str, stream: str, socket: Path | None, network: dic
         right, listen = _decode(token, stream).publish, network.pop("peer_listen")
         if address := Node().listen if listen is None else listen:
             require_free(*parse_address(address), "--peer-listen")
-        settings = network | {"listen": address, "socket": socket, "quiet": as_json, "streams": {"follow": ()}}
+        settings = dict[str, Any](network, listen=address, socket=socket, quiet=as_json, streams={"follow": ()})
         if joining.make_home(home, lambda: setup.enroll(token, home, **settings)):
             log.info("joined", home=home.root, control_calls="allowed" if right else "need 'patchswarm control grant'")
     if not config_of(home).streams.follow and os.access(home.keys, os.W_OK):

@@ -115,7 +115,7 @@ class LayerKinds:
         held: list[tuple[tuple[_Layer, str], torch.Tensor]] = []
         for layer in self.layers:
             breathe()
-            modules, traits = dict(self._modules[layer.name].named_modules()), set[Hashable]()
+            modules, traits = dict(self._modules[layer.name].named_modules()), set[object]()
             for key, value in references(modules, self._modules.values(), HELPER_DEPTH, shared=True):
                 path, kind = f"{key.module}.{key.attribute}".translate(_NO_DIGITS), type(value)
                 traits.add((path, kind, _trait(value)))

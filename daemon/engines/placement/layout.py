@@ -711,7 +711,7 @@ class Layout:
             )
 
 
-def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> Hashable:
+def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> tuple[object, ...]:
     """Return a key that modules with the same post-processing share. `calibrate` notices any exception."""
     method = getattr(module, "quant_method", None)
     return type(module), type(method), tuple(_layout(loaded).items()), tuple(_layout(held).items())

@@ -85,7 +85,8 @@ def references(
     while queue:
         module, prefix, owner, levels = queue.popleft()
         members = _members(owner) if prefix else attributes(owner).items()
-        for name, value in itertools.chain(members, [("__class__", type(owner))] if shared else []):
+        own_class: list[tuple[str, Any]] = [("__class__", type(owner))] if shared else []
+        for name, value in itertools.chain(members, own_class):
             allowance -= bool(prefix)
             kind = type(value)
             if not (only_tensors or issubclass(kind, torch.Tensor)):

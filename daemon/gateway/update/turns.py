@@ -11,7 +11,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -65,7 +65,7 @@ class Turns:
         )
         if self._settings_queue and state.phase is Phase.RUNNING:
             state = msgspec.structs.replace(state, phase=Phase.RESTARTING if self._gate.restarting else Phase.WAITING)
-        return Turn(**msgspec.structs.asdict(state) | {"reload": reload, "serves": serves})
+        return Turn(**dict[str, Any](msgspec.structs.asdict(state), reload=reload, serves=serves))
 
     async def wait(self) -> None:
         """Return once a restart is needed and it is this engine's turn. Meanwhile, say why the engine is behind."""

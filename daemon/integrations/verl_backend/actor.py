@@ -49,7 +49,7 @@ def publish(
         passed = {name: getattr(options, name) for name in _PASSED}
         worker.patchswarm_rank = RankPublisher(made, base, passed, declaration or Declaration(), OPT_IN)
     rank: RankPublisher = worker.patchswarm_rank
-    publisher, arguments = rank.publisher, rank.options | {"label": f"step {step}"}
+    publisher, arguments = rank.publisher, dict[str, Any](rank.options, label=f"step {step}")
     if background is not None and not hasattr(worker, "patchswarm_copies"):
         worker.patchswarm_copies = options.blocking is False or suits_background(publisher)
     with publisher.metrics.publishing(), _model_of(engine, as_adapter=options.adapter is not None) as model:

@@ -252,7 +252,7 @@ def put_segments(out: Any, at: int, pieces: Any, width: int) -> int:
         if not same:
             at = put_varint(out, at, piece[SIZE] // width)
         region, end, size = piece[REGION], piece[OFFSET] + piece[SIZE], piece[SIZE]
-    return at
+    return at  # type: ignore[no-any-return]
 
 
 @leaf_kernel

@@ -135,7 +135,8 @@ def split_off_keepers():
 
 def become(_program, line):
     """Stand in for `execv` in the keeper's child, whose modules are loaded already."""
-    os.close(signal.set_wakeup_fd(-1))
+    if (wakeup := signal.set_wakeup_fd(-1)) >= 0:  # from Python 3.12, asyncio resets it after a fork
+        os.close(wakeup)
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_DFL)
     for number in (signal.SIGPIPE, signal.SIGXFSZ):

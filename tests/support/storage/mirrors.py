@@ -7,20 +7,16 @@ import functools
 import http.client
 import http.server
 import math
-import os
 import shutil
 import sys
 import threading
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import pytest
-from local_fleet import free_port
-from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT, find_nginx, run_nginx, run_seaweedfs, running
+from local_fleet.local_servers import find_nginx, run_nginx, run_seaweedfs
 
 
 class _Quiet(http.server.SimpleHTTPRequestHandler):
@@ -53,24 +49,6 @@ def nginx(folder: Path, scratch: Path) -> Iterator[str]:
         pytest.skip("nginx is not installed: apt-get install nginx-light")
     with run_nginx(folder, scratch) as (url, _):
         yield url
-
-
-@contextlib.contextmanager
-def s3_server(scratch: Path) -> Iterator[dict[str, str]]:
-    """An S3 server with an empty bucket; the environment that leads there.
-
-    moto's, from the environment's own commands or from the one that PATCHSWARM_S3_SERVER names; else it skips.
-    """
-    program = os.environ.get("PATCHSWARM_S3_SERVER") or shutil.which("moto_server")
-    if program is None:
-        pytest.skip("no S3 server: pip install 'moto[server]' in any environment, PATCHSWARM_S3_SERVER=…/moto_server")
-    port = free_port()
-    url = f"http://127.0.0.1:{port}"
-    scratch.mkdir()
-    with running([program, "-H", "127.0.0.1", "-p", str(port)], port, scratch / "said"):
-        request = urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT")  # moto asks nobody who he is
-        urllib.request.urlopen(request, timeout=30).close()
-        yield {**S3_ENVIRONMENT, "AWS_ENDPOINT_URL": url}
 
 
 def seaweedfs(scratch: Path):

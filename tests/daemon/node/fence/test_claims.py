@@ -14,8 +14,9 @@ from daemon.node.mirror.mirrored import STREAM, a_member, mirrored_up_to, publis
 from daemon.nodes import make_head
 from daemon.single import Single
 from local_fleet import free_port
+from local_fleet.local_servers import S3_BUCKET
 from msgspec.structs import replace
-from support.storage.mirrors import S3_BUCKET, S3Front, only_without_quotes, seaweedfs, serving
+from support.storage.mirrors import S3Front, only_without_quotes, seaweedfs, serving
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home

@@ -7,8 +7,9 @@ import socket
 
 import pytest
 from daemon.node.mirror.mirrored import Heads, Place
+from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT
 from support.storage.memory_store import MemoryStore
-from support.storage.mirrors import S3_BUCKET, S3_ENVIRONMENT, S3Front, s3_server, serving
+from support.storage.mirrors import S3Front, seaweedfs, serving
 from support.timing import MS
 
 from patchswarm.daemon.node.mirror import audit, reader, service, writer
@@ -33,8 +34,8 @@ def closed_endpoint(monkeypatch):
 
 @pytest.fixture(scope="session")
 def s3_endpoint(tmp_path_factory):
-    with s3_server(tmp_path_factory.mktemp("s3") / "server") as environment:
-        yield environment["AWS_ENDPOINT_URL"]
+    with seaweedfs(tmp_path_factory.mktemp("s3") / "server") as endpoint:
+        yield endpoint
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ import socket
 import threading
 
 import pytest
-from support.storage.mirrors import S3_BUCKET, S3_ENVIRONMENT, web_server
+from local_fleet.local_servers import S3_BUCKET, S3_ENVIRONMENT
+from support.storage.mirrors import web_server
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.mirror_url import check_url

@@ -25,8 +25,9 @@ from daemon.node.mirror.mirrored import (
     whole,
 )
 from daemon.single import Single
+from local_fleet.local_servers import S3_BUCKET
 from support.ranks import socket_ranks
-from support.storage.mirrors import S3_BUCKET, nginx, web_server
+from support.storage.mirrors import nginx, web_server
 from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.home import Home

@@ -33,7 +33,7 @@ async def linked(*, round_trip_s=None, limit_bytes=2**29, congestion="auto", bud
     async with contextlib.AsyncExitStack() as stack:
 
         def closing(streams):
-            stack.callback(streams[1].transport.abort)
+            stack.callback(lambda: streams[1].transport.abort())  # noqa: PLW0108 -- a dropped writer would close
             return streams
 
         async def listen():
