@@ -278,7 +278,7 @@ class Network:
         waiting = np.array(self.control)
         rate = waiting / max(span_s, _BURST_S)
         self.control = (waiting - rate * span_s).tolist()
-        return rate
+        return rate  # type: ignore[no-any-return]
 
     def _pass(self, lanes: Floats, links: NDArray[np.intp], passed_s: float) -> None:
         """Nothing began or ended since the last step: the rates held."""

@@ -80,14 +80,12 @@ class Hub:
 
 def plan_of(document: dict[str, Any]) -> Plan:
     """The plan that `document_of` made a JSON document of."""
-    return Plan(
-        **document
-        | {
-            "sites": tuple(Site(**site) for site in document["sites"]),
-            "hosts": tuple(Host(**host) for host in document["hosts"]),
-            "delays_s": {(one, other): delay_s for one, other, delay_s in document["delays_s"]},
-        }
-    )
+    parsed: dict[str, Any] = {
+        "sites": tuple(Site(**site) for site in document["sites"]),
+        "hosts": tuple(Host(**host) for host in document["hosts"]),
+        "delays_s": {(one, other): delay_s for one, other, delay_s in document["delays_s"]},
+    }
+    return Plan(**document | parsed)
 
 
 def main() -> None:

@@ -175,7 +175,7 @@ def to_e4m3(values: np.ndarray) -> np.ndarray:
     coded = normal.astype(np.uint8)
     small = magnitude < (127 - 6) << 23  # below 2^-6 in steps of 2^-9
     coded[small] = np.rint(magnitude[small].view(np.float32) * np.float32(512))
-    return sign | coded
+    return sign | coded  # type: ignore[no-any-return]
 
 
 def _fp8(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

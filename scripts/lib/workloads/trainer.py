@@ -121,7 +121,7 @@ class Trainer:
             return gradient
         # mostly noise: a batch says little about the direction that stays
         batch_errors, batch_inputs = self._normal(TOKENS, rows), self._normal(TOKENS, columns)
-        return errors.T @ inputs + (batch_errors.T @ batch_inputs) * np.float32(TOKENS**-0.5 * 6)
+        return errors.T @ inputs + (batch_errors.T @ batch_inputs) * np.float32(TOKENS**-0.5 * 6)  # type: ignore[no-any-return]
 
     def _normal(self, rows: int, columns: int) -> Floats:
         return self._random.standard_normal((rows, columns), dtype=np.float32)

@@ -561,8 +561,7 @@ async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, mon
 async def test_caches_must_revalidate_the_index_and_may_keep_chunks(root, s3, s3_endpoint):
     def cache_control(path):
         url = f"{s3_endpoint}/{s3.mirror_url.removeprefix('s3://')}/{path}"
-        signed = {"Authorization": "AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request"}
-        with urllib.request.urlopen(urllib.request.Request(url, headers=signed), timeout=30) as answer:
+        with urllib.request.urlopen(url, timeout=30) as answer:
             return answer.headers["Cache-Control"]
 
     async with Single(*a_head(root, Place(root, s3.mirror_url))).running() as head:
