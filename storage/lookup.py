@@ -2,6 +2,7 @@
 
 From Python 3.14, `Path.exists` and its like return False for any OSError, and `Path.glob` hides all errors earlier
 still. These functions raise OSError on every Python. Use them where a wrong "not there" would do harm.
+As in Python 3.11, the two listings skip a folder that they may not enter.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def glob(folder: Path, pattern: str) -> list[Path]:
         if not part:
             found = list(filter(is_dir, found))
         elif set(part).isdisjoint("*?["):
-            found = [each / part for each in found if exists(each / part)]
+            found = [each / part for each in found if _is_visible(each / part)]
         else:
             found = [each / entry.name for each in found for entry in _entries(each) if fnmatchcase(entry.name, part)]
     return found
@@ -68,6 +69,13 @@ def _mode(path: Path, *, follow_symlinks: bool = True) -> int:
         if error.errno in _ABSENT:
             return 0
         raise
+
+
+def _is_visible(path: Path) -> bool:
+    try:
+        return exists(path)
+    except PermissionError:
+        return False
 
 
 def _entries(folder: Path) -> list[os.DirEntry[str]]:

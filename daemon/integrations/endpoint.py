@@ -181,7 +181,8 @@ class Endpoint:
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[Connection]:
         """Open a connection pool on the running event loop."""
-        tls = client_tls(self.ca_file) if self.ca_file else True
+        has_tls = self.ca_file or any(urlsplit(url).scheme == "https" for url in self.urls)
+        tls = client_tls(self.ca_file or None) if has_tls else True  # loading the system's CAs takes time
         async with aiohttp.ClientSession(
             connector=_Connector(limit=0, ssl=tls),
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},

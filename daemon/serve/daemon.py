@@ -16,6 +16,7 @@ import structlog
 
 from ...protocol.backoff import doubled
 from ...protocol.gossip.state import MAX_STREAMS
+from ...storage import lookup
 from ...storage.slots.disk.state import STATE_NAME
 from ..client.aio_client import AsyncClient
 from ..config.home import Home
@@ -105,7 +106,7 @@ class DaemonSupervisor:
     def _has_version(self) -> bool:
         """Return whether the stream already has a slot on disk, so that the daemon needs no base checkpoint."""
         slots = Config.load(self._home).storage.slot_dir / self._stream
-        return any(slots.glob(f"*/{STATE_NAME}"))
+        return any(lookup.glob(slots, f"*/{STATE_NAME}"))
 
     async def _wait_until_free(self) -> None:
         if not _is_locked(self._home):

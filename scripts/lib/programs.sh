@@ -20,9 +20,6 @@ _from_conda() {
 # install_programs: installs those that are missing, which needs root.
 install_programs() {
   local each beside=()
-  if ! python3 -c 'import ensurepip, venv' 2>/dev/null; then
-    _install python3 python3-venv
-  fi
   # The status page's browser, a router, a metrics server, a web server, a service manager, a proxy, NAT and Slurm.
   for each in chromium:chromium haproxy:haproxy prometheus:prometheus nginx:nginx-light systemd-analyze:systemd \
     tinyproxy:tinyproxy-bin nft:nftables slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client; do
@@ -31,9 +28,9 @@ install_programs() {
   if ((${#beside[@]})) && ! _install "${beside[@]}"; then
     echo "warning: not installed: ${beside[*]}; tests that need them are skipped" >&2
   fi
-  # vLLM's CPU kernels are compiled at its first install, and engines run in a network namespace.
-  if ! dpkg -s g++ python3-dev iproute2 >/dev/null 2>&1; then
-    _install g++ python3-dev iproute2
+  # vLLM's CPU kernels are compiled at its first install, and engines run on Debian's Python in a network namespace.
+  if ! dpkg -s g++ python3-dev python3-venv iproute2 >/dev/null 2>&1; then
+    _install g++ python3-dev python3-venv iproute2
   fi
   _from_conda weed seaweedfs seaweedfs=4.18
   _from_conda helm helm kubernetes-helm=4.2

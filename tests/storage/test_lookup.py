@@ -43,6 +43,11 @@ def test_a_path_that_cannot_be_inspected_raises(tree, monkeypatch, test, number)
         test(tree / "a")
 
 
+def test_a_pattern_skips_a_name_in_a_forbidden_folder(tree, monkeypatch):
+    fail(monkeypatch, "stat", tree / "a/state", errno.EACCES)
+    assert tree / "a/state" not in lookup.glob(tree, "*/state")
+
+
 @pytest.mark.parametrize("listing", [lookup.descendants, lambda folder: lookup.glob(folder, "a/*/*")])
 def test_a_listing_skips_a_forbidden_folder_but_raises_for_a_failing_one(tree, monkeypatch, listing):
     fail(monkeypatch, "scandir", tree / "a/b", errno.EACCES)

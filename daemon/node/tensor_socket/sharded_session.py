@@ -126,6 +126,7 @@ class ShardedSessions:
             context = contextvars.copy_context()  # it has the caller's retry_s
             work = thread.submit(lambda: context.run(lambda: rank.publish(*arguments)))
             result = asyncio.wrap_future(work)
+            result.add_done_callback(lambda done: done.cancelled() or done.exception())  # an abort makes it fail
             try:
                 return await shielded(result)
             finally:

@@ -25,6 +25,7 @@ from ....protocol.ids import Attempt, Counter, Digest, MaybeDigest, StreamName, 
 from ....protocol.wire.layout import MAX_LAYOUT_BYTES, Layout, decode_layout
 from ....protocol.wire.manifest import Label
 from ....protocol.wire.serialization import pack, unpack_as
+from ... import lookup
 from ...errors import HomeError, SlotStateError
 from ...files import Files, is_regular, read_file, write_file
 
@@ -114,7 +115,7 @@ def read_state(files: Files, directory: Path) -> SlotState:
 def stored_manifests(files: Files, folder: Path) -> set[bytes]:
     """Return the manifests of the versions in a stream's slots, without opening the slots or changing anything."""
     manifests = set()
-    for path in folder.glob(f"*/{STATE_NAME}"):
+    for path in lookup.glob(folder, f"*/{STATE_NAME}"):
         with suppress(OSError, SlotStateError, HomeError):
             manifests.add(read_state(files, path.parent).manifest)
     return manifests - {b""}

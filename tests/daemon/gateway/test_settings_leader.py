@@ -68,7 +68,11 @@ def test_a_mistaken_limit_costs_the_lead_only_if_another_adapter_can_take_over()
     declared = {"a": binds(fp32_head=True, max_model_len=800), "c": binds(dtype="bfloat16", max_model_len=8)}
     lead.failed(declared["a"], "out of memory", 0)
     assert lead.choose("base", declared, ENGINE, 1) == "a"
-    assert lead.choose("base", declared | {"d": binds(dtype="bfloat16", max_model_len=16)}, ENGINE, 1) == "c"
+    raised = declared | {"d": binds(dtype="bfloat16", max_model_len=16)}
+    assert lead.choose("base", raised, ENGINE, 1) == "c"
+    assert (
+        lead.choose("base", raised | {"b": binds(fp32_head=True, dtype="bfloat16", max_model_len=8)}, ENGINE, 1) == "c"
+    )
     assert lead.choose("base", declared | {"d": binds(deterministic=True)}, ENGINE, 1) == "a"
 
 

@@ -48,8 +48,10 @@ class SettingsLeader:
             waiting = [each for each in untried if unmet[each]]
             if led in untried:
                 return next((each for each in waiting if _raises(declared[each], own)), led)
-            if met and not any(_raises(declared[each], declared[other]) for each in (led, *waiting) for other in met):
+            heirs = [old for old in met if any(_raises(declared[each], declared[old]) for each in (led, *waiting))]
+            if met and not heirs:
                 return led  # another leader would drop its other settings, and a corrected limit could not return
+            met = heirs
         if met:
             # A restart drops the settings that the new leader does not declare.
             return max(met, key=lambda each: (_raises(own, declared[each]), len(declared[each].settings.given())))
