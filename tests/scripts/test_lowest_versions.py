@@ -10,7 +10,7 @@ from generators.lowest_versions import lowest_versions
 
 ROOT = Path(__file__).parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-HOSTS = {"torch", "vllm", "sglang", "trl", "transformers", "verl", "ray"}
+HOSTS = {"omegaconf", "torch", "vllm", "sglang", "trl", "transformers", "verl", "ray"}
 """What the programs that load a plugin or a hook bring along."""
 
 
