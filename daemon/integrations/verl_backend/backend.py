@@ -38,7 +38,7 @@ from ..endpoint import Endpoint
 from ..patching import require, require_reached, wrap
 from ..rank_publisher import combined
 from . import actor
-from .generator import Generator, Policy
+from .generator import Generator, Policy, check_top_logprobs
 from .ledger import Ledger
 from .options import Options, options_of
 from .plugin import accept_top_logprobs
@@ -143,6 +143,8 @@ class FleetReplica(RolloutReplica):
             return {}
         if not earlier:
             Endpoint.of(self.options.endpoint, None, self.options.ca_file, self.options.timeout_s).checked()
+            if (probe := self.setup.probe()).get("topk_log_probs"):
+                check_top_logprobs(probe, self.options.engine)
         # Ray ends the workers with the job, so the last publish must not run in the background.
         if (blocking := self.options.blocking) == "auto":  # `_finish` can end only a trainer that is an actor
             blocking = not (self._is_async and self._last_step and ray.get_runtime_context().get_actor_id())

@@ -106,7 +106,7 @@ def _without(banned: tuple[int, ...], request: Request) -> Request:
     return replace(request, sampling={**request.sampling, "logit_bias": biases})
 
 
-def _check_top_logprobs(sampling: Mapping[str, Any], engine: str) -> None:
+def check_top_logprobs(sampling: Mapping[str, Any], engine: str) -> None:
     """Raise BadInputError if the top logprobs would not describe the distribution that the engine samples from."""
     if sampling.get("temperature") == 0 or sampling.get("logprob_token_ids") is not None:
         raise BadInputError("rollout.topk_log_probs needs a temperature above 0, and no logprob_token_ids")
@@ -217,7 +217,7 @@ class Generator:
         limit = next((each for each in limits if each is not None), budget)
         logprobs = bool(sampling.pop("logprobs", False))
         if top := (sampling.pop("topk_log_probs", 0) or 0) * logprobs:
-            _check_top_logprobs(sampling, self._options.engine)
+            check_top_logprobs(sampling, self._options.engine)
         if policy.ends and not sampling.get("ignore_eos"):
             sampling["stop_token_ids"] = list(dict.fromkeys([*(sampling.get("stop_token_ids") or ()), *policy.ends]))
         if policy.seeds:  # verl's balancer picks the replica in this way

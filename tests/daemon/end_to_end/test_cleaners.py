@@ -64,7 +64,7 @@ async def test_access_times_are_renewed_without_disturbing_a_slot_or_sqlite(root
         with cleaners.protected(root / "home"):
             await until(lambda: all(each.stat().st_atime > time.time() - 60 for each in (*files, catalog)))
         assert (key.stat().st_mtime, outside.stat().st_atime, weights.stat().st_ctime_ns) == (1, 1, changed_ns)
-        write = f"import sqlite3; sqlite3.connect('{catalog}', 0).execute('BEGIN EXCLUSIVE')"
+        write = f"import sqlite3; sqlite3.connect('{catalog}', timeout=0).execute('BEGIN EXCLUSIVE')"
         other = subprocess.run([sys.executable, "-S", "-c", write], capture_output=True, check=False)  # noqa: ASYNC221
         assert b"locked" in other.stderr
 
