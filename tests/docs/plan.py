@@ -128,7 +128,7 @@ SHELL = {
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npatchswarm": Read("needs vLLM", ("scripts/lib/demo_rl/cluster.py",)),
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npython3": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "python3 -m verl.trainer.main_ppo ... \\\n  trainer": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
-        "python3 -m verl.trainer.main_ppo ... \\\n  {": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
+        "python3 -m verl.trainer.main_ppo ... \\\n  algo": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "patchswarm publish": Read("needs a model", ("scripts/lib/demo_rl/verl_adapter.py",)),
         "python3 -m verl.trainer.main_ppo ... \\\n  actor": Read(
             "needs verl", ("scripts/lib/demo_rl/verl_adapter.py",)
