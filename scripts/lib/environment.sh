@@ -57,7 +57,8 @@ fill_environment() {
   local venv=$1 stamp=$2 fingerprint=$3 python
   shift 3
   if [[ ! -x $venv/bin/pip ]]; then
-    python=$(find_python) || return
+    # The real path, because other users cannot follow one of pyenv's links in a home.
+    python=$(find_python) && python=$("$python" -c 'import os, sys; print(os.path.realpath(sys.executable))') || return
     if ! "$python" -m venv "$venv"; then
       echo "cannot make a virtual environment in $venv: install your system's python3-venv package" >&2
       return 1

@@ -82,7 +82,9 @@ def test_the_command_joins_a_head_and_serves_each_version_through_its_router(roo
         try:
             with urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers)) as response:
                 return json.load(response)["choices"][0]["text"]
-        except OSError:
+        except OSError as error:
+            if isinstance(error, urllib.request.HTTPError):
+                error.close()
             assert [each.poll() for each in programs] == [None, None]
 
     (stand_in_engine.install(root / "rented/engine") / "bin/patchswarm").symlink_to(COMMAND)
