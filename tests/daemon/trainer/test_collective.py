@@ -259,6 +259,8 @@ for call in calls:
     if rank:
         with pytest.raises(LeaderLostError):
             call(int)
+        while open(f"/proc/{leader}/stat").read().rpartition(")")[2].split()[0] != "T":
+            time.sleep(0.1)  # on a busy machine it may have been given up before it stopped
         os.kill(leader, signal.SIGCONT)
     else:
         with contextlib.suppress(ShardedPublishError):
