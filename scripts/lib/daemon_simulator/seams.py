@@ -253,7 +253,7 @@ def _number_objects() -> None:
 
     for kind in (*_classes(), threading.Thread, threading.Event, Future, asyncio.Event, asyncio.Queue):
         if kind.__hash__ is object.__hash__ and kind.__dictoffset__ and not issubclass(kind, type):
-            kind.__hash__ = number
+            setattr(kind, "__hash__", number)  # noqa: B010 -- mypy refuses to assign a method
 
 
 def _capture_logs(world: World) -> None:
