@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import ipaddress
 import logging
 import os
@@ -111,6 +112,12 @@ class Answer(Generic[T]):
         return Turn(tokens=tokens, weight_version=self.start, weight_version_end=self.end, gateway=self.gateway)
 
 
+@functools.cache
+def _system_tls() -> ssl.SSLContext:
+    """Load the system's CAs once, because that takes milliseconds and each rollout connects."""
+    return client_tls(None)
+
+
 @dataclass
 class Endpoint:
     """The addresses of equivalent routers, or of a gateway. It can be pickled.
@@ -181,8 +188,7 @@ class Endpoint:
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[Connection]:
         """Open a connection pool on the running event loop."""
-        has_tls = self.ca_file or any(urlsplit(url).scheme == "https" for url in self.urls)
-        tls = client_tls(self.ca_file or None) if has_tls else True  # loading the system's CAs takes time
+        tls = client_tls(self.ca_file) if self.ca_file else _system_tls()
         async with aiohttp.ClientSession(
             connector=_Connector(limit=0, ssl=tls),
             headers={"Authorization": f"Bearer {self.token}"} if self.token else {},

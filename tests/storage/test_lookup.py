@@ -6,6 +6,8 @@ import pytest
 from support.system.failing_paths import fail
 
 from patchswarm.storage import lookup
+from patchswarm.storage.files import Files
+from patchswarm.storage.slots.disk.state import STATE_NAME, stored_manifests
 
 TESTS = (lookup.exists, lookup.is_file, lookup.is_dir, lookup.is_symlink)
 
@@ -55,3 +57,13 @@ def test_a_listing_skips_a_forbidden_folder_but_raises_for_a_failing_one(tree, m
     fail(monkeypatch, "scandir", tree / "a/b")
     with pytest.raises(OSError, match="Input/output"):
         listing(tree)
+
+
+@pytest.mark.parametrize("call", ["scandir", "open"])
+def test_slots_on_a_failing_disk_do_not_count_as_absent(tmp_path, monkeypatch, call):
+    (state := tmp_path / "v1" / STATE_NAME).parent.mkdir()
+    state.write_bytes(b"damaged")
+    assert stored_manifests(Files(), tmp_path) == set()
+    fail(monkeypatch, call, state if call == "open" else tmp_path)
+    with pytest.raises(OSError, match="Input/output"):
+        stored_manifests(Files(), tmp_path)

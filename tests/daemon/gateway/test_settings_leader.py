@@ -70,9 +70,9 @@ def test_a_mistaken_limit_costs_the_lead_only_if_another_adapter_can_take_over()
     assert lead.choose("base", declared, ENGINE, 1) == "a"
     raised = declared | {"d": binds(dtype="bfloat16", max_model_len=16)}
     assert lead.choose("base", raised, ENGINE, 1) == "c"
-    assert (
-        lead.choose("base", raised | {"b": binds(fp32_head=True, dtype="bfloat16", max_model_len=8)}, ENGINE, 1) == "c"
-    )
+    for setting, leader in ({"deterministic": False}, "c"), ({"fp32_head": True}, "a"):  # c would drop the second
+        served = binds(dtype="bfloat16", max_model_len=8, **setting)
+        assert lead.choose("base", raised | {"b": served}, ENGINE, 1) == leader
     assert lead.choose("base", declared | {"d": binds(deterministic=True)}, ENGINE, 1) == "a"
 
 

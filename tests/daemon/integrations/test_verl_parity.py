@@ -473,7 +473,7 @@ async def test_score_centering_and_batch_invariance_bind_the_hosts(pair):
 
 
 @pytest.mark.skipif(IS_OLDEST, reason="needs verl 0.10")
-async def test_score_centering_that_every_rollout_would_refuse_fails_at_the_first_update(pair, monkeypatch):
+async def test_score_centering_that_every_rollout_would_refuse_fails_before_a_publish(pair, monkeypatch):
     both = pair("sglang")
     section = both.config.actor_rollout_ref.rollout
     section.merge_with({"name": "patchswarm", "topk_log_probs": 4, "temperature": 0.7})
@@ -483,7 +483,7 @@ async def test_score_centering_that_every_rollout_would_refuse_fails_at_the_firs
     fleet.ledger = Handle(Ledger(0))
     monkeypatch.setattr(backend.Endpoint, "checked", lambda self: self)
     worker = mock.Mock()
-    worker.__ray_call__ = SimpleNamespace(remote=lambda *_: asyncio.sleep(0, (range(VERSION, VERSION + 1), {})))
+    worker.__ray_call__ = SimpleNamespace(remote=lambda *_: pytest.fail("it has published"))
     with pytest.raises(BadInputError, match="SGLang's top logprobs ignore top_p"):
         await fleet.update([worker], STEP)
 

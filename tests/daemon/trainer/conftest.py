@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import time
 
 import pytest
 from support.daemons.local_api import api, local_config
@@ -45,9 +46,12 @@ def run_ranks(environment, tmp_path):
             for rank, python in enumerate(pythons)
         ]
         try:
-            assert [rank.wait() for rank in ranks] == [0, 0]
+            while None in (codes := [rank.poll() for rank in ranks]) and not any(codes):
+                time.sleep(0.02)
+            assert codes == [0, 0]
         finally:
             for rank in ranks:
                 rank.kill()
+                rank.wait()
 
     return run

@@ -5,12 +5,12 @@ import os
 
 
 def fail(monkeypatch, call, path, number=errno.EIO):
-    """Make `os.stat` or `os.scandir` raise an error for one path."""
+    """Make a function of `os`, such as `stat`, raise an error for one path."""
     real = getattr(os, call)
 
-    def failing(asked, **options):
+    def failing(asked, *more, **options):
         if str(asked) == str(path):
             raise OSError(number, os.strerror(number), str(path))
-        return real(asked, **options)
+        return real(asked, *more, **options)
 
     monkeypatch.setattr(os, call, failing)

@@ -48,7 +48,13 @@ class SettingsLeader:
             waiting = [each for each in untried if unmet[each]]
             if led in untried:
                 return next((each for each in waiting if _raises(declared[each], own)), led)
-            heirs = [old for old in met if any(_raises(declared[each], declared[old]) for each in (led, *waiting))]
+            needed = {name for each in met for name in declared[each].settings.given()} & own.settings.given().keys()
+            heirs = [
+                heir
+                for heir in met
+                if needed - _LIMITS <= declared[heir].settings.given().keys()
+                and any(_raises(declared[each], declared[heir]) for each in (led, *waiting))
+            ]
             if met and not heirs:
                 return led  # another leader would drop its other settings, and a corrected limit could not return
             met = heirs

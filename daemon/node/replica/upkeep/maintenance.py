@@ -117,7 +117,8 @@ class Maintenance:
         await asyncio.to_thread(staging_root.remove_dead, self._storage.slot_dir / staging_root.DEFAULT_NAME)
         latest = self._driver.view.records.head_digest
         in_slots = [stream for stream, each in self._replicas.items() if latest(stream) in each.versions.held()]
-        await self._retention.sweep(at_once=True, pending=self._pending, in_slots=in_slots)
+        with going_on("orphaned chunks not deleted"):  # one stream's unreadable slot must not stop the others
+            await self._retention.sweep(at_once=True, pending=self._pending, in_slots=in_slots)
 
     async def free(self, wanted_bytes: int, safe: Mapping[str, Order] | None = None) -> int:
         """Delete what is not needed until `wanted_bytes` are free in the home, and return how many are.
