@@ -115,11 +115,11 @@ def read_state(files: Files, directory: Path) -> SlotState:
 def stored_manifests(files: Files, folder: Path) -> set[bytes]:
     """Return the manifests of the versions in a stream's slots, without opening the slots or changing anything.
 
-    Raises OSError if the disk fails.
+    Raises OSError if a slot cannot be read.
     """
     manifests = set()
     for path in lookup.glob(folder, f"*/{STATE_NAME}"):
-        with suppress(FileNotFoundError, IsADirectoryError, PermissionError, SlotStateError, HomeError):
+        with suppress(FileNotFoundError, IsADirectoryError, SlotStateError, HomeError):
             manifests.add(read_state(files, path.parent).manifest)
     return manifests - {b""}
 

@@ -76,6 +76,15 @@ def test_a_mistaken_limit_costs_the_lead_only_if_another_adapter_can_take_over()
     assert lead.choose("base", declared | {"d": binds(deterministic=True)}, ENGINE, 1) == "a"
 
 
+@pytest.mark.parametrize(("offered", "leader"), [({}, "a"), ({"max_logprobs": 32}, "a"), ({"max_logprobs": 64}, "c")])
+def test_no_heir_lowers_the_limit_of_a_served_adapter(offered, leader):
+    lead, engine = led_by("a"), ActualSettings("vllm", {"max_logprobs": 64, "max_model_len": 8})
+    declared = {"a": binds(max_logprobs=64, max_model_len=800, fp32_head=False), "b": binds(max_logprobs=64)}
+    declared |= {"c": binds(max_model_len=8, **offered), "d": binds(max_model_len=16, **offered)}
+    lead.failed(declared["a"], "out of memory", 0)
+    assert lead.choose("base", declared, engine, 1) == leader
+
+
 @pytest.mark.parametrize(("found", "length", "cause"), [(ENGINE, 8, ""), (ENGINE, 16, "busy"), (UNREAD, 8, "busy")])
 def test_a_failure_is_forgotten_once_the_engine_has_those_settings(found, length, cause):
     lead, declaration = led_by("a"), binds(max_model_len=length)

@@ -48,11 +48,10 @@ class SettingsLeader:
             waiting = [each for each in untried if unmet[each]]
             if led in untried:
                 return next((each for each in waiting if _raises(declared[each], own)), led)
-            needed = {name for each in met for name in declared[each].settings.given()} & own.settings.given().keys()
             heirs = [
                 heir
                 for heir in met
-                if needed - _LIMITS <= declared[heir].settings.given().keys()
+                if all(_keeps(declared[heir], declared[each], own) for each in met)
                 and any(_raises(declared[each], declared[heir]) for each in (led, *waiting))
             ]
             if met and not heirs:
@@ -98,6 +97,13 @@ def _raises(new: Declaration, old: Declaration) -> bool:
         return False
     changed = (name for name in ours if ours[name] != theirs[name])
     return all(name in _LIMITS and SETTINGS[name].accepts(theirs[name], ours[name]) for name in changed)
+
+
+def _keeps(new: Declaration, served: Declaration, old: Declaration) -> bool:
+    """Return whether a new leader gives a served adapter those of its settings that the old leader gave."""
+    offered = new.settings.given()
+    needed = served.settings.given().keys() & old.settings.given().keys()
+    return needed <= offered.keys() and needed.isdisjoint(served.settings.contradicted_by(offered))
 
 
 def _veto(stream: str, declared: Mapping[str, Declaration]) -> str:
