@@ -34,6 +34,7 @@ def world(fleet):
     fleet.make_peace()
 
 
+@pytest.mark.slow
 def test_liars_waste_bandwidth_and_nothing_else(world):
     for step in range(10):  # whether anybody asks the liar depends on who has a chunk first
         world.publish(fraction=0.02 if step < 2 else 0.5)
@@ -43,6 +44,7 @@ def test_liars_waste_bandwidth_and_nothing_else(world):
     assert "a2" in world.blamed, "the witnesses saw nothing, or nobody asked who lies"
 
 
+@pytest.mark.slow
 def test_a_parted_site_has_the_newest_version_after_the_cut(world):
     world.lab.cut("b")
     world.publish()
@@ -82,6 +84,7 @@ def test_the_head_may_die_once_one_member_has_the_version(world):
     world.settle()
 
 
+@pytest.mark.slow
 def test_a_slow_host_holds_up_nobody(world):
     world.slow_down("a1", 0.01)
     world.publish(fraction=0.2)

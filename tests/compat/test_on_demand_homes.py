@@ -46,6 +46,7 @@ def test_pending_steps_and_element_sums_of_a_release_survive_an_upgrade_and_the_
         run.check(host, first + 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_released_host_joins_through_an_on_demand_host_by_its_snapshot_and_patches(fleet, tmp_path, release):
     fleet.add_head()

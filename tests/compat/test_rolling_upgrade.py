@@ -112,6 +112,7 @@ def test_hosts_of_both_releases_join_together_from_a_new_one(fleet, tmp_path):
         assert not said(host, "peer violated the protocol")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(fleet, tmp_path, release):
     released, steps = released_command(release), checkpoints(tmp_path)

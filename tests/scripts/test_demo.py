@@ -61,6 +61,7 @@ def test_a_demo_ends_with_identical_files_everywhere_and_leaves_nothing(
     assert not list(short_folder.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
 def test_an_interrupted_demo_stops_its_daemons(checkpoint, short_folder, number):

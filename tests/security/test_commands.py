@@ -19,7 +19,7 @@ def same(node, stream, version, directory):
     return node.holds(stream, version, files_of(directory))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_cluster_with_its_ca_on_a_stick_from_init_over_revoke_to_adopt(root, tmp_path):
     stick, tensors, random = root / "stick", model(layers=1, width=64), np.random.default_rng(1)
     first = write(tmp_path / "1", tensors)

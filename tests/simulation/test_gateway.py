@@ -60,7 +60,7 @@ def test_the_fixed_seeds_break_no_rule_and_reach_every_area():
     assert not missed, f"add to SEEDS the `examples` of {missed} from scripts/simulate/gateway --seeds 3000 --json FILE"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_no_rule_breaks_if_the_samples_of_the_delta_check_fail(monkeypatch):
     def commit(rank, asked, real=Rank._commit):
         real(rank, asked)

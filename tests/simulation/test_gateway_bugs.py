@@ -185,6 +185,7 @@ BUGS = [
 
 
 @pytest.mark.extended
+@pytest.mark.slow_after(3)
 @pytest.mark.parametrize(("put_back", "rule", "seed"), BUGS)
 def test_a_seed_fails_with_the_bug_and_passes_without_it(put_back, rule, seed):
     """A change to the gateway changes what a seed does, so the next seeds with a fitting scenario are tried too."""

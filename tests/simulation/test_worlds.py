@@ -80,6 +80,7 @@ def test_a_slow_host_and_a_slow_head_hold_nobody_up_for_ever():
     check(run(with_host(map_, 5, up=2e5, down=2e5), 7))
 
 
+@pytest.mark.slow
 def test_the_mates_of_a_slow_host_have_all_soon_after_everyone_else():
     map_ = small_map(1, 4, 8, 8)
     slow = map_.hosts[6]
@@ -93,6 +94,7 @@ def test_lossy_links_only_slow_things_down():
     check(run(small_map(8, 4, 4, loss=0.02), 8, tcp=Tcp(bbr=True)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nodes_that_come_and_go_leave_the_others_complete(seed):
     world = run(small_map(seed, 5, 5, 5), seed, Patch(20_000_000, 60), churn_per_s=0.2)

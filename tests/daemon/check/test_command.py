@@ -105,7 +105,7 @@ def test_an_engine_without_the_plugin_is_judged_by_its_logprobs_and_said_to_relo
         assert text in output
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("fault", "problem"),
@@ -123,7 +123,7 @@ def test_a_wrong_result_fails(check, fault, problem):
     assert problem in report["problem"]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_an_engine_that_does_not_start_gives_its_error_and_leaves_the_log(check):
     code, report = check.report("start")
     assert (code, report["verdict"]) == (12, "incomplete")

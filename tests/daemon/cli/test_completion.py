@@ -163,7 +163,7 @@ def test_each_shell_gets_its_script(run, shell):
         subprocess.run([shell, "-n"], input=script, text=True, check=True, timeout=60)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_real_bash_completes_with_what_a_real_daemon_has(tmp_path):
     with short_path() as root:
         async with head_of(root) as head:

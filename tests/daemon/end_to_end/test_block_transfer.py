@@ -5,7 +5,7 @@ from support.checkpoints import files_of, model, stepped, write
 from support.timing import wait_until
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_joiner_without_the_base_takes_blocks_of_several_peers(own_fleet, stream, tmp_path, random):
     fleet, tensors = own_fleet, model()
     base = write(tmp_path / "base", tensors, side={"big.bin": random.bytes(24 << 20)})

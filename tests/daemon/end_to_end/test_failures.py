@@ -13,6 +13,7 @@ def size_of(folder):
     return sum(file.st_size for file in files_in(folder).values())
 
 
+@pytest.mark.slow
 def test_the_head_dies_after_one_copy_is_out_and_the_others_finish_from_each_other(own_fleet, stream, tmp_path, random):
     fleet = own_fleet
     one = fleet.add("one", "us-east/a")
@@ -30,6 +31,7 @@ def test_the_head_dies_after_one_copy_is_out_and_the_others_finish_from_each_oth
         fleet.check(node, stream, 2, files_of(directory))
 
 
+@pytest.mark.slow
 def test_a_node_that_was_off_for_several_versions_chains_the_steps_it_missed(own_fleet, stream, tmp_path, random):
     fleet = own_fleet
     sleeper, watcher = fleet.add("sleeper", "us-east/a"), fleet.add("watcher", "eu-west/b")

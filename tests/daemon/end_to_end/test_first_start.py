@@ -29,6 +29,7 @@ def install_without_one_kernel(folder):
     return *python, "-m", "patchswarm.daemon"
 
 
+@pytest.mark.slow
 def test_a_host_answers_first_and_compiles_only_what_it_lacks(own_fleet, stream, tmp_path, random):
     host = own_fleet.add("host", "us-east/a", start=False)
     host.use(install_without_one_kernel(tmp_path / "install"))

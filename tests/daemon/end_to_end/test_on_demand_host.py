@@ -133,6 +133,7 @@ def test_lost_pending_chunks_are_fetched_again(own_run):
     run.check(host, 3)
 
 
+@pytest.mark.slow
 def test_a_joiner_copies_an_old_slot_and_its_pending_steps_without_a_rebuild(own_run):
     run, fleet = own_run, own_run.fleet
     host = add_host(fleet, "host")

@@ -65,6 +65,7 @@ def test_a_mirror_alone_supplies_a_new_host_steps_a_gap_and_lost_chunks(run, tmp
     assert not any(peer.connected for peer in host.client.peers())
 
 
+@pytest.mark.slow
 def test_a_head_from_an_old_backup_recovers_from_pending_steps_and_rolls_back(run, tmp_path):
     head, host = run.fleet.head, add_host(run.fleet, "host")
     run.step(host, count=3)
@@ -97,6 +98,7 @@ def test_a_host_takes_over_from_its_pending_steps_and_the_others_follow(run):
     assert not said(heir, "update postponed")
 
 
+@pytest.mark.slow
 def test_a_takeover_keeps_the_pending_steps_if_the_latest_version_died_with_the_head(run, tmp_path):
     head, heir = run.fleet.head, add_host(run.fleet, "heir")
     run.step(heir, count=4)

@@ -22,7 +22,7 @@ def start(fleet, name, stream, base):
     return host
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [("--base",), ()], ids=["published as a base", "published as a snapshot"])
 def test_matching_blocks_are_reused_and_the_others_are_counted(own_fleet, stream, tmp_path, first):
     fleet, random, tensors = own_fleet, np.random.default_rng(3), model(width=512)

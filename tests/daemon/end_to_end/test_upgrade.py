@@ -51,6 +51,7 @@ def ask(node, method, path, body=None):
         return None if method == "DELETE" else read_json(response, LeaseInfo)
 
 
+@pytest.mark.slow
 def test_a_fleet_goes_to_a_later_version_and_back_and_keeps_versions_slots_and_leases(
     own_fleet, stream, tmp_path, later
 ):

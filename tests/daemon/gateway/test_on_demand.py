@@ -307,7 +307,7 @@ async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatc
     assert (report.method, "loading version 2 failed" in report.files_reason) == ("full", True), report
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_without_them(idle):
     idle.weights = partial(weights, symmetric=True)  # a start is confirmed only if repacking changes no matrix
     await idle.publish(2)

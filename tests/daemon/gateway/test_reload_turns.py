@@ -32,7 +32,7 @@ async def fleet(head, root):
         yield SimpleNamespace(client=client, member=member, socket=member.config.local.socket)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_one_host_reloads_at_a_time_and_the_router_uses_the_other(fleet, head, root):
     try:
         find_haproxy()

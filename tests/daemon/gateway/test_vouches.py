@@ -38,7 +38,7 @@ def record(node, observer):
     return observer.node.driver.swarm.gossip.nodes.get(node.node.driver.node)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_new_engine_skips_exactly_the_checks_for_which_the_head_vouches(idle, root, monkeypatch):
     caches, head, member = itertools.count(), idle.head, idle.member
     name = member.node.driver.node.hex()

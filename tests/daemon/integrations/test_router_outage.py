@@ -313,7 +313,7 @@ def test_miles_says_at_the_start_what_is_not_covered_or_does_not_answer(monkeypa
         data_source(args, vars)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_power_cut_is_noticed_but_a_long_silence_is_no_fault(monkeypatch, caplog):
     if lacking := hosts.missing():
         pytest.skip(f"needs {lacking}")

@@ -311,7 +311,7 @@ async def test_no_call_without_the_token_changes_the_routers_state_or_renews_its
     assert (vars(fleet.router.api), len(only.engine.calls)) == (before, calls)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(head, root):
     async with contextlib.AsyncExitStack() as stack:
         enter = stack.enter_async_context

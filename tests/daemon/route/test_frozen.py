@@ -155,15 +155,17 @@ async def test_a_router_that_accepts_no_more_connections_is_not_taken_for_frozen
     monkeypatch.setattr(router_watch, "FROZEN_S", 1500 * MS)
     answers, ask = [], router_watch.RouterWatch._ask
     monkeypatch.setattr(router_watch.RouterWatch, "_ask", lambda *a, **k: answers.append(ask(*a, **k)) or answers[-1])
-    _, client = await site.router([gateway := await site.gateway(1)], max_connections=5)
+    _, client = await site.router([gateway := await site.gateway(1)], max_connections=9)
     endpoint = Endpoint.of(client.url, "", None, 600)
-    first = await gateway.engine.start_stalled(rollout(endpoint))
-    await until(lambda: answers)
+    # The router keeps the probes' connection only once most have requests, so those come before the burst.
+    first = [await gateway.engine.start_stalled(rollout(endpoint)) for _ in range(5)]
+    await until(lambda: answers and len(gateway.engine.running) == len(first))
     others = [asyncio.create_task(rollout(endpoint)) for _ in range(8)]
-    await until(lambda: len(answers) > 35)
+    before = len(answers)
+    await until(lambda: len(answers) > before + 35)
     assert {each.lower().split(b"\r\n")[0] for each in answers} == {b"http/1.1 200 ok"}
     await gateway.engine.allow(None)
-    assert ({each.end for each in await asyncio.gather(first, *others)}, endpoint.failure) == ({1}, "")
+    assert ({each.end for each in await asyncio.gather(*first, *others)}, endpoint.failure) == ({1}, "")
 
 
 @pytest.mark.extended

@@ -226,7 +226,7 @@ async def test_two_holds_at_once_do_not_take_the_last_two_hosts(fleet, monkeypat
     assert [(await each.ask("/patchswarm/hold")).json()["version"] for each in (first, second)] == [1, None]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_call_needs_the_control_right_and_outlasts_the_heads_restart(root):
     async with cluster_behind_nat(root) as cluster, router_of(cluster.head, STREAM) as router:
         await cluster.publish({"weights.txt": b"2"}, allow_incomplete=True)
@@ -246,7 +246,7 @@ async def test_a_call_needs_the_control_right_and_outlasts_the_heads_restart(roo
         assert (await complete(router, (await call).headers)).json()["choices"][0]["text"] == "1 1 "
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_host_with_a_held_adapter_still_serves_the_others(fleet):
     judge, _ = [await fleet.join(**ADAPTERS) for _ in range(2)]
     router = await fleet.router("a")
@@ -260,7 +260,7 @@ async def test_a_host_with_a_held_adapter_still_serves_the_others(fleet):
     assert (await complete(router, held.headers, model="a")).json()["choices"][0]["text"] == "1 1 "
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_an_adapter_is_held_through_the_router_of_its_base(fleet, monkeypatch):
     monkeypatch.setattr(holds, "RETURN_S", 0)
     judge, trainee = [await fleet.join(tunneled=bool(at), adapters={"a": "a", "b": "b"}) for at in (1, 0)]
@@ -296,7 +296,7 @@ async def test_an_adapter_is_held_through_the_router_of_its_base(fleet, monkeypa
     assert (await hold(judge.url, 5, stream="a")).reached
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_mistaken_hold_is_refused_and_leaves_nothing_held(fleet, monkeypatch):
     monkeypatch.setattr(holds, "RETURN_S", 0)
     monkeypatch.setattr(holds, "GOSSIP_S", 0)
@@ -351,7 +351,7 @@ async def test_a_hold_waits_for_news_of_an_adapter_and_is_not_refused_once_it_st
     assert (await hold(3)).version == 3
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_an_adapter_that_a_pattern_has_just_found_is_held_and_not_its_base(fleet):
     judge = await fleet.join(adapter_patterns=("sweep-*",))
     await (router := await fleet.router()).using(1)

@@ -61,7 +61,7 @@ def held(monkeypatch):
     return lambda: sum(len(each._held) for each in routers)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_ever(fleet, root, held, monkeypatch):
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as first, gateway_of(first, fleet):
@@ -93,7 +93,7 @@ async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_
                 assert (await request).json()["error"]["type"] == "NoGateway"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/pause", "/abort_requests", "/update_weights_from_disk"])
 async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, path):
     waits, redial = [], outages.Outages.redial
@@ -108,7 +108,7 @@ async def test_a_trainers_call_waits_for_the_redial(fleet, root, monkeypatch, pa
         assert (await call).headers["X-Patchswarm-Gateways"] == "1/1", (await call).body
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_requests_wait_through_a_restart_of_either_daemon(fleet, root, held):
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet), contextlib.AsyncExitStack() as stack:

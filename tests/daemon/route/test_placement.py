@@ -31,7 +31,7 @@ def hold_back(gateway, monkeypatch):
     monkeypatch.setattr(gateway.updater.state, "may_update", lambda *_: False)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_every_router_takes_a_follow_up_to_the_host_that_has_the_response(fleet, root):
     hosts = [await fleet.join(), await fleet.join(tunneled=True)]
     first = await fleet.router()
@@ -140,7 +140,7 @@ async def test_a_version_that_every_engine_refuses_leaves_the_other_stream_serve
     assert await answers(router, "a") == {(hosts[0].url, "3")}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_host_that_refuses_a_version_serves_the_last_one_to_those_who_accept_it(fleet):
     (stuck, sound), router = [await fleet.join(**ADAPTERS) for _ in range(2)], await fleet.router("b")
     await stuck.until(lambda status: status.ready)
@@ -155,7 +155,7 @@ async def test_a_host_that_refuses_a_version_serves_the_last_one_to_those_who_ac
         assert answer.json()["weight_version"] == "2"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_each_stream_finds_its_hosts_among_more_than_a_request_has_attempts(fleet):
     only, *others = [await fleet.join(**CROWDED) for _ in range(14)]
     router = await fleet.router("a")
@@ -213,7 +213,7 @@ async def test_a_pause_awaits_a_host_that_came_up_after_the_last_sync(fleet, mon
     assert ((await running).status, (await pausing).headers["X-Patchswarm-Gateways"]) == (200, "2/2")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("routed", ["qwen", "later"])
 async def test_an_unpublished_adapter_leaves_the_model_served(fleet, routed):
     await fleet.join(tunneled=True, adapters={"later": "later"})
@@ -248,7 +248,7 @@ async def test_a_request_waits_for_its_adapter_only_while_no_host_has_it(fleet, 
         assert (each.status, f"http://{each.headers['X-Patchswarm-Gateway']}") == (200, sound.url)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["plain", "follow-up", "beside a failed host"])
 async def test_the_attempts_of_a_request_outlast_the_drain_of_its_adapter(fleet, case):
     busy, router = await fleet.join(**CROWDED, drain_s=3), await fleet.router("b")

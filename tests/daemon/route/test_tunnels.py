@@ -45,6 +45,7 @@ async def test_requests_stream_and_abort_through_a_tunnel_as_soon_as_the_barrier
         await fleet.engine.until(lambda: not fleet.engine.running)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("inline_workers")
 async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_the_renewed_certificate(
     fleet, root, monkeypatch

@@ -237,7 +237,7 @@ def test_a_port_that_is_in_use_is_refused_before_the_token_is_spent(common, opti
     assert (result.exit_code, f"choose another {option}" in result.output) == (Exit.IN_USE, True), result.output
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_start_that_takes_too_long_names_the_limit_and_a_misspelled_stream_names_the_others(head, root, beside):
     (root / "hold").touch()
     await publish(head, root, 1)
@@ -281,7 +281,7 @@ async def test_a_base_that_the_hub_does_not_have_is_an_error(root, common):
     assert "/api/models/lab/model/revision/typo" in asked
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_leave_ends_the_command(head, root, common):
     token = head.invite()
     arguments = [*common, "--engine", "vllm", "--join", token, "--site", "b", "--listen", ""]

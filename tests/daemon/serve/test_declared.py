@@ -107,7 +107,7 @@ def test_settings_are_blamed_only_if_the_engine_starts_without_them_and_are_retr
     assert "out of memory" in starts.problem(declared, ())
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_host_follows_the_declarations_and_outlives_one_that_cannot_start(root):
     async with cluster_of(root) as cluster, cluster.serve("--max-starts", "1") as serve:
         await cluster.publish(engine_settings=bound(**PROCESSED).encode())

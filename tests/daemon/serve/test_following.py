@@ -35,6 +35,7 @@ def serve(head, root):
     return start
 
 
+@pytest.mark.slow
 async def test_a_new_host_fetches_what_it_serves_and_counts_only_there(head, root, serve):
     await publish(head, root, 1, "qwen", "llama")
     async with (
@@ -77,6 +78,7 @@ async def test_a_member_node_follows_its_engines_model_and_adapters_from_job_to_
         await node.ended()
 
 
+@pytest.mark.slow
 async def test_a_new_host_with_a_misspelled_stream_names_those_that_exist(head, root, serve):
     await publish(head, root, 1, "qwen")
     async with serve("host", "qwem") as host:

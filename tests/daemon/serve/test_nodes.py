@@ -165,7 +165,7 @@ async def test_a_node_with_other_settings_or_bad_arguments_is_named(head, root, 
     assert ("vllm cannot start: on node 1 (" in first.log, first.log.count('"starting vllm')) == (True, 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_the_first_node_stops_in_order_during_a_start(head, root, node):
     hold = root / "hold"
     hold.touch()
@@ -254,7 +254,7 @@ async def test_a_silent_node_makes_the_engine_unready_and_only_a_killed_one_stop
         await first.until(lambda: not alive(engine))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_vacant_rank_needs_the_group_token_which_shows_nowhere(head, root, node):
     stand_in_engine.install(root / "env")  # /proc does not show the environment of a forked engine
     await publish(head, root, 1)

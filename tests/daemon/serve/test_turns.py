@@ -46,6 +46,7 @@ async def saying(serves, text, count):
     return (await until(ask))[0]
 
 
+@pytest.mark.slow
 async def test_engines_restart_one_by_one_while_the_others_serve_and_training_goes_on(head, root, engines):
     (root / "hold").touch()
     await publish(head, root, 2, {"rope_theta": 2})

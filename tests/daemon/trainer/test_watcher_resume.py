@@ -59,7 +59,7 @@ def save(cluster, step, weights):
     cluster.save(f"step_{step}", {**model(1, weights), "weights.txt": b"%d" % weights})
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_an_unchanged_folder_is_served_again_and_the_new_runs_steps_follow(cluster):
     async with calling(cluster) as (engine, call):
 

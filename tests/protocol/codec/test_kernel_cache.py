@@ -42,7 +42,7 @@ def python(tmp_path):
     return run
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_portable_code_is_loaded_read_only_until_an_imported_module_changes(python, tmp_path):
     assert python("-c", ONE_KERNEL, NUMBA_CPU_NAME="generic", NUMBA_CPU_FEATURES="") == "compiled"
     assert python("-c", READ_ONLY + ONE_KERNEL) == "loaded"
@@ -51,7 +51,7 @@ def test_portable_code_is_loaded_read_only_until_an_imported_module_changes(pyth
     assert python("-c", READ_ONLY + ONE_KERNEL) == "compiled"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_truncated_cache_files_are_replaced(python, tmp_path):
     python("-c", ONE_KERNEL)
     for path in tmp_path.rglob("*.nb?"):

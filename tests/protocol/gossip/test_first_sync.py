@@ -17,7 +17,7 @@ class Counting(Liar):
         return [message]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_long_history_does_not_cross_sites_again_unless_the_neighbor_is_gone():
     world = World(lan_s=0.04)  # a node that verifies many signatures is slower than its links
     head, neighbor, other = world.fleet(b=1, c=1)

@@ -58,7 +58,7 @@ def turn_at_s(fleet_at, own=None, step_s=10):
     raise AssertionError(said)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_thousand_engines_restart_in_five_waves():
     began = roll(1000, per_node=8, times=[0, *range(3, 5 * START_S, START_S)])
     assert list(Counter(began.values()).values()) == [1, 250, 250, 250, 249]

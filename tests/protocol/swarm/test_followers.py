@@ -16,7 +16,7 @@ class Recorder(Liar):
         return [message]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_few_followers_in_a_large_fleet_reach_each_other(world):
     (head,) = world.fleet()
     head.record_fields["issuer_proof"] = b"proof"

@@ -136,7 +136,7 @@ def a_version_is_lost_in_a_replacement_that_fails_no_call(s):
     heads.check_first_step(3)
 
 
-@drill(kind=Kind.TOKEN, delay_s=0.03, work_s=0.01, has_ram=False, tier="extended", **FENCED)
+@drill(kind=Kind.TOKEN, delay_s=0.03, work_s=0.01, has_ram=False, tier="slow", **FENCED)
 def no_node_waits_for_metadata_that_was_destroyed_with_the_head(s):
     s.fleet.back_up()
     host = s.fleet.join(listens=False)

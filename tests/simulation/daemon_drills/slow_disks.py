@@ -402,7 +402,7 @@ def a_trainer_is_not_kept_waiting_for_room_in_a_hung_staging_folder(s):
     staging.delay_s = 0
 
 
-@drill("on_head", ALL, tier="extended")
+@drill("on_head", ALL, tier="slow")
 @drill("reads_on_head", READS, tier="extended")
 @drill("reads_scheduled", READS, kind=Kind.TOKEN, tier="extended")
 def a_publish_names_its_hung_folder_and_waits_for_a_slow_one(s, calls):

@@ -202,7 +202,7 @@ def a_full_head_syncs_its_baseline_before_its_ranks_replace_the_chain(s):
     s.expect(s.head, 2)
 
 
-@drill(kind=Kind.TOKEN, retain_versions=1, tier="extended")
+@drill(kind=Kind.TOKEN, retain_versions=1, tier="slow")
 def a_new_host_copies_an_earlier_version_if_the_latest_died_with_its_trainer(s):
     s.trainer.start_job([node := s.trainer.new_node()])
     s.publish()
@@ -295,9 +295,9 @@ def a_trainer_node_whose_records_a_power_cut_has_taken_may_not_leave(s):
     experiments.check_promise(s.fleet, s.trainer)
 
 
-@drill("from_that_version", 2, kind=Kind.TOKEN, tier="extended")
-@drill("from_a_later_version", 3, kind=Kind.TOKEN, tier="extended")
-@drill("from_an_earlier_version", 1, kind=Kind.TOKEN, tier="extended")
+@drill("from_that_version", 2, kind=Kind.TOKEN, tier="slow")
+@drill("from_a_later_version", 3, kind=Kind.TOKEN, tier="slow")
+@drill("from_an_earlier_version", 1, kind=Kind.TOKEN, tier="slow")
 def a_part_of_an_unheard_version_outlasts_a_failed_step(s, parent):
     s.trainer.start_job(nodes := [s.trainer.new_node() for _ in range(4)])
     first, second, other, spare = nodes

@@ -25,7 +25,7 @@ from patchswarm.daemon.node.publish import restore_guard
 from patchswarm.protocol.wire.messages import ObjectKind
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_head_restored_at_another_address_carries_on(own_fleet):
     fleet, head, root = own_fleet, own_fleet.head, own_fleet.root
     fleet.add("east", "b")

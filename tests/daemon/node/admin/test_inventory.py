@@ -86,7 +86,7 @@ async def test_a_stray_file_among_the_shares_does_not_keep_a_node_from_leaving(c
     assert (await cluster.command("trainer", "leave", "--yes")).exit_code == 0
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_the_mirror_counts_as_a_copy(root):
     (root / "mirror").mkdir()
     async with Cluster(root, mirror={"url": f"file://{root}/mirror", "poll_s": 0.1}) as cluster:

@@ -584,7 +584,7 @@ def probes(front):
     return [name for name in front.objects if "probe" in name]
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
 async def test_a_store_that_takes_one_write_per_second_fences(served, front, scheme):
     served.mirror, front.write_interval_s = Mirror(f"{scheme}://weights/fleet", fence=True), 1.0

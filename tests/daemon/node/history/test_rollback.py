@@ -89,7 +89,7 @@ async def test_a_host_fetches_the_patches_that_it_has_deleted(root, run):
         await run.check(host, 6)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_snapshot_stays_as_long_as_a_retained_version_needs_it(root, run):
     async with head_of(root, retain_versions=3) as head:
         head.node.config = msgspec.structs.replace(head.config, stream={"qwen": Stream(anchor_every=0, full_every=5)})

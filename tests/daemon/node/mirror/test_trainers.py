@@ -95,6 +95,7 @@ def test_a_job_reaches_a_directory_that_only_the_head_writes(run, release):
     run.check_mirror_alone(3)
 
 
+@pytest.mark.slow
 def test_every_version_arrives_across_a_requeue_a_restart_and_a_rollback(run):
     run.set_mirror()
     run.train(3)

@@ -38,7 +38,7 @@ async def test_traffic_stays_within_the_limit(tmp_path, side, head, member):
     assert took_s > 0.8 * least_s  # test_rate_limit.py checks in virtual time that the limit is also reached
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_member_keeps_committing_while_versions_are_published_faster_than_it_downloads(head, member, tmp_path):
     await head.publish(STREAM, checkpoint(tmp_path, 1))
     await member.committed(STREAM, 1)

@@ -33,7 +33,7 @@ def note_messages(node):
     return heard
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_twice(root, tmp_path, monkeypatch):
     """tests/protocol/swarm/test_core.py checks how soon it continues, in virtual time."""
     monkeypatch.setattr(peers, "LEAVE_S", PATIENCE_S)  # a busy machine must not cut the hand-over short

@@ -46,7 +46,7 @@ def way_from(head, base, made):
     return snapshot_policy.plan_route(frozenset((base,)), made.slot.manifest, known, lambda _: 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(head, root):
     directory = write_tree(root / "trainer" / "0", model(1, 0))
     registered = await head.publish(STREAM, directory, register_only=True)

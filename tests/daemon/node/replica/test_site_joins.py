@@ -181,6 +181,7 @@ async def test_a_neighbor_that_serves_no_block_is_passed_although_steps_keep_com
     assert host.node.replicas["s"].slots.slots()
 
 
+@pytest.mark.slow
 async def test_a_site_that_missed_forty_steps_takes_them_once(run):
     await run.begin(200)
     hosts = [await run.add(name) for name in "xy"]
@@ -224,6 +225,7 @@ async def test_a_host_copies_from_its_site_although_records_arrive_late(run, mon
     assert across_sites(host) < 0.01 * run.size
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_clock
 @pytest.mark.parametrize("is_preempted", [False, True])
 async def test_hosts_that_aim_at_different_versions_trade_their_blocks(run, monkeypatch, is_preempted):

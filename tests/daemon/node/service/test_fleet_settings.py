@@ -35,7 +35,7 @@ async def lists(node, verdicts):
             return [each.settings for member in hosts for each in member.gateways] == verdicts
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_training_goes_on_with_the_host_that_has_the_flag(root, monkeypatch):
     monkeypatch.setattr(engine_settings, "_SETTLE_S", 0.0)
     monkeypatch.setattr(fleet_service, "REFUSED_S", 200 * MS)

@@ -96,7 +96,7 @@ async def test_a_disk_that_is_full_for_longer_than_the_window_loses_no_held_vers
         await until_expired(host, 3)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_the_limit_on_headers_spares_those_of_a_held_version(root, head, monkeypatch):
     monkeypatch.setattr(state, "MAX_HEADERS", 36)
     async with member_of(head, root, min_interval_s=0.0) as host:

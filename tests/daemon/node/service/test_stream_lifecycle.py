@@ -38,7 +38,7 @@ def stored(node):
         return stored(node)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 async def test_delete_respects_leases_frees_every_node_and_is_not_undone(own_fleet, checkpoint, tmp_path):
     head, reader, offline = own_fleet.head, own_fleet.add("reader", "a"), own_fleet.add("offline", "b")
     own_fleet.publish(checkpoint, "qwen")

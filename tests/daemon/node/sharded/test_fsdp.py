@@ -183,7 +183,7 @@ def test_shards_beside_an_fp8_base_give_that_base_with_its_partial_blocks(cluste
         cluster.check_result(result, reference=base)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["start_built", "start_shards"])
 def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cluster, four, start):
     pytest.importorskip("compressed_tensors")
@@ -384,7 +384,7 @@ def test_a_job_with_one_daemon_gathers_and_says_so(cluster, alone):
         cluster.check_result(ranks.run(jobs.publish_async, fp8_block=4)[0], reference=alone["fp8"])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_mistakes_are_explained_on_every_rank(cluster, two):
     two.run(jobs.local_expert_numbers, "mistakes")
     assert_failed(two.attempt(jobs.publish), "BadTensorError", "ranks 0 and 1")
@@ -587,7 +587,7 @@ def test_retry_s_outlasts_a_restart_even_amid_an_exchange(cluster, four, rank, m
     cluster.check_result(results.result()[0], reference=reference)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_silent_rank_times_out(cluster):
     with cluster.ranks(0, 1) as ranks:
         ranks.run(jobs.start, "silent")

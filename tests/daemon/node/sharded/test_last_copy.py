@@ -181,7 +181,7 @@ def test_train_fails_if_the_hosts_vanish_after_a_requeue_and_its_home_gives_the_
     own_fleet.check(new, "s", 3, run.truth[3])
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("pinned", [1, 2])
 def test_a_new_host_serves_a_rollback_to_the_pin_after_all_others_are_gone(own_fleet, tmp_path, pinned):
     run = Run(own_fleet, tmp_path)

@@ -309,7 +309,7 @@ def test_a_job_passes_over_a_damaged_home_and_deletes_those_that_nothing_needs(f
     assert {path.name for path in folder.glob("*/")} == {"train-stranded-0", "train-recent-0", "train-busy-0"}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(own_fleet, tmp_path, monkeypatch):
     head = own_fleet.head
     (node,) = joined(own_fleet, head.invite("--publish", "s"), "trainer")
@@ -333,7 +333,7 @@ def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(
         publish("third")
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("successor", ["new", "survivor"])
 @pytest.mark.usefixtures("patient_peers")

@@ -181,6 +181,7 @@ async def test_new_nodes_make_their_shares_from_resumed_weights_and_the_steps_on
     await run.check_files(late)
 
 
+@pytest.mark.slow
 async def test_a_new_node_with_unpublished_weights_downloads_only_its_own_rows(run):
     await run.stop("b")
     assert 0.2 < await run.step("Hac") < 0.36
@@ -198,6 +199,7 @@ async def test_shares_follow_a_rollback(run, monkeypatch, has_room):
     assert await run.step("Hba" if has_room else "Hab") < 0.02
 
 
+@pytest.mark.slow
 async def test_lost_and_damaged_shares_are_made_again(run):
     shutil.rmtree(share_of(run.nodes["a"]).resolve())
     assert await run.step("Hab", resume=1) < 0.02
