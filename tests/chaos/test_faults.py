@@ -34,7 +34,7 @@ def world(fleet):
     fleet.make_peace()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_liars_waste_bandwidth_and_nothing_else(world):
     for step in range(10):  # whether anybody asks the liar depends on who has a chunk first
         world.publish(fraction=0.02 if step < 2 else 0.5)

@@ -97,7 +97,7 @@ def test_a_page_names_only_files_and_modules_that_exist(page):
     assert dead_names(page.prose) == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_source_names_only_files_and_modules_that_exist():
     found = {str(path): dead_names(prose_of((ROOT / path).read_text())) for path in SOURCES}
     assert {path: names for path, names in found.items() if names} == {}

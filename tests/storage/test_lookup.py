@@ -59,11 +59,11 @@ def test_a_listing_skips_a_forbidden_folder_but_raises_for_a_failing_one(tree, m
         listing(tree)
 
 
-@pytest.mark.parametrize("call", ["scandir", "open"])
-def test_slots_on_a_failing_disk_do_not_count_as_absent(tmp_path, monkeypatch, call):
+@pytest.mark.parametrize(("call", "number"), [("scandir", errno.EIO), ("open", errno.EIO), ("open", errno.EACCES)])
+def test_slots_that_cannot_be_read_do_not_count_as_absent(tmp_path, monkeypatch, call, number):
     (state := tmp_path / "v1" / STATE_NAME).parent.mkdir()
     state.write_bytes(b"damaged")
     assert stored_manifests(Files(), tmp_path) == set()
-    fail(monkeypatch, call, state if call == "open" else tmp_path)
-    with pytest.raises(OSError, match="Input/output"):
+    fail(monkeypatch, call, state if call == "open" else tmp_path, number)
+    with pytest.raises(OSError, match=f"Errno {number}"):
         stored_manifests(Files(), tmp_path)

@@ -115,7 +115,7 @@ def read_state(files: Files, directory: Path) -> SlotState:
 def stored_manifests(files: Files, folder: Path) -> set[bytes]:
     """Return the manifests of the versions in a stream's slots, without opening the slots or changing anything.
 
-    Raises OSError if a slot cannot be read.
+    Raises OSError if the disk fails or a state file may not be read.
     """
     manifests = set()
     for path in lookup.glob(folder, f"*/{STATE_NAME}"):

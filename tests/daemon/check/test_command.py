@@ -105,7 +105,7 @@ def test_an_engine_without_the_plugin_is_judged_by_its_logprobs_and_said_to_relo
         assert text in output
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize(
     ("fault", "problem"),

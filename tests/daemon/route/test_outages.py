@@ -61,7 +61,7 @@ def held(monkeypatch):
     return lambda: sum(len(each._held) for each in routers)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_requests_go_to_a_working_host_or_wait_for_the_redial_but_not_for_ever(fleet, root, held, monkeypatch):
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as first, gateway_of(first, fleet):

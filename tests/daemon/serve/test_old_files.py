@@ -30,7 +30,6 @@ async def step(cluster, *config):
 
 
 @pytest.mark.slow
-@pytest.mark.slow_after(2)
 @pytest.mark.parametrize(("rebuild", "slots"), [("each_step", 1), ("each_step", 2), ("on_demand", 1)])
 async def test_an_engine_without_the_plugin_starts_while_another_load_holds_a_step_up(root, rebuild, slots):
     async with cluster_of(root, slots=slots, rebuild=rebuild) as cluster:

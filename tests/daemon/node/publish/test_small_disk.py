@@ -130,7 +130,6 @@ def rig(root, monkeypatch):
         yield Rig(root, disks, monkeypatch)
 
 
-@pytest.mark.slow_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["disk", "ram", "base"])
 async def test_a_head_publishes_more_than_its_disk_holds_and_a_new_host_joins(rig, place):

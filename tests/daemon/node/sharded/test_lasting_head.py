@@ -334,7 +334,6 @@ def test_a_restored_head_refuses_the_jobs_that_were_superseded_after_its_backup(
 
 
 @pytest.mark.slow
-@pytest.mark.slow_after(1)
 @pytest.mark.parametrize("successor", ["new", "survivor"])
 @pytest.mark.usefixtures("patient_peers")
 def test_a_job_that_is_killed_with_its_last_step_costs_the_hosts_no_snapshot(own_fleet, tmp_path, successor):
