@@ -138,7 +138,7 @@ patchswarm.Clint()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_type_checker_sees_the_installed_api_and_its_hooks(installed, tmp_path):
     (tmp_path / "program.py").write_text(USER_PROGRAM)
     mypy = [sys.executable, "-m", "mypy", "--strict", "--python-executable", installed, "program.py"]
