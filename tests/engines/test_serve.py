@@ -108,7 +108,7 @@ async def test_a_renamed_tensor_and_an_unknown_model_type_leave_the_last_good_ve
 
     async def fleet_says(pattern):
         async with asyncio.timeout(600), AsyncClient(head.config.local.socket) as client:
-            while not any(re.search(pattern, host.problem) for host in (await client.fleet("qwen")).hosts):  # noqa: ASYNC110
+            while not any(re.search(pattern, host.failure) for host in (await client.fleet("qwen")).hosts):  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
 
     outside = "--home", root / "none", "--stream", "qwen", "--max-starts", "1"
