@@ -85,6 +85,14 @@ def test_no_heir_lowers_the_limit_of_a_served_adapter(offered, leader):
     assert lead.choose("base", declared, engine, 1) == leader
 
 
+def test_no_heir_changes_a_value_that_is_equivalent_only_on_the_running_engine():
+    lead, engine = led_by("a"), ActualSettings("vllm", {"dtype": "float32", "max_model_len": 8})  # any head is FP32
+    declared = {"a": binds(dtype="float32", fp32_head=True, max_model_len=800), "b": binds(fp32_head=True)}
+    declared |= {"c": binds(fp32_head=False, max_model_len=8), "d": binds(fp32_head=False, max_model_len=16)}
+    lead.failed(declared["a"], "out of memory", 0)
+    assert lead.choose("base", declared, engine, 1) == "a"
+
+
 @pytest.mark.parametrize(("found", "length", "cause"), [(ENGINE, 8, ""), (ENGINE, 16, "busy"), (UNREAD, 8, "busy")])
 def test_a_failure_is_forgotten_once_the_engine_has_those_settings(found, length, cause):
     lead, declaration = led_by("a"), binds(max_model_len=length)

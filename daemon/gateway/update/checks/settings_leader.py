@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from .....protocol.backoff import doubled
 from ....ipc.actual_settings import ActualSettings
-from ....ipc.engine_settings import SETTINGS, Declaration, Rule
+from ....ipc.engine_settings import SETTINGS, Declaration
 
 _LIMITS: Final = frozenset({"max_model_len", "max_logprobs"})
 _RETRY_S: Final = 600.0
@@ -103,8 +103,8 @@ def _keeps(new: Declaration, served: Declaration, old: Declaration) -> bool:
     """Return whether a new leader gives a served adapter those of its settings that the old leader gave."""
     offered = new.settings.given()
     needed = served.settings.given().keys() & old.settings.given().keys()
-    lower = {name for name in served.settings.contradicted_by(offered) if SETTINGS[name].rule is Rule.AT_LEAST}
-    return needed <= offered.keys() - lower  # the engine satisfies both, so their other values are equivalent
+    # Values that are equivalent on the running engine may differ after a restart, as with another dtype.
+    return needed <= offered.keys() and needed.isdisjoint(served.settings.contradicted_by(offered))
 
 
 def _veto(stream: str, declared: Mapping[str, Declaration]) -> str:
