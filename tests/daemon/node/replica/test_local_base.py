@@ -48,8 +48,13 @@ async def test_a_base_waits_for_its_record(head, base, monkeypatch, known):
 
 async def test_a_base_is_compared_with_metadata_that_arrives_while_it_is_hashed(head, base, monkeypatch):
     first = min(head.driver.view.with_metadata(STREAM), key=lambda each: each.order)
+
+    def arrive_and_verify(*arguments, **options):
+        early.undo()
+        return local_base.verify_base(*arguments, **options)
+
     with monkeypatch.context() as early:
         early.setattr(head.driver.view, "with_metadata", lambda _: [first])
-        asyncio.get_running_loop().call_soon(early.undo)
+        early.setattr(local_base, "verify_base", arrive_and_verify)
         assert await base.compare()
     assert base.source is not None
