@@ -100,4 +100,4 @@ async def tab_of_chromium() -> AsyncIterator[Tab]:
                 yield Tab(socket)
         finally:
             process.kill()
-            await process.wait()
+            await process.communicate()  # its children hold the pipe, and Python 3.14's `wait` does not wait for that

@@ -22,6 +22,7 @@ async def test_a_version_that_travels_is_counted_on_both_ends_and_its_life_has_o
     async with head_of(root) as head, member_of(head, root) as member:
         made = await head.publish(STREAM, write_tree(root / "trainer", model(1)))
         slot = await member.settled(STREAM, made.slot.version)
+        await until(lambda: ("stage_seconds_count", "committed", STREAM) in measured(member))  # another task records it
         await until(
             lambda: measured(head)["sent_bytes_total", "wan"] == measured(member)["received_bytes_total", "wan"]
         )
