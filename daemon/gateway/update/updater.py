@@ -24,6 +24,7 @@ import structlog
 
 from ...ipc.errors import LocalError, UnknownVersionError
 from ...ipc.schemas import VersionInfo
+from ...runtime.threads import finish
 from ...telemetry.phases import USUALLY_BRIEF_S, phase
 from ..admission import AdmissionGate
 from ..core import events, planning
@@ -170,7 +171,7 @@ class Updater:
                         tasks.create_task(self._await_deltas(follower))
                         tasks.create_task(self.doubt_check.run())
         finally:
-            await self.pauses.at_exit()
+            await finish(self.pauses.at_exit())  # from Python 3.13, a group that fails while it stops cancels again
 
     async def _await_deltas(self, follower: Follower) -> None:
         """Keep a request for the next delta pending, which makes the daemon prepare it before anything else."""

@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 import os
 import socket
+import sys
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import structlog
 
@@ -40,6 +41,8 @@ MAX_BUFFERS: Final = 64
 _HELLO_BYTES: Final = 1024
 _PAUSE_S: Final = 100.0
 """A trainer without retries may pause this long before a reader ends its publish. Readers stop asking after 120 s."""
+_KEEP_FILE: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+"""`serving_unix` removes the file. asyncio would look for it by its address, which may name a closed descriptor."""
 
 
 class TensorServer:
@@ -72,7 +75,7 @@ class TensorServer:
 
     @contextlib.asynccontextmanager
     async def _accepting(self, listener: socket.socket) -> AsyncIterator[None]:
-        server = await asyncio.start_unix_server(self._accept, sock=listener, start_serving=False)
+        server = await asyncio.start_unix_server(self._accept, sock=listener, start_serving=False, **_KEEP_FILE)
         with contextlib.closing(server):  # first, because the start can be cancelled
             await server.start_serving()
             yield

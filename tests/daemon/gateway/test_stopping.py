@@ -83,6 +83,24 @@ async def test_a_load_that_outlasts_the_stop_leaves_the_engine_resumed(local, no
     await node.until(lambda: node.log[-1] == "expired qwen 1")  # not released: the engine may still read the files
 
 
+async def test_a_task_that_fails_during_the_stop_leaves_the_engine_resumed(local, node, sglang, monkeypatch):
+    async def fail_when_cancelled(_self):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise ZeroDivisionError
+
+    monkeypatch.setattr("patchswarm.daemon.gateway.update.pause._LAST_RESUME_S", PATIENCE_S)
+    monkeypatch.setattr("patchswarm.daemon.gateway.update.checks.engine_health.EngineHealth.run", fail_when_cancelled)
+    sglang.faults["/update_weights_from_disk"] = ["hang"]
+    await node.commit(1)
+    with contextlib.suppress(ZeroDivisionError):
+        async with host.gateway(local[1], engine_url=sglang.url) as gateway:
+            await gateway.until(lambda now: now.state == "loading" and node.attachments)
+            assert sglang.paused
+    assert not sglang.paused
+
+
 async def test_the_first_update_after_a_restart_drains_nothing(local, node, sglang):
     await node.commit(1)
     async with host.gateway(local[1], engine_url=sglang.url) as gateway:

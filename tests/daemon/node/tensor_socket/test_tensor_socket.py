@@ -1,8 +1,10 @@
 """One process publishes through shared memory."""
 
 import asyncio
+import contextlib
 import os
 import socket
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,6 +15,7 @@ from msgspec.structs import replace
 from patchswarm import Client, Publisher
 from patchswarm.daemon.ipc.errors import ForbiddenError, NotPublisherError
 from patchswarm.daemon.ipc.messages import socket_path
+from patchswarm.daemon.node.api import server as api_server
 from patchswarm.daemon.node.tensor_socket import server
 from patchswarm.daemon.node.tensor_socket.memory_source import MemorySource
 from patchswarm.daemon.trainer.tensors.arrays import Cast, Raw, Reader
@@ -93,6 +96,22 @@ async def test_another_user_needs_the_right_to_publish(root, monkeypatch):
         assert socket_path(config.local.socket).stat().st_mode == config.local.socket.stat().st_mode
         with pytest.raises(ForbiddenError, match="socket_rights"):
             await asyncio.to_thread(Channel, config.local.socket, "s", 60)
+
+
+async def test_a_socket_in_a_deep_folder_opens_although_a_thread_reuses_its_folders_descriptor(root, monkeypatch):
+    made, listen = make_head(root / ("x" * 200)), api_server.listen_unix
+
+    def listen_and_open(path, mode):
+        listener = listen(path, mode)
+        opened.enter_context(Path(os.devnull).open())  # noqa: SIM115
+        return listener
+
+    monkeypatch.setattr(api_server, "listen_unix", listen_and_open)
+    with contextlib.ExitStack() as opened:
+        async with Single(made.home, made.config).running():
+            assert socket_path(made.config.local.socket).is_socket()
+            (await asyncio.to_thread(Channel, made.config.local.socket, "s", 60)).close()
+    assert not socket_path(made.config.local.socket).exists()
 
 
 @pytest.mark.extended
