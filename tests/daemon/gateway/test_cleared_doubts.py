@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import save
 from daemon.gateway.damaged_host import IN_STEP_2, STREAM, fleet_of, weights
-from support.timing import until
+from support.timing import PATIENCE_S, until
 
 from patchswarm.daemon.engines.worker import Worker
 from patchswarm.daemon.gateway.update.loader import Loader
@@ -84,6 +84,7 @@ async def test_a_correct_engine_goes_on_after_a_build_has_met_the_damage(vllm, r
         flip(fleet, "experts")
         for version in 2, 3:
             await step(fleet, version)
+        assert await fleet.member.node.service.wait(STREAM, 3, PATIENCE_S)  # the engine's delta comes before the commit
         async with fleet.member.node.service.open_version(STREAM, 3):
             assert fleet.doubts
         assert await step(fleet, 4) == 0

@@ -331,7 +331,7 @@ async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream
     await head.publish_step(1)
     await until(lambda: of.schedule.route)
     assert of.current().version == 1
-    for version in (1, 2):
+    for version in (None, 2):  # the first request starts the build, which may replace version 1 before it is answered
         lease = await member.node.service.lease(STREAM, version, 60)
         await member.node.service.release(STREAM, lease.lease)
         await member.committed(STREAM, 2)

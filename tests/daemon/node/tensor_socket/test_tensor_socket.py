@@ -110,7 +110,7 @@ async def test_a_socket_in_a_deep_folder_opens_although_a_thread_reuses_its_fold
     with contextlib.ExitStack() as opened:
         async with Single(made.home, made.config).running():
             assert socket_path(made.config.local.socket).is_socket()
-            (await asyncio.to_thread(Channel, made.config.local.socket, "s", 60)).close()
+            await asyncio.to_thread(lambda: Channel(made.config.local.socket, "s", 60).close())
     assert not socket_path(made.config.local.socket).exists()
 
 
