@@ -46,6 +46,8 @@ def test_liars_waste_bandwidth_and_nothing_else(world):
 
 @pytest.mark.slow
 def test_a_parted_site_has_the_newest_version_after_the_cut(world):
+    world.publish()
+    world.settle()
     world.lab.cut("b")
     world.publish()
     world.settle(names=["head", "a1"])

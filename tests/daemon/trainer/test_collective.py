@@ -254,6 +254,7 @@ leader, ranks = collective.from_all_ranks(os.getpid())[0], group.RankGroup(60)
 collective._FROZEN_S = ranks.timeout_s = limit_s = 3 * float(os.getenv("PATCHSWARM_TEST_TIME_FACTOR", 1))
 group._GRACE_S, ranks.root_wait_s = 0, 3600
 collective.LONGEST_WAIT_S = 20 * limit_s  # on a busy machine, the leader may stop before its announcement has left
+collective._JOIN_S = 5 * limit_s  # gloo may not tell the thawed leader that the other rank has hung up
 calls = collective.on_rank_zero, lambda step: ranks.phase("waiting", limited_wait()(step) if rank == 0 else int, max)
 for call in calls:
     assert call(lambda: time.sleep(1.5 * limit_s) or 7) == 7
