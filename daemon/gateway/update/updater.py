@@ -171,7 +171,9 @@ class Updater:
                         tasks.create_task(self._await_deltas(follower))
                         tasks.create_task(self.doubt_check.run())
         finally:
-            await finish(self.pauses.at_exit())  # from Python 3.13, a group that fails while it stops cancels again
+            # From Python 3.13, a group that fails while it stops cancels this task again. Its own error must go on.
+            with contextlib.suppress(asyncio.CancelledError):
+                await finish(self.pauses.at_exit())
 
     async def _await_deltas(self, follower: Follower) -> None:
         """Keep a request for the next delta pending, which makes the daemon prepare it before anything else."""

@@ -94,10 +94,12 @@ async def test_a_task_that_fails_during_the_stop_leaves_the_engine_resumed(local
     monkeypatch.setattr("patchswarm.daemon.gateway.update.checks.engine_health.EngineHealth.run", fail_when_cancelled)
     sglang.faults["/update_weights_from_disk"] = ["hang"]
     await node.commit(1)
-    with contextlib.suppress(ZeroDivisionError):
-        async with host.gateway(local[1], engine_url=sglang.url) as gateway:
-            await gateway.until(lambda now: now.state == "loading" and node.attachments)
-            assert sglang.paused
+    async with contextlib.AsyncExitStack() as running:
+        gateway = await running.enter_async_context(host.gateway(local[1], engine_url=sglang.url))
+        await gateway.until(lambda now: now.state == "loading" and node.attachments)
+        assert sglang.paused
+        with pytest.RaisesGroup(ZeroDivisionError, flatten_subgroups=True):
+            await running.aclose()
     assert not sglang.paused
 
 
