@@ -60,15 +60,20 @@ def descendants(folder: Path) -> list[Path]:
     return found
 
 
-def _mode(path: Path, *, follow_symlinks: bool = True) -> int:
+def status(path: Path, *, follow_symlinks: bool = True) -> os.stat_result | None:
+    """Return the status of what is at `path`, or None if nothing is there."""
     try:
-        return path.stat(follow_symlinks=follow_symlinks).st_mode
+        return path.stat(follow_symlinks=follow_symlinks)
     except ValueError:  # no file can have this name
-        return 0
+        return None
     except OSError as error:
         if error.errno in _ABSENT:
-            return 0
+            return None
         raise
+
+
+def _mode(path: Path, *, follow_symlinks: bool = True) -> int:
+    return found.st_mode if (found := status(path, follow_symlinks=follow_symlinks)) else 0
 
 
 def _is_visible(path: Path) -> bool:

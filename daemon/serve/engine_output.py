@@ -86,7 +86,9 @@ def _write(target: int, data: bytes) -> None:
         try:
             data = data[os.write(target, data) :]
         except BlockingIOError:
-            select.select([], [target], [])
+            writable = select.poll()
+            writable.register(target, select.POLLOUT)
+            writable.poll()
         except OSError:
             return  # a closed pipe or a full disk for the log must not stop the engine
 

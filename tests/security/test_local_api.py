@@ -5,6 +5,7 @@ import contextlib
 import http.client
 import json
 import re
+from pathlib import Path
 
 import pytest
 from daemon.nodes import free_port, make_head
@@ -141,6 +142,21 @@ async def test_link_to_a_secret_in_a_checkpoint_is_not_published(head, root, sec
     with pytest.raises(RefusedError, match="keys or tokens"):
         await head.publish("qwen", directory)
     assert "qwen" not in head.node.replicas
+
+
+async def test_a_file_that_vanishes_from_beside_the_secrets_fails_no_publish(head, root, monkeypatch):
+    (temporary := head.home.root / "keys" / ".node.tmp").touch()
+    look = Path.stat
+
+    def look_and_remove(path, **options):
+        found = look(path, **options)
+        if path == temporary:
+            path.unlink()
+        return found
+
+    monkeypatch.setattr(Path, "stat", look_and_remove)
+    assert (await head.publish("qwen", write(root / "c", model(layers=1, width=64)))).slot.version == 1
+    assert not temporary.exists()
 
 
 async def test_a_daemon_takes_its_tokens_from_the_home(root):

@@ -2,10 +2,10 @@
 
 import fcntl
 import os
-import select
 import signal
 import socket
 import subprocess
+from multiprocessing.connection import wait
 
 import pytest
 
@@ -26,7 +26,7 @@ def test_a_sealed_file_keeps_its_size_and_is_not_inherited():
 def test_a_process_is_signalled_through_its_descriptor_until_it_has_ended():
     with subprocess.Popen(["sleep", "600"]) as process, os.fdopen(linux.pidfd_open(process.pid), "rb") as file:
         linux.pidfd_send_signal(file.fileno(), signal.SIGTERM)
-        assert select.select([file], [], [], 60)[0]
+        assert wait([file], 60)
         assert process.wait() == -signal.SIGTERM
         with pytest.raises(ProcessLookupError):
             linux.pidfd_send_signal(file.fileno(), signal.SIGTERM)

@@ -108,7 +108,9 @@ def _stop_daemon(path: Path) -> None:
     process = linux.pidfd_open(pid)
     try:
         linux.pidfd_send_signal(process, signal.SIGTERM)
-        select.select([process], [], [], STOP_TIMEOUT_S)
+        ended = select.poll()
+        ended.register(process, select.POLLIN)
+        ended.poll(1000 * STOP_TIMEOUT_S)
     finally:
         os.close(process)
 

@@ -271,7 +271,7 @@ class Publisher:
             *lookup.glob(home, "invites/*"),
             *(home / name for name in TOKENS),
         ]
-        inodes = {(found.st_dev, found.st_ino) for path in secret if lookup.exists(path) for found in (path.stat(),)}
+        inodes = {(found.st_dev, found.st_ino) for path in secret if (found := lookup.status(path))}
         if inodes & source.inodes():
             raise RefusedError(
                 f"{source.directory}: holds keys or tokens of this node, which must not be published: "

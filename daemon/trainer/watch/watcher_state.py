@@ -72,7 +72,7 @@ class WatcherState:
     def __init__(self, path: Path, state: _State) -> None:
         self._path = path
         self._state = state
-        self.opened_mtime_ns = path.stat().st_mtime_ns if lookup.exists(path) else 0
+        self.opened_mtime_ns = found.st_mtime_ns if (found := lookup.status(path)) else 0
         """When the previous process last wrote the state."""
 
     @property

@@ -59,7 +59,10 @@ def run_all(runs: Iterable[Run], jobs: int = 1) -> Iterator[Outcome]:
                 running[reading] = run, pid, folder
             if not running:
                 return
-            ready = select.select(list(running), [], [])[0][0]
+            poll = select.poll()
+            for reading in running:
+                poll.register(reading, select.POLLIN)
+            ready, _ = poll.poll()[0]
             yield _collect(ready, *running.pop(ready))
     finally:
         for reading, (_, pid, folder) in running.items():

@@ -5,7 +5,6 @@ import fcntl
 import importlib
 import os
 import queue
-import select
 import signal
 import subprocess
 import sys
@@ -13,6 +12,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from multiprocessing.connection import wait
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -406,5 +406,5 @@ def test_even_a_paused_child_dies_with_its_killed_parent():
     ) as parent:
         child = linux.pidfd_open(int(parent.stdout.readline()))
         parent.kill()
-        assert select.select([child], [], [], PATIENCE_S)[0]
+        assert wait([child], PATIENCE_S)
         os.close(child)
