@@ -171,7 +171,8 @@ class Updater:
                         tasks.create_task(self._await_deltas(follower))
                         tasks.create_task(self.doubt_check.run())
         finally:
-            # From Python 3.13, a group that fails while it stops cancels this task again. Its own error must go on.
+            # From Python 3.13, a group that fails while it stops cancels this task again, which would hide its error.
+            # No cancellation is lost, because this group ends only by raising.
             with contextlib.suppress(asyncio.CancelledError):
                 await finish(self.pauses.at_exit())
 
