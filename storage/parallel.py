@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import TypeVar
+
+from .activity import TrackedPool
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -36,7 +37,7 @@ def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> N
     if threads > 0 and len(firsts) < 2:
         drain(firsts)
     else:
-        with ThreadPoolExecutor(threads, thread_name_prefix="apply") as pool:
+        with TrackedPool(threads, thread_name_prefix="apply") as pool:
             for first in firsts[1:]:
                 pool.submit(drain, [first])
             drain(firsts[:1])

@@ -8,12 +8,12 @@ import errno
 import os
 import signal
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 import structlog
 
+from ...storage.activity import TrackedPool
 from ...storage.limits import waiting_threads
 from ..config.home import Home
 from ..config.schema import Config, Stream
@@ -66,7 +66,7 @@ def run(
         manager = ServiceManager.of(os.environ)
         manager.load_config = lambda home: _load(home, bases or {})
         with trimming(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.get_loop().set_default_executor(ThreadPoolExecutor(waiting_threads(), "asyncio"))
+            runner.get_loop().set_default_executor(TrackedPool(waiting_threads(), "asyncio"))
             try:
                 runner.run(_until_told(serve(home.root, config, identity, manager, chart), manager))
             except OSError as error:

@@ -540,7 +540,8 @@ class Node:
             )
             self._anchors[stream] = anchors
             jobs.append(anchors.run())
-        self._stream_tasks[stream] = [self._tasks.create_task(job) for job in jobs]
+        with made.builder.activity.tracking():
+            self._stream_tasks[stream] = [self._tasks.create_task(job) for job in jobs]
         self.service.stream_appeared()
         return made
 

@@ -13,7 +13,6 @@ from ....protocol.errors import ProtocolError
 from ....protocol.ids import short
 from ....protocol.swarm.message_limit import MessageLimit
 from ....protocol.swarm.request_window import MAX_STALL_S
-from ....protocol.wire.data_frames import PADDING
 from ....protocol.wire.framing import FrameDecoder, encode_frame
 from ....protocol.wire.messages import (
     BlockPiece,
@@ -144,11 +143,11 @@ class Peer:
         """Chunk bytes received from the peer so far, including partial chunks."""
         return self._received_bytes + sum(connection.received_bytes for connection in self.lanes)
 
-    @property
-    def partial_bytes(self) -> int:
-        """The bytes so far of the chunks and blocks that are arriving. A new connection's padding does not count."""
+    def arriving(self) -> list[tuple[bytes, int]]:
+        """Return the name and the bytes so far of each chunk or other frame that is on its way in."""
+        asked = ((self._owner.piece_of(self, request), body) for request, body in self._pieces.items())
         frames = filter(None, (connection.incoming for connection in self.lanes))
-        return sum(size for name, size in frames if name != PADDING) + sum(map(len, self._pieces.values()))
+        return [*frames, *((chunk[0], len(body)) for chunk, body in asked if chunk)]
 
     def read(self) -> Reading | None:
         """Return the control connection's TCP statistics, or None if it has closed."""

@@ -202,10 +202,11 @@ class Peers:
         """Send a message to a peer if it is still connected."""
         self.run_effect(Send(number, message))
 
-    def incoming_traffic(self) -> object:
-        """Return a value that changes whenever a peer sends part of a chunk or block, or any chunk is stored."""
-        partial_bytes = sum(peer.partial_bytes for peer in self.by_number.values())
-        return partial_bytes, sum(self.stats.received_bytes.values()), self.chunk_io.moved_s
+    def partial_bytes(self, stream: str) -> int:
+        """Return the bytes so far of a stream's chunks that are arriving."""
+        streams_of = self._swarm.downloader.inventory.streams_of
+        frames = (frame for peer in self.by_number.values() for frame in peer.arriving())
+        return sum(size for name, size in frames if stream in streams_of(name))
 
     def report_progress(self, now_s: float) -> None:
         """Report each peer's received bytes to the core, which uses them to detect stalls."""

@@ -66,6 +66,8 @@ class DiskProbe:
         self._waited_s = self._checked_s = 0.0
         self._devices: dict[Path, int] = {}  # kept, because a stuck disk may not answer `stat`
         self._written = 0
+        self.busy_s = 0.0
+        """When a probe was last seen to wait for a device that was writing."""
 
     def check(self) -> None:
         """Begin a probe unless one runs. Raises UnavailableError if that one has been waited for too long."""
@@ -79,7 +81,7 @@ class DiskProbe:
             self._waited_s += min(self._checked_s - before_s, _LONGEST_GAP_S)  # this process may have been frozen
             before, self._written = self._written, _sectors_written(self._devices.get(folder, 0))
             if self._written != before:
-                self._waited_s = 0.0
+                self._waited_s, self.busy_s = 0.0, self._checked_s
             if self._waited_s >= limit_s:
                 return f"the disk of {folder} is stuck: it has not stored one byte in {limit_s:.0f} s"
         elif self._folders:

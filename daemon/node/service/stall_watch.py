@@ -31,14 +31,16 @@ class _Lag:
     committed: Order | None
     probed_s: float
     moved_s: float = 0.0
-    connected_s: float = 0.0
-    """When a node that published the latest version was last seen as a peer."""
+    awake_s: float = 0.0
+    """When the work on the files was last seen to run, or there was none."""
+    online_s: float = 0.0
+    """When a node that published the latest version was last seen online."""
     traffic: object = None
     disk_problem: str = ""
 
 
 class StallWatch:
-    """Judges a download by its bytes. Work on stored chunks may take any time, unless the disk is stuck."""
+    """Judges a download by its bytes, and the work on stored chunks by whether its threads run and its disk answers."""
 
     def __init__(self, driver: SwarmDriver, disk: DiskProbe) -> None:
         self._driver = driver
@@ -50,27 +52,42 @@ class StallWatch:
 
         `rebuild_s` is how long the committed version took on this host's disk.
         """
-        view, now_s = self._driver.view, time.monotonic()
+        peers, now_s = self._driver.peers, time.monotonic()
+        disk_limit_s = min(max(_STALL_S, 2 * rebuild_s), STUCK_S)
         if (lag := self._lags.get(replica)) is None or lag.committed != committed:
             lag = self._lags[replica] = _Lag(committed, now_s)
         if now_s >= lag.probed_s + _PROBE_S:
-            lag.probed_s, lag.disk_problem = now_s, self._disk.problem(min(max(_STALL_S, 2 * rebuild_s), STUCK_S))
-        traffic = self._driver.peers.incoming_traffic()
-        if traffic != lag.traffic or now_s > lag.connected_s + _OUTAGE_S or self._is_at_work(replica, committed):
-            lag.traffic, lag.moved_s = traffic, now_s
-        if view.share_holders(view.records.head_digest(replica.stream) or b""):
-            lag.connected_s = now_s
-        if lag.disk_problem or now_s < lag.moved_s + _STALL_S:
+            lag.probed_s, lag.disk_problem = now_s, self._disk.problem(disk_limit_s)
+        if (traffic := (replica.progress.received_bytes, peers.partial_bytes(replica.stream))) != lag.traffic:
+            lag.traffic, lag.moved_s = traffic, max(now_s, peers.chunk_io.paused_until_s)
+        is_at_work, is_excused = self._is_at_work(replica, committed), now_s > lag.online_s + _OUTAGE_S
+        if is_at_work or is_excused:
+            lag.moved_s = max(lag.moved_s, now_s)
+        if not (replica.builder.activity.is_asleep() and is_at_work) or is_excused:
+            lag.awake_s = now_s
+        if self._is_publisher_online(replica.stream):
+            lag.online_s = now_s
+        if is_at_work:  # a sync may sleep behind a whole checkpoint's dirty pages
+            since_s, limit_s, stall = max(lag.awake_s, self._disk.busy_s), disk_limit_s, "its work on it has hung"
+        else:
+            since_s, limit_s, stall = lag.moved_s, _STALL_S, "has received nothing"
+        if lag.disk_problem or now_s < since_s + limit_s:
             return lag.disk_problem
-        return f"it lacks the latest version, and has received nothing for {_STALL_S:g} s"
+        return f"it lacks the latest version, and {stall} for {limit_s:.0f} s"
+
+    def _is_publisher_online(self, stream: str) -> bool:
+        """Return whether a node that made the latest version runs, or any publisher while that patch is unknown."""
+        view = self._driver.view
+        patches = view.records.patches_to(stream, view.records.head_digest(stream) or b"")
+        nodes = {part.node for patch in patches for part in patch.parts} or view.records.publishers()
+        return any(map(view.is_online, nodes))
 
     def _is_at_work(self, replica: Replica, committed: Order | None) -> bool:
-        """Return whether the host builds, verifies, joins or keeps its download limit. A join reports its stalls."""
+        """Return whether the host builds, verifies or joins. A join reports it when its peers stall."""
         route = replica.schedule.route
         return (
             replica.building_lock.locked()
             or (bool(route) and route[-1].order != committed)
             or replica.stream in self._driver.view.joins
-            or self._driver.peers.chunk_io.is_over_limit
             or any(slot.suspect for slot in replica.slots.slots())
         )

@@ -183,6 +183,7 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         "daemon.trainer.sharded.exchange._copied_on_host": lambda *_: False,  # as for any array, but without torch
         "protocol.wire.layout._in_memory": _OwnCache(world),
         "protocol.wire.signatures.sign": sign,
+        "storage.activity._own_clock": lambda: partial(getattr, scheduler.current, "blocked_at_s"),
         "storage.checkpoint.reader._layouts": _OwnCache(world),
         "storage.checkpoint.reader._parsed": _OwnCache(world),
         "storage.cgroup.free_memory_bytes": lambda: 32 << 30,

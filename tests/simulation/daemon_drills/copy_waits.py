@@ -3,6 +3,8 @@
 import asyncio
 import logging
 import math
+import random
+import threading
 import time
 from unittest import mock
 
@@ -41,6 +43,21 @@ def problem(s):
     return host.problem
 
 
+def work(duration_s):
+    for _ in range(duration_s // 10):
+        time.sleep(10)
+
+
+def hang_builds():
+    def hanging(*arguments):
+        healed.wait()
+        return rebuild(*arguments)
+
+    rebuild, healed = VersionBuilder.rebuild, threading.Event()
+    mock.patch.object(VersionBuilder, "rebuild", hanging).start()
+    return healed
+
+
 def has_copy(s, host):
     return s.history.observe(host) == s.history.latest
 
@@ -48,12 +65,15 @@ def has_copy(s, host):
 @drill("frozen", "frozen", "", **FAR)
 @drill("hung_disk", "disk", "is stuck", **FAR)
 @drill("hung_syncs", "syncs", "is stuck", **FAR)
+@drill("hung_build", "build", "its work on it has hung", **FAR)
 @drill("stalled_download", "download", "has received nothing", **FAR)
 def a_stuck_host_delays_one_publish_briefly(s, fault, reason):
     host, hooks = begin(s, on_demand=fault == "syncs")
     hang_uploads(s, sick := [s.head] * (fault == "download"))
     if fault == "frozen":
         s.freeze(host)
+    elif fault == "build":
+        healed = hang_builds()
     elif fault != "download":
         s.slow_disk(host, math.inf, writes_too=fault == "disk")
     with mock.patch.object(logging.getLogger("patchswarm"), "warning") as warning:
@@ -68,12 +88,58 @@ def a_stuck_host_delays_one_publish_briefly(s, fault, reason):
         assert step(s, hooks) < 3
         s.sleep(10)
     sick.clear()
+    if fault == "build":
+        healed.set()
     s.thaw(host) if fault == "frozen" else s.slow_disk(host, 0)
     s.follow(host, 60)
     s.sleep(10)
     assert not problem(s)
     step(s, hooks)
     assert has_copy(s, host)
+    hooks.stop()
+
+
+@drill(**FAR)
+def another_stream_hides_no_stall(s):
+    def publish_other(seed):
+        for name in range(50):
+            (folder / str(name)).write_bytes(random.Random(f"{seed} {name}").randbytes(10_000))
+        s.call(s.head, "publish", folder, stream="other")
+
+    (host, hooks), near = begin(s), s.host()
+    (folder := s.head.home.parent / "other").mkdir()
+    s.reconfigure(near, "\n[limits]\n", '\n[limits]\nupload = "3500B/s"\n')
+    publish_other(1)
+    s.sleep(20)
+    s.stop(host)
+    publish_other(2)
+    s.sleep(20)
+    hang_uploads(s, sick := [s.head])
+    host.start()
+    s.sleep(15)
+    before = s.call(host, "status", "other").progress
+    assert step(s, hooks) < 55
+    assert before.done_bytes < s.call(host, "status", "other").progress.done_bytes < before.total_bytes
+    sick.clear()
+    s.follow(host, 60)
+    hooks.stop()
+
+
+@drill(**FAR)
+def a_host_that_reaches_the_head_only_through_another_reports_its_stall(s):
+    def reaches(one, other):
+        return {one, other} != {s.head.host, far.host} and real(one, other)
+
+    (near, hooks), far, real = begin(s), s.host(), s.world.network._reaches
+    s.world.network._reaches = reaches
+    s.world.network.reset(far.host)
+    s.sleep(150)
+    hang_uploads(s, sick := [s.head, near])
+    assert step(s, hooks) < 55
+    hosts = [each for each in s.call(s.head, "fleet", STREAM).hosts if each.role == "rollout"]
+    assert ["has received nothing" in each.problem for each in hosts] == [True, True]
+    sick.clear()
+    s.follow(far, 60)
     hooks.stop()
 
 
@@ -84,7 +150,7 @@ def a_stuck_host_delays_one_publish_briefly(s, fault, reason):
 @drill("disk", "disk", **FAR)
 def a_slow_host_is_waited_for(s, slow):
     def rebuild_slowly(*arguments):
-        time.sleep(100)
+        work(100)
         return rebuild(*arguments)
 
     async def decode_slowly(*arguments):
@@ -114,7 +180,7 @@ def a_slow_host_is_waited_for(s, slow):
 @drill(**FAR)
 def a_host_whose_last_rebuild_was_slow_gets_longer_for_a_sync(s):
     def rebuild_slowly(*arguments):
-        time.sleep(60)
+        work(60)
         return rebuild(*arguments)
 
     rebuild, (host, hooks) = VersionBuilder.rebuild, begin(s)

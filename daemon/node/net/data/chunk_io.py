@@ -73,9 +73,9 @@ class ChunkIo:
         self._download = RateLimiter(limits.download)
         self.limits = limits
         self._pending_bytes = 0
-        self.moved_s = 0.0
-        """When the write queue last shrank, or began."""
-        self._paused_until_s = 0.0
+        self._moved_s = 0.0  # when the write queue last shrank, or began
+        self.paused_until_s = 0.0
+        """Until when reading is paused to keep the download limit."""
         self._resume_scheduled = False
         self._closed = False
         self._diverted: dict[bytes, asyncio.Future[bytes]] = {}
@@ -87,12 +87,7 @@ class ChunkIo:
     @property
     def cannot_store(self) -> bool:
         """Whether the last chunk could not be stored, or chunks have been waiting in vain for the disk."""
-        return bool(self.problem) or (self._pending_bytes > 0 and time.monotonic() - self.moved_s > _HUNG_S)
-
-    @property
-    def is_over_limit(self) -> bool:
-        """Whether reading is paused to keep the download limit."""
-        return time.monotonic() < self._paused_until_s
+        return bool(self.problem) or (self._pending_bytes > 0 and time.monotonic() - self._moved_s > _HUNG_S)
 
     def set_limits(self, limits: Limits) -> None:
         """Change the upload and download rate limits."""
@@ -145,11 +140,11 @@ class ChunkIo:
         """Count a received chunk that will be passed to `keep`, and pause reading if a limit is exceeded."""
         now_s = time.monotonic()
         if not self._pending_bytes:
-            self.moved_s = now_s
+            self._moved_s = now_s
         self._pending_bytes += size
         wait_s = self.book_download(size)
         if wait_s:
-            self._paused_until_s = now_s + wait_s
+            self.paused_until_s = now_s + wait_s
             self._resume_reading()  # only schedules the resumption
         if wait_s or self._pending_bytes > self._most_waiting:
             self.is_paused = True
@@ -158,7 +153,7 @@ class ChunkIo:
 
     async def allowed(self) -> None:
         """Wait until the download limit allows more data."""
-        await asyncio.sleep(max(self._paused_until_s - time.monotonic(), 0.0))
+        await asyncio.sleep(max(self.paused_until_s - time.monotonic(), 0.0))
 
     @contextlib.contextmanager
     def diverting(self, name: bytes) -> Iterator[asyncio.Future[bytes]]:
@@ -187,14 +182,14 @@ class ChunkIo:
             return Kept.NO_ROOM
         finally:
             self._pending_bytes -= len(body)
-            self.moved_s = time.monotonic()
+            self._moved_s = time.monotonic()
             self._resume_reading()
         self.problem = ""
         return Kept.STORED
 
     def _resume_reading(self) -> None:
         """Resume reading once the store has caught up and the download limit allows."""
-        early_s = self._paused_until_s - time.monotonic()
+        early_s = self.paused_until_s - time.monotonic()
         if early_s > 0:  # also if the timer fired early; nothing else would try again
             if not self._resume_scheduled:
                 self._resume_scheduled = True

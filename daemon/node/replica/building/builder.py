@@ -31,6 +31,7 @@ from .....protocol.errors import BaseMismatchError
 from .....protocol.ids import short
 from .....protocol.wire.layout import Layout
 from .....protocol.wire.manifest import Manifest, Opening, Route, Transition
+from .....storage.activity import Activity
 from .....storage.checkpoint.base import BaseSource
 from .....storage.chunk_store import ChunkStore
 from .....storage.errors import (
@@ -185,6 +186,8 @@ class VersionBuilder:
         self._threads = threads
         self._verify_first = verify_first
         self.early = EarlyBuild(slots, store, threads, self._hash_for, self._hashes)
+        self.activity = Activity()
+        """Shows whether the stream's builds and checks still run. A daemon also counts the stream's other jobs."""
         self.window_bytes = window_bytes(threads)
         """A chain is applied to this much of a larger model at a time."""
         self.buffers = BufferBudget()
@@ -246,7 +249,7 @@ class VersionBuilder:
         def matches(files: ByteSource) -> bool:
             return self._matches(patch, lambda hash_block: block_digests(files, self._threads, hash_block=hash_block))
 
-        return self._slots.verifier.prove(slot, matches)
+        return self.activity.run(lambda: self._slots.verifier.prove(slot, matches))  # it runs for a reader's request
 
     def damage_in(self, slot: Slot, patch: Transition | None, bad: Sequence[int] = ()) -> Damage:
         """Return where a slot differs from its version. It may run beside any other call. Raises SlotGoneError."""
