@@ -1,6 +1,7 @@
-"""Real daemons and `serve` on disks whose syncs take 4 s."""
+"""Real daemons and `serve` on disks whose syncs take 4 s, or on which a call hangs."""
 
 import contextlib
+import os
 import shutil
 import subprocess
 import time
@@ -17,6 +18,7 @@ from daemon.conftest import WAIT_S, empty_fleet
 from daemon.engines.sharded_model import save
 from local_fleet import Node
 from local_fleet.served_host import Served
+from support.timing import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")]
 
@@ -71,3 +73,31 @@ def test_rollouts_and_heartbeats_wait_for_no_sync(request, root, rebuild):
         assert steps.result() == [2, 3]
         assert stalled > 10
         assert len(served.noted("start")) == 1
+
+
+@pytest.mark.timeout(600)
+def test_a_host_reports_a_build_that_hangs_although_its_disk_syncs(request, root):
+    def problem():
+        return next(each.problem for each in head.client.fleet("qwen").hosts if each.role == "rollout")
+
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", root / "hung.so", SOURCE.with_name("hung_rename.c")], check=True)
+    with empty_fleet(request, root) as fleet:
+        (head := fleet.enrol(Node(root, "head", "a"))).start()
+        host = fleet.enrol(Node(root, "host", "b"), "--rebuild", "each-step")
+        host.enter = "env", f"LD_PRELOAD={root}/hung.so", f"HUNG_RENAME={root}/fifo"
+        host.start()
+        for version in 1, 2:
+            write_step(root / str(version), version)
+        head.client.publish(root / "1", stream="qwen")
+        head.client.wait_fleet("qwen", 1, until="committed", timeout_s=WAIT_S)
+
+        os.mkfifo(root / "fifo")
+        head.client.publish(root / "2", stream="qwen")
+        try:
+            wait_until(problem, 200)
+            assert "its work on it has hung" in problem()
+        finally:
+            with (root / "fifo").open("r+b", buffering=0):
+                (root / "fifo").unlink()
+        head.client.wait_fleet("qwen", 2, until="committed", timeout_s=WAIT_S)
+        assert not problem()
