@@ -18,6 +18,7 @@ from ...protocol.wire.messages import ObjectKind
 from ..errors import CatalogError, NoSpaceError, NotNewerError, StorageError
 from ..files import Files, make_folders
 from .signed_log import SETTING, Entry, SignedLog, deletion
+from .withdrawals import Withdrawals
 
 FORMAT: Final = 1
 
@@ -67,6 +68,8 @@ class Catalog:
         self._log_limit = _LOG_BYTES
         self._log_due = False  # it has to be written anew before anything is appended
         self._forgotten: dict[bytes, bool] = {}  # objects still to be deleted, and whether the log says so yet
+        self._uncut: set[bytes] = set()  # entries of failed writes that the log still has
+        self._withdrawn: set[bytes] = set()  # those of `_forgotten` that a restart must not find
         self.may_bring_back = False
         """Whether a restart could find objects that a durable `forget` has failed to drop."""
         self._files = files or Files()
@@ -75,6 +78,7 @@ class Catalog:
         with self._told():
             self._database = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
         self._log = SignedLog(log_path(path), self._files) if logged else None
+        self._withdrawals = Withdrawals(path, self._files)
         try:
             self._open()
             self._agree()
@@ -131,12 +135,16 @@ class Catalog:
             return
         logged = self._log.read()
         known = {each.key: each for each in self._entries()}
-        self._forgotten = {name: True for name in sorted(self._log.forgotten) if (False, name) in known}
+        with self._told():
+            self._withdrawn = self._withdrawals.among(name for is_setting, name in known | logged if not is_setting)
+        self._forgotten = dict.fromkeys(sorted(self._withdrawn), False)
+        self._forgotten |= {name: True for name in sorted(self._log.forgotten) if (False, name) in known}
         # A setting that the log has another value of was not on the device yet when the machine stopped.
         lost = [
             each
             for key, each in logged.items()
             if key not in known or (each.what == SETTING and self._log.is_whole and each != known[key])
+            if each.name not in self._withdrawn
         ]
         if lost:
             kinds = {int(kind) for kind in ObjectKind}
@@ -164,7 +172,7 @@ class Catalog:
         self._log_due = True
         with self._told():
             self._log_limit = 2 * log.replace(self._entries()) + _LOG_BYTES
-        self._log_due = False
+        self._log_due, self._uncut = False, set()
 
     @contextmanager
     def _logging(self, entries: Sequence[Entry], *, durable: bool) -> Iterator[None]:
@@ -183,7 +191,7 @@ class Catalog:
                 try:
                     self._log.truncate(start)
                 except OSError:
-                    self._log_due = True
+                    self._log_due, self._uncut = True, {each.name for each in entries}
                 raise
 
     @contextmanager
@@ -192,6 +200,9 @@ class Catalog:
         with self._lock:
             if self._forgotten:  # or a restart could find a failed version beside the one that took its number
                 self.forget(())
+            if self._log:
+                with self._told():
+                    self._withdrawals.replace(())
             with self._logging(entries, durable=True), self._write(durable=not (self._log and entries)) as database:
                 yield database
 
@@ -223,24 +234,39 @@ class Catalog:
     def forget(self, digests: Iterable[bytes], *, durable: bool = False) -> None:
         """Drop signed objects. If this fails, it is completed before another object or setting is stored.
 
-        With `durable`, the objects that were stored last stay dropped after a restart, unless `may_bring_back`.
+        With `durable`, they stay dropped after a restart even then, unless `may_bring_back`. That takes a disk which
+        refuses a rename too.
         """
         with self._lock:
-            gone = self._forgotten = dict.fromkeys(digests, False) | self._forgotten
+            names = dict.fromkeys(digests, False)
+            gone = self._forgotten = names | self._forgotten
+            if durable:
+                self._withdrawn.update(name for name in names if name in self._uncut or self._has_row(name))
+            durable = durable or bool(self._withdrawn)
             try:
                 # The log first: what is only there would come back.
                 with self._logging([deletion(each) for each in gone if not gone[each]], durable=durable):
                     self._forgotten, self.may_bring_back = dict.fromkeys(gone, True), False
             except (NoSpaceError, CatalogError):
                 if durable and self._log:
-                    with suppress(StorageError, OSError):
-                        self._forgotten |= dict.fromkeys(self._log.forget_in_place(gone), True)
-                    left = [name for name, is_logged in self._forgotten.items() if not is_logged]
-                    self.may_bring_back = any(self._log_due or self._has_row(name) for name in left)
+                    self._withdraw_without_room(self._log)
                 raise
             with self._write(durable=durable) as database:
                 database.executemany("DELETE FROM objects WHERE digest = ?", [(each,) for each in gone])
-            self._forgotten = {}
+            self._forgotten, self._withdrawn = {}, set()
+
+    def _withdraw_without_room(self, log: SignedLog) -> None:
+        """Overwrite the withdrawn objects at the log's end, and list the rest in a file's name."""
+        with suppress(StorageError, OSError):
+            self._forgotten |= dict.fromkeys(log.forget_in_place(self._forgotten), True)
+        left = [name for name in self._withdrawn if self._log_due or not self._forgotten[name]]  # it may be torn
+        try:
+            if left:
+                self._withdrawals.replace(left)
+        except (NoSpaceError, OSError):
+            self.may_bring_back = True
+        else:
+            self.may_bring_back = False
 
     # high-water marks
 

@@ -26,7 +26,7 @@ FOREIGN = (
 )
 """The beginnings of names that look like ours, but belong to another project or to the reader."""
 
-SUFFIXES = {"env", "md", "py", "sbatch", "signed", "sqlite", "yaml"}
+SUFFIXES = {"env", "md", "py", "sbatch", "signed", "sqlite", "withdrawn", "yaml"}
 """A dotted name with such an ending is a file's."""
 
 

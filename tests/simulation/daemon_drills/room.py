@@ -6,11 +6,11 @@ import os
 from unittest import mock
 
 import pytest
-from daemon_simulator import experiments, operations
-from daemon_simulator.scenario import STREAM
+from daemon_simulator import experiments, operations, weights
+from daemon_simulator.scenario import STREAM, Kind
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.node.publish import publisher, snapshots
+from patchswarm.daemon.node.publish import context, publisher, snapshots
 from patchswarm.daemon.trainer import host_copy, staging
 from patchswarm.daemon.trainer.publisher import Publisher
 from patchswarm.daemon.trainer.tensors import shard_writer
@@ -186,25 +186,67 @@ def refuse(*_):
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-@drill("then_room", False, has_ram=False)
-@drill("then_a_restart", True, has_ram=False, tier="extended")
-def a_trainer_is_told_if_a_full_disk_refuses_to_withdraw_its_version(s, restarts):
-    """A file system that copies on write refuses even an overwrite."""
+WRITES = ("create", "write", "truncate", "commit")
+"""What a full file system that copies on write refuses, even inside a file."""
+
+
+@contextlib.contextmanager
+def failed_publish(s, refused, owner=SlotWriter, method="commit"):
+    """Fail version 2 after it is signed. The disk goes on refusing these operations while the context lasts."""
 
     def fill(*_, **__):
-        full.enter_context(s.watching(s.head, refuse, ("create", "write", "commit")))
+        full.enter_context(s.watching(s.head, refuse, refused))
         refuse()
 
     s.publish()
-    with contextlib.ExitStack() as full, mock.patch.object(SlotWriter, "commit", fill):
-        assert not s.try_to_publish()
+    with contextlib.ExitStack() as full:
+        with mock.patch.object(owner, method, fill):
+            assert not s.try_to_publish()
+        yield
+
+
+@drill("then_a_kill", "kill", has_ram=False)
+@drill("then_a_power_cut", "power", has_ram=False, tier="extended")
+@drill("then_room", "room", has_ram=False, tier="extended")
+@drill("baseline_in_ram", "power", tier="extended")
+@drill("sharded", "power", kind=Kind.SHARDED, tier="extended")
+def a_failed_version_stays_away_although_the_disk_takes_no_write(s, then):
+    step = (context, "note_signed") if s.world.scenario.kind is Kind.SHARDED else ()
+    with failed_publish(s, WRITES, *step):
+        assert "may appear" not in s.trainer.failure
+        if then != "room":
+            s.head.kill() if then == "kill" else s.cut_power(s.head)
+    s.head.start()
+    s.sleep(3)
+    assert s.head.status().head.version == 1
+    assert s.try_to_publish() == 2, s.trainer.failure
+    s.reboot(s.head)
+    s.expect(s.host(), 2)
+    assert len({each.target for each in s.fleet.audit.of[s.head].patches()}) == 2, "a number has two manifests"
+
+
+@drill("then_room", False, True, has_ram=False, tier="extended")
+@drill("then_a_restart", True, True, has_ram=False)
+@drill("only_deletions_work", True, False, has_ram=False, tier="extended")
+def a_trainer_is_told_if_the_disk_refuses_even_a_rename(s, restarts, keeps_chunks):
+    """What comes back is the trainer's tree, or has no bytes at all. Either way it keeps its number."""
+    with failed_publish(s, ("",) if keeps_chunks else (*WRITES, "rename")):
         assert "may appear if the daemon restarts before it has room" in s.trainer.failure
+        given = weights.checkpoint(s.trainer.model.weights)
         if restarts:
             s.head.kill()
     s.sleep(6)
     s.restart(s.head)
     assert s.head.status().head.version == 1 + restarts
-    assert s.try_to_publish() == 2 + restarts, s.trainer.failure
+    if restarts and keeps_chunks:
+        s.expect(s.head, 2)
+        assert weights.read(s.head.home / "slots" / STREAM / "v2") == given
+        s.expect(s.host(), 2)
+    else:
+        s.expect(s.head, 1)
+        assert s.read(s.head) == 1
+    assert s.trainer.publish() == 2 + restarts, s.trainer.failure
+    assert s.trainer.last.patch_bytes < s.world.scenario.model_bytes / 8 or not keeps_chunks
     s.expect(s.host(), 2 + restarts)
 
 

@@ -287,20 +287,95 @@ def test_what_failed_on_a_full_disk_does_not_return_after_a_restart(catalog, pat
     assert reopened(path)[1] == WHOLE
 
 
-def test_a_catalog_says_when_a_later_entry_keeps_a_full_disk_from_dropping_an_object(catalog, path):
+class CopyOnWrite(Files):
+    """Refuses the calls that are named in `refused`, even if they would need no new space elsewhere."""
+
+    WRITES = ("pwrite", "truncate", "commit")
+    refused = ()
+
+    def __getattribute__(self, name):
+        if name in object.__getattribute__(self, "refused"):
+            return Mock(side_effect=OSError(errno.ENOSPC, "no space"))
+        return super().__getattribute__(name)
+
+
+def fail_to_store(path, how):
+    """Return a catalog whose full disk has refused to take objects 3 and 4 out of its log, and that disk."""
+    full, failed = Catalog(path, files := CopyOnWrite()), [signed(3), signed(4)]
+    if how == "only logged":
+        files.refused = ("truncate", "commit")
+        with pytest.raises(CatalogError):
+            full.put_objects(failed)
+    else:
+        full.put_objects(failed)
+    if how == "not last":
+        full.put("base/1", b"/models/base")
+    files.refused = files.WRITES
+    with pytest.raises(NoSpaceError):
+        full.forget([name for _, name, _ in failed], durable=True)
+    return full, files
+
+
+@pytest.mark.parametrize("how", ["only logged", "last", "not last"])
+@pytest.mark.parametrize("loses_database", [False, True])
+def test_objects_are_withdrawn_although_the_disk_takes_no_write(catalog, path, how, loses_database):
     catalog.close()
-    full = Catalog(path, files := Capped())
+    full, files = fail_to_store(path, how)
+    assert not full.may_bring_back
+    full.close()
+    still_full = Catalog(path, files)
+    assert len(still_full.objects()) == 2
+    still_full.close()
+    if loses_database:
+        lose(path)
+    assert reopened(path)[1] == WHOLE
+
+
+@pytest.mark.parametrize("how", ["only logged", "not last"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_withdrawal_moves_into_the_log_and_spares_an_object_that_is_stored_again(catalog, path, how, restarts):
+    catalog.close()
+    full, files = fail_to_store(path, how)
+    files.refused = ()
+    if restarts:
+        full.close()
+        full = Catalog(path)
     full.put_objects([signed(3)])
-    full.put("base/1", b"/models/base/again")
-    files.limit = log_path(path).stat().st_size
+    full.close()
+    assert [each.name for each in path.parent.glob("*.withdrawn*")] == ["catalog.withdrawn"]
+    assert reopened(path)[1] == [*WHOLE, b"object 3"]
+    lose(path)
+    assert reopened(path)[1] == [*WHOLE, b"object 3"]
+
+
+def test_a_withdrawal_keeps_the_one_before_it_and_leaves_out_what_was_merely_superseded(catalog, path):
+    catalog.close()
+    full = Catalog(path, files := CopyOnWrite())
+    full.put_objects(map(signed, range(3, 50)))
+    files.refused = files.WRITES
+    for numbers, durable in (([3], True), (range(5, 50), False), ([4], True)):
+        with pytest.raises(NoSpaceError):
+            full.forget([signed(number)[1] for number in numbers], durable=durable)
+    assert not full.may_bring_back
+    full.close()
+    assert {b"object 2", b"object 3", b"object 4"} & set(reopened(path)[1]) == {b"object 2"}
+
+
+def test_a_catalog_says_when_its_disk_refuses_even_a_rename(catalog, path):
+    catalog.close()
+    full = Catalog(path, files := CopyOnWrite())
+    full.put_objects([signed(3)])
+    files.refused = (*files.WRITES, "rename")
     for name, may_bring_back in ((signed(4)[1], False), (signed(3)[1], True)):
         with pytest.raises(NoSpaceError):
             full.forget([name], durable=True)
         assert full.may_bring_back == may_bring_back
-    files.limit = None
-    full.forget((), durable=True)
+    files.refused = files.WRITES
+    with pytest.raises(NoSpaceError):
+        full.forget((), durable=True)
     assert not full.may_bring_back
     full.close()
+    assert reopened(path)[1] == WHOLE
 
 
 def test_a_failed_deletion_is_completed_before_anything_else_is_stored(catalog, path):
