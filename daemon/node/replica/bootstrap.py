@@ -42,7 +42,10 @@ PATIENCE_POLLS: Final = 5
 """Consecutive polls without a usable chain before a join starts: gossip and offers arrive in pieces."""
 
 STRANDED_POLLS: Final = 60
-"""Replaces PATIENCE_POLLS if a chain would be far cheaper than a copy."""
+"""Replaces PATIENCE_POLLS if a chain would be far cheaper than a copy.
+
+That no peer offers a step is no reason to stop sooner: one that has restarted offers it only after reading its index.
+"""
 
 _RECORDS_POLLS: Final = 20
 """The fewest polls before a join starts while records are missing. They must take less than RETRY_S."""

@@ -129,6 +129,17 @@ class Audit:
         """Return whether the mirror and what all machines have synced give this version or a later one."""
         return _give(list(self.of.values()), version, self._chunks_without(""))
 
+    def is_stranded(self, host: Machine, machines: Sequence[Machine], patches: list[Transition]) -> bool:
+        """Return whether a host needs chunks for the latest version that these machines and the mirror lack."""
+
+        def find(name: bytes, size: int) -> bytes | None:
+            paths = (Path(self.of[each].path_of(name)) for each in machines)
+            return next((path.read_bytes() for path in paths if path.exists()), None) or self.mirror.chunk(name, size)
+
+        version, latest = self.of[host].mark, self.history.latest
+        held = {each.target for each in patches if each.version == version}
+        return 0 < version < latest and not stored.gives(latest, patches, cache(find), held.__contains__)
+
     def _chunks_without(self, path: str) -> stored.Chunks:
         def find(name: bytes, size: int) -> bytes | None:
             found = (each.chunk(name, size) for each in self.of.values() if each.path_of(name) != path)
@@ -148,7 +159,8 @@ class Auditor(Observer):
         """Whether it is a head that had no room for its baseline, and gave up its chain while others had synced it."""
         self._audit, self._world, self._machine = audit, audit.world, machine
         self._log = stored.SignedLog()
-        self._mark = 0
+        self.mark = 0
+        """The newest version that the machine has committed."""
         self._renamed: dict[object, str] = {}
         """By process and thread, a new name that has yet to be synced."""
         self._used: set[str] = set()
@@ -162,7 +174,7 @@ class Auditor(Observer):
 
     def rewind(self, version: int) -> None:
         """Accept that the disk is back at a moment at which it had only this version."""
-        self._mark, self._uses_slots, self.owed = 0, True, min(self.owed, version)
+        self.mark, self._uses_slots, self.owed = 0, True, min(self.owed, version)
 
     def patches(self) -> list[Transition]:
         """Return the patches whose records are durable."""
@@ -230,16 +242,16 @@ class Auditor(Observer):
         self._check_renamed()
         machine = self._machine
         (mark,) = database.execute("SELECT version FROM marks WHERE stream = ?", (STREAM,)).fetchone() or (0,)
-        if mark != self._mark and self._is_watched:
-            if mark < self._mark:
-                self._world.fail("order", f"the mark of {machine} went back from version {self._mark} to {mark}")
-            if self._mark and not is_synced:
+        if mark != self.mark and self._is_watched:
+            if mark < self.mark:
+                self._world.fail("order", f"the mark of {machine} went back from version {self.mark} to {mark}")
+            if self.mark and not is_synced:
                 self._world.fail("durable", f"{machine} does not sync its mark of version {mark}")
-            if self._mark and machine.promises_files and not (machine.home / "slots" / STREAM / f"v{mark}").is_dir():
+            if self.mark and machine.promises_files and not (machine.home / "slots" / STREAM / f"v{mark}").is_dir():
                 self._world.fail("order", f"{machine} commits version {mark} before its files")
             if machine.role is Role.HOST:
                 self.owe(mark)
-        self._mark = mark
+        self.mark = mark
 
     @property
     def _is_watched(self) -> bool:

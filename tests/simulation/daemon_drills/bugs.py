@@ -7,6 +7,7 @@ from patchswarm.daemon.node.mirror.contents import StreamContents
 from patchswarm.daemon.node.mirror.state import writer as state_writer
 from patchswarm.daemon.node.publish.context import PublishContext
 from patchswarm.daemon.node.publish.restore_evidence import RestoreEvidence
+from patchswarm.daemon.node.replica import bootstrap
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
 from patchswarm.daemon.node.replica.rebuilds import Rebuilds
 from patchswarm.daemon.node.replica.upkeep import retention
@@ -103,6 +104,10 @@ BUGS = {
     "the event loop of daemon on head1 waits": (
         "steps_go_on_while_each_sync_of_the_head_and_a_host_takes_4_s",
         (PublishContext, "store_and_announce", announced_on_the_loop),
+    ),
+    "the host has not waited": (
+        "a_host_does_not_copy_the_model_for_a_step_that_is_late-holder_reads_its_indexes",
+        (bootstrap, "STRANDED_POLLS", 30),
     ),
     "does not get version": ("a_host_follows_behind_a_link_that_becomes_narrow", (segments, "SMALL_BYTES", 8000)),
 }

@@ -102,7 +102,7 @@ def steps_become_pending_during_an_unsynced_build_and_the_power_fails(s):
         assert leave_behind(s) == s.read(s.head)
         with mock.patch.object(SlotWriter, "commit", slowly):
             version = s.publish(3)
-            s.until(lambda: s.fleet.audit.of[s.head]._mark == s.history.latest, 3)
+            s.until(lambda: s.fleet.audit.of[s.head].mark == s.history.latest, 3)
             s.sleep(delay_s)
         assert (s.head.home / "slots" / STREAM / (f"v{version - 2}" if delay_s else ".building")).exists()
         s.reboot(s.head)

@@ -25,6 +25,8 @@ from .signatures import Signatures
 
 TARGET_S: Final = 30.0
 """From a new head's start until all hosts have its first step."""
+CHAIN_WAIT_S: Final = 30.0
+"""How long a host waits for a lost step before it copies blocks. It cannot tell that step from one that is late."""
 
 
 class Loss(StrEnum):
@@ -53,6 +55,9 @@ class Heads:
         self.signatures, self.hooks = Signatures(fleet), HookedTrainer(fleet, trainer)
         self.old: list[Machine] = []
         self._started_s = 0.0
+        self.stranded: list[Machine] = []
+        """The hosts that need a step which no machine and no mirror had when the head was replaced."""
+        self._stranded_s = 0.0  # how long the run has waited for only those since then
 
     def step(self) -> int:
         """Publish a step that all hosts must get, and return its version."""
@@ -63,14 +68,20 @@ class Heads:
         """Do the same for the step that has begun. A trainer that was lost with the head's machine starts again."""
         if not self.hooks.ranks:
             self.hooks.begin()
-        version, fleet = self.hooks.finish(), self.fleet
-        hosts = fleet.working_hosts
+        version, hosts = self.hooks.finish(), self.fleet.working_hosts
+        self._expect([each for each in hosts if each not in self.stranded], version)
+        began_s = self.world.scheduler.now_s
+        self._expect([each for each in hosts if each in self.stranded], version)
+        self._stranded_s += self.world.scheduler.now_s - began_s
+        return version
+
+    def _expect(self, hosts: list[Machine], version: int) -> None:
+        fleet = self.fleet
         self.world.until(
             lambda: min(map(fleet.history.observe, hosts), default=version) >= version, TARGET_S, longest_pause_s=1
         )
         for host in hosts:
             experiments.expect(fleet, host, version, "outage", "the trainer waits for its rollouts")
-        return version
 
     def lose(self, loss: Loss) -> None:
         """Strike the head. This blocks only a head that it freezes."""
@@ -120,12 +131,17 @@ class Heads:
         fleet.machines.insert(0, head)
         head.options, self._started_s = ["--restore", backup], self.world.scheduler.now_s
         self.world.count(f"replacement at {'another' if moves else 'the same'} address", f"{head} from {backup.name}")
+        patches = [patch for signed in self.signatures.patches.values() for patch in signed]
+        self.stranded = [each for each in fleet.hosts if fleet.audit.is_stranded(each, fleet.machines, patches)]
+        self._stranded_s = 0.0
+        for host in self.stranded:
+            self.world.count("a host needs a step that was lost", host)
         return head
 
     def check_first_step(self, version: int) -> None:
         """Check a new head's first version, which the hosts have just got."""
         world, took_s = self.world, self.world.scheduler.now_s - self._started_s
-        if took_s > TARGET_S:
+        if took_s - min(self._stranded_s, CHAIN_WAIT_S) > TARGET_S:
             world.fail("failover", f"the hosts got version {version} only {took_s:.1f} s after the new head's start")
         sizes = [sum(part.size for part in each.parts) for each in self.signatures.patches[version] if each.source]
         if not sizes or min(sizes) > world.scenario.model_bytes / 8:
