@@ -13,23 +13,24 @@ from typing import Any, Final, TypeVar
 from ..errors import BadInputError, DaemonError
 from ..ipc.errors import LocalError
 from ..ipc.messages import NO_JOB
-from ..runtime.progress import limited_wait
 from .calls import calls_of
 from .errors import LeaderLostError, ShardedPublishError
 from .link import Link
 from .outage import Patience, outage_limit_s
 from .pickling import dumps
-from .pulse import LONGEST_WAIT_S, Pulse
+from .pulse import LONGEST_WAIT_S, StalledError, StandingPulse
 from .transport.channel import Channel
 
 T = TypeVar("T")
 
 _JOIN_S: Final = 1800.0
+"""How late a living rank may be for an exchange of values. It may have skipped the call, or be stuck."""
 _FROZEN_S: Final = 600.0
-"""A rank may take as long as its step does, unless it is frozen for so long. NCCL's watchdog would allow as much."""
+"""A rank that is awaited is given up once it has been frozen for so long. NCCL's watchdog would allow as much."""
+_SEE_LOG: Final = "see that rank's log"
 
-_LINKS: Final[weakref.WeakKeyDictionary[Any, Link]] = weakref.WeakKeyDictionary()
-"""The link of the job's process group, which torch also keeps for the whole process."""
+_PULSES: Final[weakref.WeakKeyDictionary[Any, StandingPulse]] = weakref.WeakKeyDictionary()
+"""The pulse and link of the job's process group, which torch also keeps for the whole process."""
 _CLAIMS: Final[weakref.WeakKeyDictionary[Any, float]] = weakref.WeakKeyDictionary()
 """Each publisher's last claim. It stands while the daemon is down, because only that rank knows what it published."""
 
@@ -47,31 +48,32 @@ def world_size() -> int:
 
 def from_all_ranks(value: T) -> list[T]:
     """Return every rank's value, in rank order. This is a collective call."""
-    return [value] if world_size() == 1 else _from_all_ranks(_link(), value)
+    return [value] if world_size() == 1 else _from_all_ranks(value)
 
 
 def has_older_ranks() -> bool:
     """Return whether a rank runs 0.4.0 or earlier, and so takes part in no newer exchange. All ranks must call it."""
-    return world_size() > 1 and not _link().waits_together
+    return world_size() > 1 and not _pulse().link.waits_together
 
 
 def wait_for_ranks(timeout_s: float) -> None:
     """Wait for ranks that an outage holds up, outside the training group, whose watchdog would end the job."""
-    if world_size() > 1 and (link := _link()).waits_together:
-        _from_all_ranks(link, None, timeout_s=min(timeout_s, LONGEST_WAIT_S))
+    if world_size() > 1 and _pulse().link.waits_together:
+        _from_all_ranks(None, timeout_s=min(timeout_s, LONGEST_WAIT_S))
 
 
-def _from_all_ranks(
-    link: Link, value: T, check: Callable[[], None] = lambda: None, timeout_s: float = _JOIN_S
-) -> list[T]:
-    deadline = time.monotonic() + timeout_s
+def _from_all_ranks(value: T, check: Callable[[], None] = lambda: None, timeout_s: float = _JOIN_S) -> list[T]:
+    pulse = _pulse()
+    link, deadline = pulse.link, time.monotonic() + timeout_s
     try:
         if link.rank:
-            link.send(dumps(value), 0, deadline)
-        others = [] if link.rank else [link.receive(rank, deadline) for rank in range(1, link.size)]
-    except RuntimeError as error:
-        link.close()
-        raise ShardedPublishError(f"a rank died or did not answer within {timeout_s:g} s") from error
+            pulse.wait_each(partial(link.send, dumps(value), deadline=deadline), [0])
+        others = [] if link.rank else pulse.wait_each(partial(link.receive, deadline=deadline), pulse.others)
+    except StalledError as error:
+        pulse.close()
+        raise ShardedPublishError(
+            f"rank {error.rank} died, froze or did not answer within {timeout_s:g} s", remedy=_SEE_LOG
+        ) from error
 
     def checked() -> list[T]:
         check()
@@ -113,7 +115,7 @@ def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (
     claim = _claim(publisher)
     if gathers:
         calls.announce()
-        heads = _from_all_ranks(_link(), claim, calls.check)
+        heads = _from_all_ranks(claim, calls.check)
         calls.settle()
     else:
         heads = from_all_ranks(claim)
@@ -134,44 +136,57 @@ def _on_rank(root: int, step: Callable[[], T], gathers: Iterable[object]) -> T:
     if world_size() == 1:
         return step()
     outcome: list[Any] = [None, None]
-    failure, link = None, _link()
-    if link.rank == root:
-        if link.knows_beats:
-            link.announce()
-        with Pulse(link).beating(_FROZEN_S), limited_wait():
+    failure, pulse = None, _pulse()
+    link = pulse.link
+    pulse.add_root(root)
+    try:
+        if link.rank == root:
             try:
                 outcome[0] = step()
             except Exception as error:  # raised below, once the other ranks know
                 failure, outcome[1] = error, f"{type(error).__name__}: {error}"
-            for _ in gathers:
-                pass
-            deadline = time.monotonic() + _JOIN_S
-            for rank in set(range(link.size)) - {root}:
-                with contextlib.suppress(RuntimeError):  # the training group reports a dead rank
-                    link.send(dumps(outcome), rank, deadline)
-    else:
         for _ in gathers:
             pass
-        outcome = _outcome_from(link, root)
+        if link.rank == root:
+            _tell_others(pulse, dumps(outcome), failure)
+        else:
+            outcome = _outcome_from(pulse, root)
+    except BaseException:
+        pulse.hang_up()  # this rank's beats would keep the others waiting
+        raise
     if outcome[1] is not None:
-        raise failure or DaemonError(f"publishing failed on rank {root}: {outcome[1]}", remedy="see that rank's log")
+        raise failure or DaemonError(f"publishing failed on rank {root}: {outcome[1]}", remedy=_SEE_LOG)
     result: T = outcome[0]
     return result
 
 
-def _outcome_from(link: Link, root: int) -> Any:
+def _tell_others(pulse: StandingPulse, outcome: bytes, failure: Exception | None) -> None:
+    link = pulse.link
+    deadline = time.monotonic() + (LONGEST_WAIT_S if link.knows_beats else _JOIN_S)
+
+    def send(rank: int) -> None:
+        with contextlib.suppress(RuntimeError):  # the training group reports a dead rank
+            link.send(outcome, rank, deadline)
+
     try:
-        begun = link.receive(root, time.monotonic() + LONGEST_WAIT_S)  # the root may come late
-        if not link.knows_beats:  # it has then sent the outcome, and no announcement
-            return begun
-        with (pulse := Pulse(link)).beating(_FROZEN_S):
-            return pulse.wait(partial(link.receive, root), [root], _FROZEN_S)
-    except RuntimeError as error:
-        raise LeaderLostError(f"rank {root} died or froze while publishing", remedy="see that rank's log") from error
+        pulse.wait_each(send, pulse.others)
+    except StalledError as error:
+        raise ShardedPublishError(
+            f"rank {link.rank} has finished its step, but rank {error.rank} died or froze", remedy=_SEE_LOG
+        ) from failure or error
 
 
-def _link() -> Link:
+def _outcome_from(pulse: StandingPulse, root: int) -> Any:
+    try:
+        return pulse.wait_each(partial(pulse.link.receive, deadline=time.monotonic() + LONGEST_WAIT_S), [root])[0]
+    except StalledError as error:
+        raise LeaderLostError(
+            f"rank {root} died, froze or gave up on another rank while publishing", remedy=_SEE_LOG
+        ) from error
+
+
+def _pulse() -> StandingPulse:
     world = distributed().group.WORLD
-    if world not in _LINKS or not _LINKS[world].usable:
-        _LINKS[world] = Link(_JOIN_S)
-    return _LINKS[world]
+    if world not in _PULSES or not _PULSES[world].link.usable:
+        _PULSES[world] = StandingPulse(Link(_JOIN_S), _FROZEN_S, world)
+    return _PULSES[world]

@@ -53,7 +53,6 @@ class Link:
         self.size: int = dist.get_world_size()
         self._world = weakref.ref(dist.group.WORLD)
         self._store = _job_store(dist)
-        self._announcements: list[Any] = []
         self._beats: dict[int, tuple[bytearray, list[Any]]] = {}
         """By rank, where its next beat arrives, and the requests that gloo may still use."""
         timeout = dt.timedelta(seconds=timeout_s)
@@ -75,20 +74,13 @@ class Link:
 
     def close(self) -> None:
         """Close the connections."""
-        self._group, self._announcements, self._beats = None, [], {}  # a request keeps them open too
+        self._group, self._beats = None, {}  # a request keeps them open too
 
     def send(self, data: bytes | memoryview, rank: int, deadline: float) -> None:
         """Send what `pickling` has made. Raises RuntimeError if the rank is dead or late."""
         for part in (len(data).to_bytes(8, "little"), data):
             writable = bytearray(part) if isinstance(part, bytes) else part  # torch warns of other buffers
             _wait(self._start(self._group.send, writable, rank, _OBJECTS), deadline)
-
-    def announce(self) -> None:
-        """Send all other ranks None without waiting for them. A `send` to each must follow."""
-        self._announcements = []
-        for rank in set(range(self.size)) - {self.rank}:
-            with contextlib.suppress(RuntimeError):  # that `send` reports it
-                self._announcements.append(self._start(self._group.send, bytearray(8), rank, _OBJECTS))
 
     def trade_beat(self, rank: int, beat: int) -> int:
         """Return a rank's next byte and answer it with `beat`, or return 0 if none has come. This never waits.
@@ -107,8 +99,6 @@ class Link:
     def receive(self, rank: int, deadline: float) -> Any:
         """Return a rank's next object. Raises RuntimeError if the rank is dead or late."""
         _wait(self._start(self._group.recv, size := bytearray(8), rank, _OBJECTS), deadline)
-        if not any(size):
-            return None
         data = np.empty(int.from_bytes(size, "little"), np.uint8).data  # not zeroed, and on huge pages
         _wait(self._start(self._group.recv, data, rank, _OBJECTS), deadline)
         return loads(data)

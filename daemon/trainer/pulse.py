@@ -2,6 +2,7 @@
 
 While a step lasts, each rank regularly tells all others in one byte, a *beat*, whether it has advanced or waits for a
 rank. One that does neither is *stalled*, whether it is absent, frozen or stuck. A short step sends no beat.
+A `StandingPulse` also beats between steps, so that a late rank can be told from a frozen one.
 
 gloo can neither extend a wait nor reliably end it. So waits run in another thread, which may be left behind.
 """
@@ -13,6 +14,8 @@ import math
 import queue
 import threading
 import time
+import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -45,8 +48,15 @@ class StalledError(RuntimeError):
         self.rank = rank
 
 
+def _next(items: queue.SimpleQueue[T], timeout_s: float) -> T | None:
+    try:
+        return items.get(timeout=timeout_s)
+    except queue.Empty:
+        return None
+
+
 class _Waiter:
-    """The thread that makes one step's waits."""
+    """The thread that makes a pulse's waits."""
 
     def __init__(self) -> None:
         self.calls: queue.SimpleQueue[Callable[[float], Any] | None] = queue.SimpleQueue()
@@ -56,10 +66,7 @@ class _Waiter:
 
     def outcome(self, timeout_s: float) -> tuple[Any, BaseException | None] | None:
         """Return the next call's result and error, or None if it still waits."""
-        try:
-            return self._outcomes.get(timeout=timeout_s)
-        except queue.Empty:
-            return None
+        return _next(self._outcomes, timeout_s)
 
     def _run(self) -> None:
         while call := self.calls.get():
@@ -100,17 +107,13 @@ class Pulse:
     @contextlib.contextmanager
     def beating(self, limit_s: float) -> Iterator[None]:
         """Run a step in which a rank may be stalled for `limit_s`. The calling thread's progress is tracked."""
-        self._limit_s, self._tick_s = limit_s, min(limit_s / _BEATS_PER_LIMIT, _LONGEST_TICK_S)
-        self._ticks, self._advanced, self._heard = 0, 0, dict.fromkeys(self.others, 0)
-        with self.progress.tracking(), contextlib.ExitStack() as stack:
-            if self._link.knows_beats:
-                self._waiter, ended = _Waiter(), threading.Event()
-                stack.callback(self._waiter.calls.put, None)
-                thread = threading.Thread(target=self._beat, args=[ended], name="patchswarm-beat", daemon=True)
-                thread.start()
-                stack.callback(thread.join)
-                stack.callback(ended.set)
+        with self.progress.tracking(), self._start(limit_s, _LONGEST_TICK_S):
             yield
+
+    def hang_up(self) -> None:
+        """End all connections, so that every wait on either side fails, now and later."""
+        for rank in self.others:  # the first that is still connected closes all connections
+            self._link.give_up(rank, 0)
 
     def wait(self, call: Callable[[float], T], ranks: Sequence[int], limit_s: float) -> T:
         """Return `call(deadline)`, inside `beating`. Raises StalledError once one of `ranks` is stalled for `limit_s`.
@@ -128,6 +131,20 @@ class Pulse:
             self.progress.advance()
             self._is_waiting = False
 
+    def _start(self, limit_s: float, longest_tick_s: float = math.inf) -> contextlib.ExitStack:
+        """Beat until the result is closed. A finalizer may do that, in any thread."""
+        self._limit_s, self._tick_s = limit_s, min(limit_s / _BEATS_PER_LIMIT, longest_tick_s)
+        self._ticks, self._advanced, self._heard = 0, 0, dict.fromkeys(self.others, 0)
+        with contextlib.ExitStack() as stack:
+            if self._link.knows_beats:
+                self._waiter, ended = _Waiter(), queue.SimpleQueue[bool]()  # unlike an Event, it is reentrant
+                stack.callback(self._waiter.calls.put, None)
+                thread = threading.Thread(target=self._beat, args=[ended], name="patchswarm-beat", daemon=True)
+                thread.start()
+                stack.callback(lambda: None if thread is threading.current_thread() else thread.join())
+                stack.callback(ended.put, True)
+            return stack.pop_all()
+
     def _watch(self, call: Callable[[float], T], ranks: Sequence[int], limit_ticks: int) -> T:
         outcome, began = None, self._ticks
         self._waiter.calls.put(call)
@@ -140,18 +157,17 @@ class Pulse:
                     raise StalledError(quietest)
         finally:
             if not outcome:
-                for rank in self.others:  # the first that is still connected closes all connections
-                    self._link.give_up(rank, 0)
+                self.hang_up()
                 self._waiter.outcome(_UNWIND_S)  # a thread that leaves gloo while Python exits would abort the process
         if error := outcome[1]:
             raise error
         result: T = outcome[0]
         return result
 
-    def _beat(self, ended: threading.Event) -> None:
-        ticked_s = time.monotonic()
-        told_s = dict.fromkeys(self.others, ticked_s)
-        while not ended.wait(self._tick_s):
+    def _beat(self, ended: queue.SimpleQueue[bool]) -> None:
+        began_s = ticked_s = time.monotonic()
+        told_s = defaultdict[int, float](lambda: began_s)
+        while not _next(ended, self._tick_s):
             now_s, idle = time.monotonic(), _WAITING if self._is_waiting else _STILL
             tick, last_s = self._ticks + 1, self.progress.last_s
             if last_s >= ticked_s:
@@ -164,3 +180,48 @@ class Pulse:
                 if beat == _ADVANCED:
                     self._advanced = tick
             self._ticks, ticked_s = tick, now_s
+
+
+class StandingPulse(Pulse):
+    """A pulse that beats until the process group `world` is freed or Python exits.
+
+    The program's own work cannot be judged, so a rank is stalled only if it runs no Python thread for `limit_s`: it is
+    frozen, or one call holds the GIL for so long. The beats run beside the training, so they are rare, and
+    pass only between a root and the others.
+    """
+
+    def __init__(self, link: Link, limit_s: float, world: object) -> None:
+        super().__init__(link)
+        self.link, self.others = link, []
+        self.progress.is_waiting = True
+        # This also runs at exit, before a thread that leaves gloo would abort the process.
+        self._stop = weakref.finalize(world, self._start(limit_s).close)
+        self.add_root(0)
+
+    def add_root(self, root: int) -> None:
+        """Trade beats between `root` and all others from now on. Every rank must call it."""
+        ranks = {*self.others, *(range(self.link.size) if root == self.link.rank else [root])} - {self.link.rank}
+        for rank in ranks:
+            self._heard.setdefault(rank, self._ticks)
+        self.others = sorted(ranks)
+
+    def wait_each(self, call: Callable[[int], T], ranks: Sequence[int]) -> list[T]:
+        """Return `call(rank)` for each rank in turn. Raises StalledError if that rank stalls, or the call loses it."""
+        awaited = [ranks[0]]  # one whose turn is over may have ended its program
+
+        def call_each(_deadline: float) -> list[T]:
+            results = []
+            for rank in ranks:
+                awaited[0] = rank
+                try:
+                    results.append(call(rank))
+                except RuntimeError as error:
+                    raise StalledError(rank) from error
+            return results
+
+        return self.wait(call_each, awaited, self._limit_s)
+
+    def close(self) -> None:
+        """Stop beating, and close the link."""
+        self._stop()
+        self.link.close()

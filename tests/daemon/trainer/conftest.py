@@ -38,7 +38,7 @@ def environment(head, staging):
 
 @pytest.fixture
 def run_ranks(environment, tmp_path):
-    """Run a script as ranks 0 and 1. Its arguments are the rank and a path."""
+    """Run a script as one rank for each of `pythons`. Its arguments are the rank and a path."""
 
     def run(script, path=tmp_path / "ranks", pythons=((sys.executable, "-P"),) * 2):
         ranks = [
@@ -48,7 +48,7 @@ def run_ranks(environment, tmp_path):
         try:
             while None in (codes := [rank.poll() for rank in ranks]) and not any(codes):
                 time.sleep(0.02)
-            assert codes == [0, 0]
+            assert codes == [0] * len(ranks)
         finally:
             for rank in ranks:
                 rank.kill()

@@ -1,5 +1,7 @@
 """Two real ranks publish together: under each of torch's data-parallel wrappers, and only to one stream."""
 
+import sys
+
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
@@ -10,6 +12,8 @@ from support.trainers.fp8_bases import save_file, save_fp8_base  # isort: skip
 from safetensors.torch import load_file as load_torch  # isort: skip
 
 pytestmark = [pytest.mark.extended, pytest.mark.preload("torch.distributed.fsdp")]
+
+THREE_PYTHONS = ((sys.executable, "-P"),) * 3
 
 RANK = """
 import os, sys, torch, torch.distributed as dist
@@ -250,11 +254,9 @@ from patchswarm.daemon.trainer.sharded import group
 
 rank = int(sys.argv[1])
 dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=rank, world_size=2)
+collective._FROZEN_S = limit_s = 3 * float(os.getenv("PATCHSWARM_TEST_TIME_FACTOR", 1))
 leader, ranks = collective.from_all_ranks(os.getpid())[0], group.RankGroup(60)
-collective._FROZEN_S = ranks.timeout_s = limit_s = 3 * float(os.getenv("PATCHSWARM_TEST_TIME_FACTOR", 1))
-group._GRACE_S, ranks.root_wait_s = 0, 3600
-collective.LONGEST_WAIT_S = 20 * limit_s  # on a busy machine, the leader may stop before its announcement has left
-collective._JOIN_S = 5 * limit_s  # gloo may not tell the thawed leader that the other rank has hung up
+group._GRACE_S, ranks.timeout_s, ranks.root_wait_s = 0, limit_s, 3600
 calls = collective.on_rank_zero, lambda step: ranks.phase("waiting", limited_wait()(step) if rank == 0 else int, max)
 for call in calls:
     assert call(lambda: time.sleep(1.5 * limit_s) or 7) == 7
@@ -266,10 +268,76 @@ for call in calls:
         os.kill(leader, signal.SIGCONT)
     else:
         with contextlib.suppress(ShardedPublishError):
-            # Until its announcement has arrived, a leader counts as late and not as frozen.
-            call(lambda: time.sleep(limit_s / 2) or os.kill(leader, signal.SIGSTOP))
+            call(lambda: os.kill(leader, signal.SIGSTOP))
     dist.barrier()
 os._exit(0)
+"""
+
+THREE_RANKS = """
+import ctypes, os, signal, sys, threading, time, pytest, torch.distributed as dist
+from patchswarm.daemon.trainer import collective
+from patchswarm.daemon.trainer.errors import LeaderLostError, ShardedPublishError
+
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=rank, world_size=3)
+collective._FROZEN_S = limit_s = 3 * float(os.getenv("PATCHSWARM_TEST_TIME_FACTOR", 1))
+pids = collective.from_all_ranks(os.getpid())
+"""
+
+FROZEN_BEFORE = """
+dist.barrier()
+if rank == frozen:
+    os.kill(os.getpid(), signal.SIGSTOP)
+try:
+    call()
+    seen = "returned"
+except ShardedPublishError as error:
+    seen = str(error)
+assert rank == frozen or expected[rank] in seen, seen
+turns = dist.FileStore(f"{sys.argv[2]}.turns", 3)
+if rank != frozen and turns.add("done", 1) == 2:
+    while open(f"/proc/{pids[frozen]}/stat").read().rpartition(")")[2].split()[0] != "T":
+        time.sleep(0.1)  # on a busy machine it may have been given up before it stopped
+    os.kill(pids[frozen], signal.SIGCONT)
+dist.barrier()
+"""
+
+LATE_BUT_ALIVE = """
+def come_late(late):
+    if rank == late:
+        ctypes.PyDLL(None).usleep(int(limit_s / 4 * 1e6))  # holds the GIL
+        time.sleep(1.25 * limit_s)
+
+come_late(0)
+assert collective.on_rank_zero(lambda: 7) == 7
+come_late(2)
+assert collective.from_all_ranks(rank) == [0, 1, 2]
+assert collective._on_rank(1, lambda: come_late(1) or 8, ()) == 8
+assert collective._pulse().others == ([0, 1] if rank == 2 else [1 - rank, 2])
+collective._JOIN_S = limit_s / 10
+come_late(2)  # meanwhile rank 1 gets its outcome and exits
+assert collective.on_rank_zero(lambda: 9) == 9
+"""
+
+INTERRUPTED = """
+with pytest.raises(LeaderLostError if rank else SystemExit):
+    collective.on_rank_zero(sys.exit)
+dist.barrier()
+dist.destroy_process_group()
+while any(each.name.startswith("patchswarm-") for each in threading.enumerate()):
+    time.sleep(0.01)
+"""
+
+EXITS_WHILE_BEATING = """
+import atexit, sys, threading, time
+atexit.register(lambda: any(each.name == "patchswarm-beat" for each in threading.enumerate()) and os._exit(1))
+import os, torch.distributed as dist
+from patchswarm.daemon.trainer import collective, pulse
+
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=int(sys.argv[1]), world_size=2)
+pulse._BEATS_PER_LIMIT = collective._FROZEN_S * 1000
+collective.from_all_ranks(None)
+time.sleep(0.1)
 """
 
 STORED_DRAFT = """
@@ -331,6 +399,39 @@ def test_dtensors_of_two_ranks_become_one_version(head, run_ranks):
 @pytest.mark.slow
 def test_ranks_wait_for_a_slow_leader_but_not_for_a_frozen_one(run_ranks):
     run_ranks(FROZEN_LEADER)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    ("call", "frozen", "expected"),
+    [
+        ("on_rank_zero(int)", 0, {1: "rank 0 died, froze", 2: "rank 0 died, froze"}),
+        ("on_rank_zero(int)", 2, {0: "rank 2 died or froze", 1: "returned"}),
+        ("_on_rank(2, int, ())", 2, {0: "rank 2 died, froze", 1: "rank 2 died, froze"}),
+        ("from_all_ranks(0)", 0, {1: "rank 0 died, froze", 2: "rank 0 died, froze"}),
+        ("wait_for_ranks(3600)", 2, {0: "rank 2 died, froze", 1: "gave up on another rank"}),
+    ],
+    ids=["leader", "follower", "later_leader", "collector", "contributor"],
+)
+def test_a_rank_that_froze_before_a_call_is_given_up_and_named(run_ranks, call, frozen, expected):
+    case = f"call, frozen, expected = lambda: collective.{call}, {frozen}, {expected}"
+    run_ranks(THREE_RANKS + case + FROZEN_BEFORE, pythons=THREE_PYTHONS)
+
+
+@pytest.mark.slow
+def test_a_late_rank_is_waited_for_while_it_lives(run_ranks):
+    run_ranks(THREE_RANKS + LATE_BUT_ALIVE, pythons=THREE_PYTHONS)
+
+
+def test_an_interrupted_leader_frees_the_others_and_beats_end_with_the_process_group(run_ranks):
+    run_ranks(THREE_RANKS + INTERRUPTED, pythons=THREE_PYTHONS)
+
+
+@pytest.mark.slow
+@pytest.mark.real_start
+def test_beats_end_before_python_exits(run_ranks):
+    run_ranks(EXITS_WHILE_BEATING)
 
 
 def test_ranks_that_name_different_streams_all_get_an_error(run_ranks):
