@@ -25,6 +25,8 @@ from ....protocol.wire.signatures import peek
 from ....storage import lookup
 from ....storage.catalog.database import Mark
 from ....storage.catalog.signed_log import FORGOTTEN, SETTING, decode_log, encode_log
+from ....storage.catalog.withdrawals import Withdrawals
+from ....storage.files import Files
 from ....storage.slots.disk.root import HOME_KEY
 from ...config import schema
 from ...config.home import FORMAT, RESTORED, RESTORED_TEXT, TOKENS, Home, write_private
@@ -79,6 +81,8 @@ def create(home: Home, *, small: bool = False) -> bytes:
     files = {str(path.relative_to(home.root)): path.read_bytes() for path in StateInventory(home.root, None).saved()}
     peers = [each for node, each in read_gossip(own, home).nodes.items() if node != own.node_id and not each.unlisted]
     files[_PEERS] = msgspec.json.encode([each.addresses for each in sorted(peers, key=lambda each: each.stopped)])
+    if _LOG in files:
+        files[_LOG] = _without_withdrawn(files[_LOG], home)
     if small and _LOG in files:
         files[_LOG] = _without_history(files[_LOG])
     if small and roster.PATH in files:
@@ -98,6 +102,13 @@ def _packed(files: Mapping[str, bytes]) -> bytes:
             entry.size, entry.mode, entry.mtime = len(data), 0o600, int(time.time())
             archive.addfile(entry, io.BytesIO(data))
     return buffer.getvalue()
+
+
+def _without_withdrawn(log: bytes, home: Home) -> bytes:
+    """Leave out a failed publish whose deletion a full disk has not yet let into the log."""
+    entries = decode_log(log)
+    gone = Withdrawals(home.root / _LOG, Files()).among(each.name for each in entries if each.what != SETTING)
+    return encode_log(each for each in entries if each.name not in gone) if gone else log
 
 
 def _without_history(log: bytes) -> bytes:

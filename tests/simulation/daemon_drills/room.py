@@ -2,7 +2,9 @@
 
 import contextlib
 import errno
+import io
 import os
+import tarfile
 from unittest import mock
 
 import pytest
@@ -10,12 +12,16 @@ from daemon_simulator import experiments, operations, weights
 from daemon_simulator.scenario import STREAM, Kind
 
 from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.node.admin import backup
 from patchswarm.daemon.node.publish import context, publisher, snapshots
 from patchswarm.daemon.trainer import host_copy, staging
 from patchswarm.daemon.trainer.publisher import Publisher
 from patchswarm.daemon.trainer.tensors import shard_writer
 from patchswarm.daemon.trainer.transport.room import make_room
+from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage import staging_root
+from patchswarm.storage.catalog.signed_log import decode_log
 from patchswarm.storage.slots.writer import SlotWriter
 
 from .publishing import TIGHT
@@ -205,6 +211,12 @@ def failed_publish(s, refused, owner=SlotWriter, method="commit"):
         yield
 
 
+def backed_up_versions(machine):
+    with tarfile.open(fileobj=io.BytesIO(backup.create(Home(machine.home)))) as archive:
+        entries = decode_log(archive.extractfile("catalog.signed").read())
+    return sum(each.what == ObjectKind.MANIFEST for each in entries)
+
+
 @drill("then_a_kill", "kill", has_ram=False)
 @drill("then_a_power_cut", "power", has_ram=False, tier="extended")
 @drill("then_room", "room", has_ram=False, tier="extended")
@@ -214,6 +226,7 @@ def a_failed_version_stays_away_although_the_disk_takes_no_write(s, then):
     step = (context, "note_signed") if s.world.scenario.kind is Kind.SHARDED else ()
     with failed_publish(s, WRITES, *step):
         assert "may appear" not in s.trainer.failure
+        assert backed_up_versions(s.head) == 1
         if then != "room":
             s.head.kill() if then == "kill" else s.cut_power(s.head)
     s.head.start()
