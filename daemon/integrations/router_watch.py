@@ -2,6 +2,9 @@
 
 A generation may be silent for hours, so the router is judged by probes on a connection of their own. A thread sends
 them, because a trainer's event loop may be blocked, and some callers have none.
+
+A full router accepts no connection, and so looks frozen to a new one. The probes therefore connect ahead of the
+requests, and stay connected. If the router sends them away, the answers to the requests are all that shows life.
 """
 
 from __future__ import annotations
@@ -15,14 +18,20 @@ import ssl
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
 from typing import Final
 from urllib.parse import urlsplit
 
 from ..ipc.router_answers import FROZEN_S, FROZEN_STEPS, HAPROXY_PROBE, ROUTE_PROBE
 from ..runtime.keepalive import CONNECT_S, SOCKET_OPTIONS
+from ..runtime.threads import within
 
 PROBE_S: Final = 5.0
 _AFRESH_STEPS: Final = 5
+_HEAD_START_S: Final = 1.0
+"""How long requests wait for the probes to connect."""
+_FULL_FACTOR: Final = 60
+"""A router that has sent the probes away may be silent for this many times FROZEN_S, since only rollouts can answer."""
 
 
 class RouterFrozenError(ConnectionError):
@@ -42,7 +51,10 @@ class RouterWatch:
         self._probe = f"HEAD {parts.path}{target} HTTP/1.1\r\n{headers}\r\n\r\n".encode()
         self._lock = threading.Lock()
         self._cuts: set[Callable[[], object]] = set()
-        self._is_running = self._is_frozen = False
+        self._is_running = self._is_frozen = self._is_full = False
+        self._silent_steps = 0.0
+        self._connected: Future[None] = Future()
+        """Is done once the thread has tried to connect."""
 
     @classmethod
     def of(cls, url: str, *, needs_route: bool) -> RouterWatch:
@@ -57,10 +69,14 @@ class RouterWatch:
                 raise RouterFrozenError
             self._cuts.add(cut)
             if not self._is_running:
+                self._is_full, self._silent_steps, self._connected = False, 0.0, Future()
+                self._connected.set_running_or_notify_cancel()  # so that no request can cancel it
                 threading.Thread(target=self._run, name="patchswarm-router-watch", daemon=True).start()
                 self._is_running = True
         try:
             yield
+            if self._is_full:
+                self._silent_steps = 0.0
         finally:
             with self._lock:
                 self._cuts.discard(cut)
@@ -77,6 +93,8 @@ class RouterWatch:
         try:
             with self.cutting(functools.partial(loop.call_soon_threadsafe, expire)):
                 async with limit:
+                    if not self._connected.done():
+                        await within(_HEAD_START_S, asyncio.wrap_future(self._connected))
                     yield
         except TimeoutError:
             if limit.expired():
@@ -86,21 +104,22 @@ class RouterWatch:
             is_open = False
 
     def _run(self) -> None:
-        is_judged = True
         while True:
             try:
-                # It connects at once and stays connected, because a router at --max-connections accepts no more.
                 with self._connect() as connection:
                     while self._rest():
-                        answer = self._ask(connection, is_judged=is_judged)
-                        # A full router of an earlier release closes this connection too, so the next one may wait.
-                        is_judged = b"connection: close" not in answer.lower()
-                        if not (answer and is_judged):
+                        answer = self._ask(connection)
+                        # A full router closes this connection if it is of 0.5.0, or has too many of them.
+                        self._is_full = b"connection: close" in answer.lower()
+                        if self._is_full or not answer:
                             break
                     else:
                         return
-            except OSError:  # the requests notice a lost connection by themselves
-                self._is_frozen = False
+            except OSError as error:
+                if isinstance(error, TimeoutError) and not error.errno:  # a frozen router's backlog fills up
+                    self._note_silence(CONNECT_S * FROZEN_STEPS / FROZEN_S)
+                else:  # the requests notice a lost connection by themselves
+                    self._is_frozen, self._silent_steps = False, 0.0
                 if not self._rest():
                     return
 
@@ -108,13 +127,18 @@ class RouterWatch:
         url, is_tls = self._url, self._url.scheme == "https"
         with contextlib.ExitStack() as stack:
             address = url.hostname, url.port or (443 if is_tls else 80)
-            connection = stack.enter_context(socket.create_connection(address, CONNECT_S))
+            try:
+                connection = stack.enter_context(socket.create_connection(address, CONNECT_S))
+            finally:
+                if not self._connected.done():
+                    self._connected.set_result(None)
             for option in SOCKET_OPTIONS:
                 connection.setsockopt(*option)
             if is_tls:
                 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
                 tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE  # a probe carries no token
-                connection = tls.wrap_socket(connection, server_hostname=url.hostname)
+                # The first probe does the handshake, which a full or frozen router leaves unanswered too.
+                connection = tls.wrap_socket(connection, server_hostname=url.hostname, do_handshake_on_connect=False)
             connection.settimeout(FROZEN_S / FROZEN_STEPS)
             stack.pop_all()
         return connection
@@ -123,26 +147,27 @@ class RouterWatch:
         """Wait for the next probe, and return whether any request needs it."""
         time.sleep(PROBE_S)
         with self._lock:
+            self._is_frozen = False  # or it would last, since a frozen router gets no requests
             self._is_running = is_needed = bool(self._cuts)
         return is_needed
 
-    def _ask(self, connection: socket.socket, *, is_judged: bool) -> bytes:
+    def _ask(self, connection: socket.socket) -> bytes:
         """Return the start of the answer to a probe, however long that takes, or b"" if the connection is no use."""
-        connection.sendall(self._probe)
-        silent = 0
+        unsent, waits = self._probe, 0
         while True:
             try:
+                while unsent:
+                    unsent = unsent[connection.send(unsent) :]
                 answer = connection.recv(65536)
             except TimeoutError as error:
                 if error.errno:  # from the keepalives
                     raise
-                silent += 1
-                if not (self._is_frozen and silent % _AFRESH_STEPS == 1 and self._answers_afresh()):
-                    if silent >= FROZEN_STEPS and is_judged:
-                        self._cut_all()
+                waits += 1
+                if not (self._is_frozen and waits % _AFRESH_STEPS == 1 and self._answers_afresh()):
+                    self._note_silence(1)
                     continue
                 answer = b""
-            self._is_frozen = False
+            self._is_frozen, self._silent_steps = False, 0.0
             return answer
 
     def _answers_afresh(self) -> bool:
@@ -152,7 +177,11 @@ class RouterWatch:
             return bool(connection.recv(1))
         return False
 
-    def _cut_all(self) -> None:
+    def _note_silence(self, steps: float) -> None:
+        """Cut all requests once the router has been silent for too long."""
+        self._silent_steps += steps
+        if self._silent_steps < FROZEN_STEPS * (_FULL_FACTOR if self._is_full else 1):
+            return
         with self._lock:
             self._is_frozen = True
             for cut in self._cuts:

@@ -422,11 +422,16 @@ frontend {FRONTEND}
     acl for_api path_beg /workers/
     http-request return status 503 {_error(503, *STOPPING)} if stopping || leaving {{ path {READY_PATH} }}
     http-after-response set-header Connection close if stopping || leaving
-    # Near the limit, idle connections must not keep other clients waiting. A hook's probes keep theirs while most
-    # connections have requests, or it could not tell a full router from a frozen one.
-    acl busy be_conn({BACKEND}) gt {self.connection_limit() // 2}
+    # Near the limit, idle connections must not keep other clients waiting. A hook's probes keep theirs, or it could
+    # not tell a full router from a frozen one. The table lists those, and leaves half of the connections to requests.
+    stick-table type string len 64 size 64k expire 15s
+    http-request set-var(txn.port) src_port if {{ method HEAD }} {{ path {ROUTE_PROBE} }}
+    http-request set-var(txn.prober) src,concat(:,txn.port) if {{ var(txn.port) -m found }}
+    acl may_stay var(txn.prober),in_table({FRONTEND})
+    acl may_stay table_cnt({FRONTEND}) lt {self.connection_limit() // 2}
     acl spared var(txn.spared) -m found
-    http-request set-var(txn.spared) bool(true) if busy {{ method HEAD }} {{ path {ROUTE_PROBE} }}
+    http-request set-var(txn.spared) bool(true) if {{ var(txn.prober) -m found }} may_stay
+    http-request track-sc0 var(txn.prober) if spared
     http-after-response set-header Connection close if !spared {{ fe_conn gt {self.connection_limit() * 9 // 10} }}
     http-request return status 200 if {{ method HEAD }} {{ pathq {HAPROXY_PROBE} }}
     http-request del-header {ATTEMPTS_HEADER}

@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import time
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -18,6 +19,7 @@ from local_fleet import clean_environment, free_port
 from support.daemons.homes import Cluster
 from support.daemons.serving import Serve, descendants
 from support.engines import stand_in_engine
+from support.system.certificates import write_certificate
 from support.timing import MS, takes, until
 
 from patchswarm.daemon.integrations import router_watch
@@ -149,23 +151,144 @@ async def test_a_frozen_daemon_holds_up_neither_a_trainers_calls_nor_the_balanci
     await asyncio.wait([running])
 
 
-@pytest.mark.extended
-async def test_a_router_that_accepts_no_more_connections_is_not_taken_for_frozen(site, monkeypatch):
+@pytest.fixture
+def answers(monkeypatch):
+    """Shorten the hooks' limits, and collect the answers to their probes."""
     monkeypatch.setattr(router_watch, "PROBE_S", 50 * MS)
     monkeypatch.setattr(router_watch, "FROZEN_S", 1500 * MS)
-    answers, ask = [], router_watch.RouterWatch._ask
-    monkeypatch.setattr(router_watch.RouterWatch, "_ask", lambda *a, **k: answers.append(ask(*a, **k)) or answers[-1])
+    found, ask = [], router_watch.RouterWatch._ask
+    monkeypatch.setattr(router_watch.RouterWatch, "_ask", lambda *a, **k: found.append(ask(*a, **k)) or found[-1])
+    return found
+
+
+@pytest.fixture
+def closes_probes(monkeypatch, answers):
+    """Give routers the rule of 0.5.0, which spares no connection. Return a test for whether it has been applied."""
+    render = haproxy.RouterConfig.render
+    monkeypatch.setattr(haproxy.RouterConfig, "render", lambda *given: render(*given).replace("if !spared {", "if {"))
+    return lambda: any(b"connection: close" in each.lower() for each in answers)
+
+
+@contextlib.contextmanager
+def idle_clients(url, count):
+    with contextlib.ExitStack() as stack:
+        for _ in range(count):
+            stack.enter_context(socket.create_connection(("127.0.0.1", int(url.rpartition(":")[2]))))
+        yield
+
+
+@contextlib.asynccontextmanager
+async def request_to(url):
+    """Yield a task that stands for a silent rollout, and ends with the error that a hook would get."""
+
+    async def wait():
+        try:
+            async with router_watch.RouterWatch.of(url, needs_route=False).cancelling():
+                began.set()
+                await asyncio.Event().wait()
+        except router_watch.RouterFrozenError as error:
+            return error
+
+    began, task = asyncio.Event(), asyncio.create_task(wait())
+    try:
+        await began.wait()
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+@pytest.mark.extended
+async def test_a_router_that_a_burst_fills_is_not_taken_for_frozen(site, answers, monkeypatch):
+    async def burst():
+        return await asyncio.gather(*(rollout(endpoint) for _ in range(13)))
+
+    def connect_late(watch):
+        time.sleep(200 * MS)
+        return connect(watch)
+
+    connect = router_watch.RouterWatch._connect
+    monkeypatch.setattr(router_watch.RouterWatch, "_connect", connect_late)
+    monkeypatch.setattr(router_watch, "_HEAD_START_S", 60_000 * MS)
     _, client = await site.router([gateway := await site.gateway(1)], max_connections=9)
     endpoint = Endpoint.of(client.url, "", None, 600)
-    # The router keeps the probes' connection only once most have requests, so those come before the burst.
-    first = [await gateway.engine.start_stalled(rollout(endpoint)) for _ in range(5)]
-    await until(lambda: answers and len(gateway.engine.running) == len(first))
-    others = [asyncio.create_task(rollout(endpoint)) for _ in range(8)]
-    before = len(answers)
-    await until(lambda: len(answers) > before + 35)
+    first = await gateway.engine.start_stalled(burst())
+    await until(lambda: len(answers) > 35 or endpoint.failure)
     assert {each.lower().split(b"\r\n")[0] for each in answers} == {b"http/1.1 200 ok"}
     await gateway.engine.allow(None)
-    assert ({each.end for each in await asyncio.gather(*first, *others)}, endpoint.failure) == ({1}, "")
+    assert ({each.end for each in await first}, endpoint.failure) == ({1}, "")
+
+
+@pytest.mark.extended
+async def test_rollouts_leave_a_router_that_freezes_while_it_is_full(site, answers):
+    gateway = await site.gateway(1)
+    (router, full), (_, other) = await site.router([gateway], max_connections=9), await site.router([gateway])
+    endpoint = Endpoint.of(f"{full.url},{other.url}", "", None, 600)
+    running = await gateway.engine.start_stalled(rollout(endpoint))
+    await until(lambda: answers)
+    with idle_clients(full.url, 12):  # like a burst whose bodies are still on the way
+        before = len(answers)
+        await until(lambda: len(answers) > before + 3)
+        with frozen(router._process.pid):
+            await until(lambda: len(gateway.engine.running) == 2)
+            await gateway.engine.allow(None)
+            assert ((await running).end, endpoint.url) == (1, other.url)
+
+
+@pytest.mark.extended
+async def test_probes_keep_at_most_half_of_a_full_routers_connections(site):
+    async def is_kept(reader, writer):
+        writer.write(f"HEAD {router_answers.HAPROXY_PROBE} HTTP/1.1\r\nHost: router\r\n\r\n".encode())
+        return b"connection: close" not in (await reader.readuntil(b"\r\n\r\n")).lower()
+
+    _, client = await site.router([], max_connections=6)
+    with contextlib.ExitStack() as stack:
+        probes = [await asyncio.open_connection("127.0.0.1", int(client.url.rpartition(":")[2])) for _ in range(6)]
+        for _, writer in probes:
+            stack.callback(writer.close)
+        with idle_clients(client.url, 6):
+            assert [await is_kept(*each) for each in (*probes[:3], *probes[:4])] == [True] * 6 + [False]
+
+
+@pytest.mark.slow
+async def test_a_router_that_closes_the_probes_connection_is_judged_by_its_answers(site, closes_probes, monkeypatch):
+    monkeypatch.setattr(router_watch, "_FULL_FACTOR", 4)
+    router, client = await site.router([await site.gateway(1)], max_connections=9)
+    watch = router_watch.RouterWatch.of(client.url, needs_route=False)
+    async with request_to(client.url) as silent:
+        with idle_clients(client.url, 12):
+            await until(closes_probes)
+            for _ in range(80):
+                async with watch.cancelling():
+                    await asyncio.sleep(100 * MS)
+            assert not silent.done()
+            with frozen(router._process.pid):
+                await until(silent.done)
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("answers")
+async def test_a_router_that_freezes_before_the_probes_handshake_is_noticed(site, root):
+    cert, key = map(Path, write_certificate(root / "router"))
+    router, client = await site.router([], tls_cert=cert, tls_key=key)
+    with frozen(router._process.pid):
+        async with request_to(client.url) as silent:
+            await until(silent.done)
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("answers")
+async def test_a_frozen_router_whose_kernel_queues_no_more_connections_is_noticed(monkeypatch):
+    monkeypatch.setattr(router_watch, "CONNECT_S", 500 * MS)
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
+        url = f"http://127.0.0.1:{server.getsockname()[1]}"
+        with idle_clients(url, 1):
+            async with request_to(url) as silent:
+                await until(silent.done)
+    watch = router_watch.RouterWatch.of(url, needs_route=False)
+    await until(lambda: not watch._is_running)
+    with watch.cutting(list):  # its successor gets requests
+        pass
 
 
 @pytest.mark.extended
