@@ -106,10 +106,14 @@ def stalled(state: GatewayState, for_s: float) -> Effects:
 
 
 @_event
-def recognized(state: GatewayState, since_s: float) -> None:
-    """The labels have proved to be those of the engine's process, which settles a stall from before `since_s`."""
+def recognized(state: GatewayState, since_s: float, *, shows_restarts: bool = True) -> Effects:
+    """A check of the engine settles a stall from before `since_s`. One that cannot show a restart costs the label."""
+    effects: Effects = []
     if state.stall and state.stall.since_s <= since_s:
+        if state.model.applied and not shows_restarts:
+            effects = _lose(state, state.model, f"{state.stall.why}, and this engine may have restarted meanwhile")
         state.stall = None
+    return effects
 
 
 @_event

@@ -164,6 +164,8 @@ class Engine(Protocol):
     """Whether the engine can load new weights."""
     pauses: bool
     """Whether requests can stay in the engine during an update."""
+    shows_restarts: bool = True
+    """Whether a poll reveals a restart that ended before it."""
     renamed: tuple[str, str] | None = None
     """The original and the current served model name, if a reload has changed it."""
     ranks: int = 1

@@ -20,6 +20,7 @@ class OpenAiEngine(HttpEngine):
 
     name = "openai"
     pauses = False
+    shows_restarts = False
 
     def __init__(self, url: str, *, load_timeout_s: float, reload_path: str = "", keys: tuple[str, ...] = ()) -> None:
         super().__init__(url, load_timeout_s=load_timeout_s, keys=keys)

@@ -1,4 +1,4 @@
-"""Serve the HTTP routes of vLLM and SGLang from a modeled engine, and make some of the calls fail."""
+"""Serve the HTTP routes of vLLM, SGLang or a generic server from a modeled engine, and make some of the calls fail."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .engine import RANKS, Engine, Generation, Witness, stream_of
 from .faults import Fault, Faults
 from .network import Call
 from .rank import RankError
-from .scenario import MODEL, Trouble
+from .scenario import MODEL, RELOAD_PATH, Trouble
 from .world import ROOT, World
 
 _COMMANDS: Final = msgspec.json.Decoder(plugin.Command)
@@ -122,7 +122,7 @@ class EngineApi:
 
     def _duration_s(self, what: str, command: plugin.Command | None) -> float:
         is_checked = isinstance(command, plugin.Commit) and command.check and not command.sampled
-        if is_checked or what in {"Reload", "reload_weights", "/update_weights_from_disk"}:
+        if is_checked or what in {"Reload", "reload_weights", "/update_weights_from_disk", RELOAD_PATH}:
             return self._world.scenario.reload_s
         if what.endswith("/load_lora_adapter"):
             return _ADAPTER_S
@@ -203,6 +203,10 @@ class EngineApi:
                 self._reload(engine, body["model_path"])
                 engine.label, engine.path = body["weight_version"], body["model_path"]
                 return 200, {"success": True}
+            case path if path == RELOAD_PATH:
+                self._reload(engine, body["model_path"])
+                engine.cache.clear()
+                return 200, {"weight_version": body["weight_version"]}
             case "/update_weight_version":
                 engine.label = body["new_version"]
             case "/pause":

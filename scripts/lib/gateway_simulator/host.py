@@ -22,7 +22,7 @@ from .request import Request
 from .rules import labels, stalls
 from .rules.evidence import Evidence
 from .rules.judge import Judge
-from .scenario import DRAIN_S, LOAD_S, MODEL, PAUSE_S, STALL_S, VERIFY_S, Trouble
+from .scenario import DRAIN_S, LOAD_S, MODEL, PAUSE_S, RELOAD_PATH, STALL_S, VERIFY_S, Trouble
 from .seams import Seams
 from .supervisor import Supervisor
 from .world import Version, World
@@ -52,6 +52,7 @@ class Host:
         leader = config(
             engine=scenario.engine,
             engine_url=f"http://{self.api.name}",
+            reload_path=RELOAD_PATH if scenario.engine == "openai" else "",
             socket=sockets[0],
             stream=MODEL if MODEL in scenario.streams else "",
             adapters={each: each for each in scenario.streams if each != MODEL},

@@ -12,6 +12,8 @@ from typing import Final, Literal
 
 MODEL: Final = "model"
 """The stream of the model's own weights. An adapter's stream has the adapter's name."""
+RELOAD_PATH: Final = "/reload"
+"""The route at which an engine of kind "openai" loads a version."""
 TROUBLE_S: Final = 18.0
 """How long trouble is made. The gateway's limits below are shortened to fit."""
 STALL_S: Final = 5.0
@@ -82,7 +84,7 @@ _FREQUENT: Final = (Trouble.ENGINE_CALLS, Trouble.TRAINER_PAUSES, Trouble.LONG_R
 class Scenario:
     """What all hosts of a run have in common."""
 
-    engine: Literal["vllm", "sglang"]
+    engine: Literal["vllm", "sglang", "openai"]
     plugin: bool
     supervised: bool
     hosts: int

@@ -6,6 +6,9 @@ import pytest
 from aiohttp import web
 from daemon.gateway.drivers.contract_engine import read_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.gateway.simulated import simulated
+
+pytestmark = simulated  # on the real clock, a stall of the test would cost a reload
 
 
 class OtherServer(ContractVllm):

@@ -3,7 +3,7 @@
 from asyncio import sleep
 
 from gateway_simulator.faults import Fault
-from gateway_simulator.scenario import MODEL, STALL_S, Trouble
+from gateway_simulator.scenario import MODEL, RELOAD_PATH, STALL_S, Trouble
 from gateway_simulator.troubles import freeze_gateway
 from gateway_simulator.world import Weights
 from support.drills import (
@@ -15,6 +15,8 @@ from support.drills import (
     UNAVAILABLE,
     drill,
 )
+
+GENERIC = {"engine": "openai", "plugin": False}
 
 
 def kill(run):
@@ -390,3 +392,47 @@ async def test_a_gateway_that_thaws_just_before_a_long_reload_is_not_reported_as
     assert (await run.code("/health?held=ok"), run.status.state) == (200, "loading")
     await run.recover()
     assert run.reloads == 1
+
+
+@drill(**GENERIC, streamed=BOTH, restarts=BOTH)
+async def test_a_generic_engine_is_reloaded_after_a_freeze_that_could_hide_a_restart(run, streamed, restarts):
+    await freeze(run, restarts=restarts)
+    assert await run.ask(2, streamed=streamed) == UNAVAILABLE
+    await run.recover(2)
+    assert (await run.ask(), run.reloads) == ((2, 2, 2), 1)
+
+
+@drill(**GENERIC)
+async def test_a_new_generic_engine_does_not_get_the_label_of_a_reload_from_before_a_freeze(run):
+    async def freeze_and_confirm(load):
+        del engine.confirm
+        run.spawn(freeze(run))
+        await sleep(0.01)
+        await engine.confirm(load)
+
+    engine = run.gateway._running.updater.context.engine
+    engine.confirm = freeze_and_confirm
+    run.publish()
+    await sleep(5)
+    assert await run.ask() == UNAVAILABLE
+    await run.recover(2)
+    assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
+
+
+@drill(**GENERIC)
+async def test_a_hiccup_costs_a_generic_engine_no_reload_and_no_request(run):
+    running = await run.send(20)
+    for _ in range(5):
+        await freeze_gateway(run.host, 0.9)
+        await sleep(0.3)
+    assert (await run.result(running), run.reloads) == ((2, 2, 2), 0)
+
+
+@drill(**GENERIC, load_timeout_s=60.0)
+async def test_a_reload_that_outlasts_a_freeze_shows_that_a_generic_engine_has_not_restarted(run):
+    run.at(RELOAD_PATH, Fault.SLOW, 20)
+    run.publish()
+    await sleep(2)
+    await freeze_gateway(run.host, 6)
+    await run.recover()
+    assert (await run.ask(), run.reloads) == ((3, 3, 3), 1)

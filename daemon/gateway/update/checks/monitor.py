@@ -3,7 +3,8 @@
 A label alone is never enough to adopt an engine. A ping changes nothing in the engine, so it may run beside an update.
 
 A restart takes longer than the time between polls, so only a gateway that has itself stood still can miss one. It then
-admits, labels and reports nothing until a poll that began afterwards has succeeded.
+admits, labels and reports nothing until a poll that began afterwards has succeeded. If that poll cannot
+show a restart, the weights count as unknown, as they do for a new gateway.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class EngineMonitor:
         self._tick()
         self._gate.dispatch(events.polled(began_s, failure))
         if not failure:
-            self._gate.dispatch(events.recognized(began_s))
+            self._gate.dispatch(events.recognized(began_s, shows_restarts=self._engine.shows_restarts))
 
     async def _compare_adapters(self) -> None:
         """Notice a restart by the adapters' paths, if there is no version of the base model to notice it by."""

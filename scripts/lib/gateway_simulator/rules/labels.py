@@ -82,6 +82,9 @@ def check_registered(seen: Evidence, registration: Registration, served: Mapping
 
 def check_served(seen: Evidence, served: Mapping[str, int]) -> None:
     """Judge the versions of the streams that are ready, unless the engine cannot generate now."""
+    status = seen.status() if seen.world.scenario.engine == "openai" else None
+    if status and status.state == "loading":  # the closed gate stands in for a pause
+        return
     if (engine := seen.engine()) and not (engine.paused or engine.asleep):
         for stream, number in served.items():
             held = {each.number for each in engine.holds(stream, number)}

@@ -44,10 +44,15 @@ class PauseRules:
             self._seen.fail("another's pause", f"the gateway has {how} the engine")
 
     def writing(self) -> None:
-        """Weights change only in a pause, unless somebody else or a restart has ended it."""
+        """Weights change only in a pause, unless somebody else or a restart has ended it.
+
+        A generic engine has no pause, so it must have no client's request.
+        """
         seen, excuses = self._seen, {Trouble.OTHER_PAUSES, Trouble.ENGINE_RESTARTS, Trouble.GATEWAY_RESTARTS}
         if (engine := seen.engine()) and not (engine.paused or seen.faults.suffered & excuses):
-            seen.fail("update's pause", "weights change while the engine runs")
+            is_idle = not any(each.request is not None and each.call.is_open for each in engine.running)
+            if not (is_idle and seen.world.scenario.engine == "openai"):
+                seen.fail("update's pause", "weights change while the engine runs")
 
     def generated(self, request: Request) -> None:
         """A stopped request runs only while an update drains."""
