@@ -14,13 +14,13 @@ import mmap
 import os
 import sqlite3
 import stat as stat_bits
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from .cgroup import memory_limit_bytes
-from .errors import NoSpaceError
+from .errors import NoSpaceError, StorageError
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 MOUNTS: Final = Path("/proc/self/mountinfo")
@@ -226,23 +226,38 @@ def write_file(
     With `sync`, the contents are on the device before the name is, and the name is before this returns.
     A failure leaves no temporary file behind unless the process dies.
     """
-    temporary = temporary or f"{path}.new"
+    write_pieces(files, path, [data], sync=sync, temporary=temporary)
+
+
+def write_pieces(
+    files: Files,
+    path: AnyPath,
+    pieces: Iterable[bytes | bytearray | memoryview],
+    *,
+    sync: bool,
+    temporary: AnyPath | None = None,
+) -> int:
+    """Do as `write_file` with the joined `pieces`, one at a time, and return the file's size."""
+    temporary, size = temporary or f"{path}.new", 0
     with named(path):
         try:
             fd = files.open_write(temporary)
             try:
-                write_at(files, fd, memoryview(data), 0)
-                files.truncate(fd, len(data))  # afterwards: what the file had is written over, not freed first
+                for piece in pieces:
+                    write_at(files, fd, memoryview(piece), size)
+                    size += len(piece)
+                files.truncate(fd, size)  # afterwards: what the file had is written over, not freed first
                 if sync:
                     files.sync(fd)
             finally:
                 files.close(fd)
             files.rename(temporary, path)
-        except OSError:
+        except (OSError, StorageError):  # the source of the pieces can fail too
             remove_file(files, temporary)
             raise
         if sync:
             sync_folder(files, Path(path).parent)
+    return size
 
 
 def sync_folder(files: Files, path: AnyPath) -> None:

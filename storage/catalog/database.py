@@ -25,6 +25,8 @@ FORMAT: Final = 1
 _LOG_BYTES: Final = 1 << 20
 """The signed log is compacted once it exceeds twice its last compacted size by this many bytes."""
 
+_PAGE_ROWS: Final = 64
+
 _SCHEMA: Final = """
 CREATE TABLE objects (digest BLOB PRIMARY KEY, kind INTEGER NOT NULL, data BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE marks (stream TEXT PRIMARY KEY, epoch INTEGER NOT NULL, version INTEGER NOT NULL, manifest BLOB NOT NULL)
@@ -161,12 +163,16 @@ class Catalog:
             with suppress(NoSpaceError):  # a node whose disk is full starts and serves all the same
                 self._rewrite_log(self._log)
 
-    def _entries(self) -> list[Entry]:
-        """Return the entries that belong in the signed log. Node records are omitted, since nodes sign new ones."""
-        objects = self._read("SELECT kind, digest, data FROM objects WHERE kind != ?", (int(ObjectKind.NODE),))
-        settings = self._read("SELECT key, value FROM settings")
-        entries = [deletion(row[1]) if row[1] in self._forgotten else Entry(*row) for row in objects]
-        return entries + [Entry(SETTING, key.encode(), value) for key, value in settings]
+    def _entries(self) -> Iterator[Entry]:
+        """Yield the entries that belong in the signed log. Node records are omitted, since nodes sign new ones."""
+        # In pages, because a cursor that a failed write leaves open would keep its read transaction.
+        query = "SELECT kind, digest, data FROM objects WHERE kind != ? AND digest > ? ORDER BY digest LIMIT ?"
+        after = b""
+        while rows := self._read(query, (int(ObjectKind.NODE), after, _PAGE_ROWS)):
+            yield from (deletion(row[1]) if row[1] in self._forgotten else Entry(*row) for row in rows)
+            after = rows[-1][1]
+        for key, value in self._read("SELECT key, value FROM settings"):
+            yield Entry(SETTING, key.encode(), value)
 
     def _rewrite_log(self, log: SignedLog) -> None:
         self._log_due = True

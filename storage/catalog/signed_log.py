@@ -14,7 +14,7 @@ catalog, which recovers them if it is lost, damaged or restored from an old back
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
@@ -24,7 +24,7 @@ import msgspec
 from ...protocol.errors import MessageError
 from ...protocol.wire.serialization import pack, unpack
 from ..errors import CatalogError
-from ..files import Files, exists, named, read_file, write_at, write_file
+from ..files import Files, exists, named, read_file, write_at, write_pieces
 from ..log_records import LIMIT, framed, whole_entries
 
 FORGOTTEN: Final = 254
@@ -32,6 +32,7 @@ SETTING: Final = 255
 _MAGIC: Final = b"PSSIGN"
 _FORMAT: Final = 1
 _MOST_BYTES: Final = 1 << 32
+_PIECE_BYTES: Final = 64 * 1024
 _START: Final = _MAGIC + bytes((_FORMAT,))
 
 Word = Annotated[int, msgspec.Meta(ge=0, le=255)]
@@ -60,7 +61,17 @@ def deletion(name: bytes) -> Entry:
 
 def encode_log(entries: Iterable[Entry]) -> bytes:
     """Bytes of a whole log."""
-    return _START + b"".join(framed(pack(each)) for each in entries)
+    return b"".join(_pieces(entries))
+
+
+def _pieces(entries: Iterable[Entry]) -> Iterator[bytearray]:
+    piece = bytearray(_START)
+    for each in entries:
+        piece += framed(pack(each))
+        if len(piece) >= _PIECE_BYTES:
+            yield piece
+            piece = bytearray()
+    yield piece
 
 
 def decode_log(data: bytes) -> list[Entry]:
@@ -108,12 +119,13 @@ class SignedLog:
         return {key: entry for key, entry in found.items() if entry.what != FORGOTTEN}
 
     def replace(self, entries: Iterable[Entry]) -> int:
-        """Durably replace the log with `entries`, and return its size. On NoSpaceError, the old log stays."""
-        data = encode_log(entries)
+        """Durably replace the log with `entries`, and return its size. On NoSpaceError, the old log stays.
+
+        It never holds the whole log. Any thread may compact it, and malloc keeps the peak of each thread's arena.
+        """
         self.close()
-        write_file(self._files, self.path, data, sync=True)
-        self.size_bytes = len(data)
-        return len(data)
+        self.size_bytes = write_pieces(self._files, self.path, _pieces(entries), sync=True)
+        return self.size_bytes
 
     def append(self, entries: Iterable[Entry], *, sync: bool) -> None:
         """Add to the log; durable with `sync`. Raises NoSpaceError, and may then have added some entries."""
