@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Iterator
 from statistics import mean
@@ -22,14 +23,18 @@ CHANGED = 2**9
 GROWTH = 1.1
 
 
+def memory_mib(node: Node) -> float:
+    """Return a daemon's resident memory, without the shared memory that holds models and deltas."""
+    return proc_bytes(node.pid, "status", "RssAnon", "RssFile") / MIB
+
+
 def usage(node: Node) -> dict[str, float]:
     """Return a daemon's memory, and what its home holds."""
     sizes = []
     for path in node.home.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
             sizes += [path.stat().st_size] if path.is_file() else []
-    memory_bytes = proc_bytes(node.pid, "status", "RssAnon", "RssFile")
-    return {"memory MiB": memory_bytes / MIB, "files": len(sizes), "home MiB": sum(sizes) / MIB}
+    return {"memory MiB": memory_mib(node), "files": len(sizes), "home MiB": sum(sizes) / MIB}
 
 
 def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:
@@ -41,16 +46,18 @@ def measure(fleet: LocalFleet, versions: int) -> Iterator[dict[str, float]]:
     file.parent.mkdir()
     for row in range(1, ROWS + 1):
         before = {node: cpu_s(node.pid) for node in (head, host)}
+        least = dict.fromkeys(before, math.inf)
         steps, began_s = versions * row // ROWS - version, time.monotonic()
         for _ in range(steps):
             weights.view(np.uint16)[random.integers(WEIGHTS, size=CHANGED)] ^= 1
             save_file({"weight": weights}, file)
             version = head.client.publish(file.parent, stream=STREAM).version
             host.reach(STREAM, max(version - 1, 1))
+            least = {node: min(mib, memory_mib(node)) for node, mib in least.items()}
         host.reach(STREAM, version)
         figures = {"version": version, "ms per step": 1000 * (time.monotonic() - began_s) / steps}
         for node, used_s in before.items():
-            own = {"CPU ms": 1000 * (cpu_s(node.pid) - used_s) / steps} | usage(node)
+            own = {"CPU ms": 1000 * (cpu_s(node.pid) - used_s) / steps, "least MiB": least[node]} | usage(node)
             figures |= {f"{node.name}, {name}": value for name, value in own.items()}
         yield figures
     if not host.holds(STREAM, version, sha256_of_files(file.parent)):
@@ -67,8 +74,13 @@ def main() -> int:
             rows.append(row)
             print("; ".join(f"{name} {round(value, 1)}" for name, value in row.items()), flush=True)
     targets, quarter = [], ROWS // 4
-    for name in (each for each in rows[0] if "," in each):
+    for name in (each for each in rows[0] if "," in each and "least" not in each):
         means = [mean(row[name] for row in rows[at : at + quarter]) for at in range(0, ROWS, quarter)]
         print(f"{name}, by quarter:", *(f"{each:.1f}" for each in means))
         targets.append(Target(f"{name}, last over second quarter", means[3] / max(means[1], 1), GROWTH))
+    for name in ("head", "host"):  # the least is what stays after a daemon has returned its free pages
+        least = [min(row[f"{name}, least MiB"] for row in rows[at : at + quarter]) for at in range(0, ROWS, quarter)]
+        gained_mib = 1000 * (least[3] - least[1]) / (options.versions / 2)
+        print(f"{name}, least MiB in each quarter:", *(f"{each:.1f}" for each in least))
+        print(f"{name}, MiB gained per 1,000 versions from the second quarter to the last: {gained_mib:.2f}")
     return close({"rows": rows}, targets, options.json)
