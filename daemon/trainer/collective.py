@@ -162,7 +162,7 @@ def _on_rank(root: int, step: Callable[[], T], gathers: Iterable[object]) -> T:
 
 def _tell_others(pulse: StandingPulse, outcome: bytes, failure: Exception | None) -> None:
     link = pulse.link
-    deadline = time.monotonic() + (LONGEST_WAIT_S if link.knows_beats else _JOIN_S)
+    deadline = time.monotonic() + LONGEST_WAIT_S
 
     def send(rank: int) -> None:
         with contextlib.suppress(RuntimeError):  # the training group reports a dead rank

@@ -70,16 +70,21 @@ class _Waiter:
 
     def _run(self) -> None:
         while call := self.calls.get():
+            outcome: tuple[Any, BaseException | None]
             try:
-                self._outcomes.put((call(time.monotonic() + LONGEST_WAIT_S), None))
+                outcome = call(time.monotonic() + LONGEST_WAIT_S), None
             except BaseException as error:  # raised in the waiting thread
-                self._outcomes.put((None, error))
+                outcome = None, error
+            del call  # it holds the link, and freeing that in this thread while Python exits would abort the process
+            self._outcomes.put(outcome)
+            del outcome
 
 
 class Pulse:
     """One rank's beats, and what it has heard of the others. Time is counted in ticks, so its own freeze is no time."""
 
     _waiter: _Waiter
+    _is_beating = False
 
     def __init__(self, link: Link) -> None:
         self.progress = Progress()
@@ -118,13 +123,13 @@ class Pulse:
     def wait(self, call: Callable[[float], T], ranks: Sequence[int], limit_s: float) -> T:
         """Return `call(deadline)`, inside `beating`. Raises StalledError once one of `ranks` is stalled for `limit_s`.
 
-        If a rank of the job gives no beats, the deadline is `limit_s` from now instead.
+        Without beats, as beside an older rank or while Python exits, the deadline is `limit_s` from now instead.
         """
         if self._stalled is not None:
             raise StalledError(self._stalled)
         self._is_waiting = True
         try:
-            if not self._link.knows_beats:
+            if not self._is_beating:
                 return call(time.monotonic() + limit_s)
             return self._watch(call, ranks, math.ceil(limit_s / self._tick_s) + _LATE_TICKS)
         finally:
@@ -143,6 +148,8 @@ class Pulse:
                 thread.start()
                 stack.callback(lambda: None if thread is threading.current_thread() else thread.join())
                 stack.callback(ended.put, True)
+                self._is_beating = True
+                stack.callback(setattr, self, "_is_beating", False)
             return stack.pop_all()
 
     def _watch(self, call: Callable[[float], T], ranks: Sequence[int], limit_ticks: int) -> T:

@@ -340,6 +340,29 @@ collective.from_all_ranks(None)
 time.sleep(0.1)
 """
 
+CALLS_AT_EXIT = """
+import atexit, os, sys
+atexit.register(lambda: os._exit(collective.on_rank_zero(lambda: 7) - 7))
+import torch.distributed as dist
+from patchswarm.daemon.trainer import collective
+
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=int(sys.argv[1]), world_size=2)
+collective.from_all_ranks(None)
+sys.exit(1)
+"""
+
+DESTROYS_GROUP = """
+import os, sys, weakref, torch.distributed as dist
+from patchswarm.daemon.trainer import collective
+
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=int(sys.argv[1]), world_size=2)
+collective.from_all_ranks(None)
+dist.barrier()
+link = weakref.ref(collective._pulse().link)
+dist.destroy_process_group()
+os._exit(link() is not None)
+"""
+
 STORED_DRAFT = """
 import os, sys, torch.distributed as dist
 from safetensors.torch import load_file
@@ -432,6 +455,17 @@ def test_an_interrupted_leader_frees_the_others_and_beats_end_with_the_process_g
 @pytest.mark.real_start
 def test_beats_end_before_python_exits(run_ranks):
     run_ranks(EXITS_WHILE_BEATING)
+
+
+@pytest.mark.slow
+@pytest.mark.real_start
+def test_an_exit_handler_may_still_take_a_step(run_ranks):
+    run_ranks(CALLS_AT_EXIT)
+
+
+def test_the_link_is_gone_once_the_group_is_destroyed(run_ranks):
+    """A thread that frees it later may do so while Python exits, which aborts the process on 3.11."""
+    run_ranks(DESTROYS_GROUP)
 
 
 def test_ranks_that_name_different_streams_all_get_an_error(run_ranks):
