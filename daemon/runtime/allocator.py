@@ -25,18 +25,23 @@ KEPT_BYTES: Final = 32 * 1024 * 1024
 LARGE_BYTES: Final = 8 * 1024 * 1024
 """Allocations of this size or more use mmap, and return to the system when freed. It is twice the largest chunk."""
 
+_MOST_ARENAS: Final = 16
+"""As many as glibc makes on two cores. Each keeps its free memory, and nearly all allocations hold the GIL anyway."""
+
 TRIM_S: Final = 60.0
 
 
 def fit_limits(*, runs_programs: bool) -> None:
-    """Keep libraries from using up a tight limit on address space or threads. Call it before numpy is imported.
+    """Keep libraries from taking memory, address space or threads for each core. Call it before numpy is imported.
 
     For each core, glibc reserves up to eight arenas of 64 MiB, and OpenBLAS starts a thread with 40 MiB that we never
     use. With `runs_programs`, the environment stays as it is, because the user's trainer or engine inherits it.
     """
-    if soft_limit(resource.RLIMIT_AS):
+    is_tight = soft_limit(resource.RLIMIT_AS)
+    if is_tight or "MALLOC_ARENA_MAX" not in os.environ:
         with contextlib.suppress(AttributeError):  # not glibc
-            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, min(affordable_threads(), 8 * usable_threads()))
+            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, min(affordable_threads(), 8 * usable_threads(), _MOST_ARENAS))
+    if is_tight:
         threading.stack_size(STACK_BYTES)  # instead of `ulimit -s`, which clusters often raise
     if affordable_threads() < len(os.sched_getaffinity(0)) and _BLAS_THREADS not in os.environ:
         os.environ[_BLAS_THREADS] = "1"

@@ -70,3 +70,26 @@ def test_six_pools_leave_most_of_a_real_address_space_limit_to_the_checkpoint(mo
     monkeypatch.setenv("MALLOC_ARENA_TEST", "256")  # as many arenas as glibc allows on 32 cores
     said = subprocess.check_output([sys.executable, "-P", "-c", LOGIN_NODE], text=True)
     assert said.split() == [str(limits._quota_cores() > 1), "None"]
+
+
+MANY_THREADS = """
+import ctypes, threading
+from patchswarm.daemon.runtime.allocator import fit_limits
+from patchswarm.storage import limits
+from patchswarm.storage.parallel import for_each
+limits.os.sched_getaffinity = lambda _: set(range(32))
+limits._quota_cores = lambda: 32
+fit_limits(runs_programs=True)
+together = threading.Barrier(40, timeout=30)
+for_each(lambda _: (bytearray(4096), together.wait()), range(together.parties), together.parties)
+ctypes.CDLL(None).malloc_stats()
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("chosen", "arenas"), [("", 16), ("24", 24)])
+def test_the_number_of_malloc_arenas_does_not_grow_with_the_cores(monkeypatch, chosen, arenas):
+    monkeypatch.setenv("MALLOC_ARENA_TEST", "256")
+    monkeypatch.setenv("MALLOC_ARENA_MAX", chosen) if chosen else monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    said = subprocess.check_output([sys.executable, "-P", "-c", MANY_THREADS], text=True, stderr=subprocess.STDOUT)
+    assert said.count("Arena ") == arenas
