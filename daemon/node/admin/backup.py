@@ -77,12 +77,13 @@ def create(home: Home, *, small: bool = False) -> bytes:
     """
     home.check()
     own = Identity.load(home)
+    withdrawn = _withdrawn(home)  # before the log is read, which may gain their deletions meanwhile
     # A watcher's state is read first, so that it names no version that the signed log lacks.
     files = {str(path.relative_to(home.root)): path.read_bytes() for path in StateInventory(home.root, None).saved()}
     peers = [each for node, each in read_gossip(own, home).nodes.items() if node != own.node_id and not each.unlisted]
     files[_PEERS] = msgspec.json.encode([each.addresses for each in sorted(peers, key=lambda each: each.stopped)])
-    if _LOG in files:
-        files[_LOG] = _without_withdrawn(files[_LOG], home)
+    if withdrawn and _LOG in files:
+        files[_LOG] = encode_log(each for each in decode_log(files[_LOG]) if each.name not in withdrawn)
     if small and _LOG in files:
         files[_LOG] = _without_history(files[_LOG])
     if small and roster.PATH in files:
@@ -104,11 +105,10 @@ def _packed(files: Mapping[str, bytes]) -> bytes:
     return buffer.getvalue()
 
 
-def _without_withdrawn(log: bytes, home: Home) -> bytes:
-    """Leave out a failed publish whose deletion a full disk has not yet let into the log."""
-    entries = decode_log(log)
-    gone = Withdrawals(home.root / _LOG, Files()).among(each.name for each in entries if each.what != SETTING)
-    return encode_log(each for each in entries if each.name not in gone) if gone else log
+def _withdrawn(home: Home) -> set[bytes]:
+    """Return the records of a failed publish whose deletions a full disk has not yet let into the log."""
+    entries = decode_log(log.read_bytes()) if lookup.exists(log := home.root / _LOG) else []
+    return Withdrawals(log, Files()).among(each.name for each in entries if each.what != SETTING)
 
 
 def _without_history(log: bytes) -> bytes:
