@@ -27,6 +27,8 @@ class Activity:
     def __init__(self) -> None:
         self._jobs: set[_Clock] = set()  # each has a clock of its own, even if it follows another in the same thread
         self._used_s: dict[_Clock, float] = {}
+        self.waits: set[object] = set()
+        """The current `expected_wait`s."""
 
     @contextlib.contextmanager
     def tracking(self) -> Iterator[None]:
@@ -53,10 +55,21 @@ class Activity:
             with contextlib.suppress(OSError):  # its thread has just ended
                 self._used_s[clock] = clock()
         lasting = before.keys() & self._used_s.keys()
-        return bool(lasting) and all(before[clock] == self._used_s[clock] for clock in lasting)
+        return bool(lasting) and not self.waits and all(before[clock] == self._used_s[clock] for clock in lasting)
 
 
 _TRACKED: Final[ContextVar[Activity | None]] = ContextVar("activity", default=None)
+
+
+@contextlib.contextmanager
+def expected_wait() -> Iterator[None]:
+    """Count a wait as running, because it has an end, or another check judges the work that it waits for."""
+    waits = activity.waits if (activity := _TRACKED.get()) else set()
+    waits.add(wait := object())
+    try:
+        yield
+    finally:
+        waits.remove(wait)
 
 
 class TrackedPool(ThreadPoolExecutor):

@@ -6,11 +6,11 @@ import ctypes
 import os
 import re
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from .activity import TrackedPool, expected_wait
 from .files import Files, sync_folder
 from .limits import affordable_threads
 
@@ -30,11 +30,12 @@ def sync_all(files: Files, paths: Sequence[str], size_bytes: int) -> None:
         for path in paths:
             sync_folder(files, path)
     elif _syncfs_is_cheap(files, paths[0], size_bytes):
-        _syncfs(files, paths[0])
+        with expected_wait():  # the kernel's own threads write, and a probe of the disk shows whether they can
+            _syncfs(files, paths[0])
         for path in paths:
             files.stat(Path(path))
     else:
-        with ThreadPoolExecutor(min(_THREADS, affordable_threads()), "sync") as pool:
+        with TrackedPool(min(_THREADS, affordable_threads()), "sync") as pool:
             list(pool.map(partial(sync_folder, files), paths))
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import pairwise
@@ -20,6 +19,7 @@ from ..protocol.codec.hashing.ranges import CHECKSUM_BYTES, hash_each
 from ..protocol.codec.kernels.memory import address_of
 from ..protocol.ids import digest
 from ..protocol.wire.layout import Layout
+from .activity import TrackedPool
 from .block_table import block_table
 from .errors import StorageError
 from .file_hashing import file_digests
@@ -111,7 +111,7 @@ def hashers(threads: int) -> Iterator[Spread]:
     if threads == 1:
         yield map
         return
-    with ThreadPoolExecutor(threads, thread_name_prefix="hash") as pool:
+    with TrackedPool(threads, thread_name_prefix="hash") as pool:
         yield pool.map
 
 

@@ -36,6 +36,7 @@ from numba.core.compiler_lock import global_compiler_lock
 from numba.core.registry import CPUDispatcher
 
 from ...protocol.codec.kernels.kernel_cache import KernelCache
+from ...storage.activity import expected_wait
 from ..runtime.compiler import Budget, Compiler, Variant
 from ..telemetry.phases import next_reminder_s
 
@@ -140,7 +141,8 @@ class KernelLoader:
             with contextlib.suppress(RuntimeError):
                 asyncio.get_running_loop()
                 _log.warning("the event loop waits for a kernel", kernel=variant.name)
-            self._wait_for(variant)
+            with expected_wait():  # another process compiles
+                self._wait_for(variant)
         return variant.load()
 
     def _wait_for(self, variant: Variant) -> None:

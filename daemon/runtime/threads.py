@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
+from ...storage.activity import expected_wait
 from ...storage.limits import waiting_threads
 
 P = ParamSpec("P")
@@ -298,8 +299,9 @@ class Pace:
         if self._done is not None:
             self._done(size_bytes)
         # Time is what is shared: of the disk, and of the cores that hash.
-        if self._stop.wait((time.monotonic() - self._began_s) * self._rest):
-            return False
+        with expected_wait():
+            if self._stop.wait((time.monotonic() - self._began_s) * self._rest):
+                return False
         self._began_s = time.monotonic()
         return True
 

@@ -10,7 +10,6 @@ import ctypes
 import itertools
 import threading
 from collections.abc import Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
@@ -19,6 +18,7 @@ import numpy as np
 import xxhash
 
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from ..activity import TrackedPool
 from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
 from ..checkpoint.reader import Source
 from ..errors import SlotDamagedError
@@ -143,7 +143,7 @@ class ParentVerifier:
         """Verify whole files now, and return all results so far by block number."""
         layout = self.parent.files.layout
         starts = [(file, offset) for file in files for offset in range(0, layout.files[file].size, BLOCK_BYTES)]
-        with ThreadPoolExecutor(threads, "verify") as pool:
+        with TrackedPool(threads, "verify") as pool:
             list(pool.map(lambda start: self.holds(start[0], start[1], 1), starts))
         known = [] if self._is_trusted else np.flatnonzero(self.states != UNKNOWN).tolist()
         return {number: bool(self.states[number] == SOUND) for number in known}

@@ -12,7 +12,7 @@ import itertools
 import os
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +26,7 @@ from numpy.typing import ArrayLike, NDArray
 from ...protocol.codec.encode.differences import COLUMNS, COUNT, NEW, OLD, SIZE, list_differences
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import File, Layout, Role, intern_layout
+from ..activity import TrackedPool
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor, TensorTable, delta_file, storing
@@ -202,7 +203,7 @@ def _in_order(works: Iterable[Work], threads: int) -> Iterator[Sequence[Change]]
     """Run a few works at a time, and yield their results in order."""
     source = iter(works)
     running: deque[Future[Sequence[Change]]] = deque()
-    with ThreadPoolExecutor(threads, thread_name_prefix="delta") as pool:
+    with TrackedPool(threads, thread_name_prefix="delta") as pool:
         try:
             for work in itertools.chain(source, [None] * 2 * threads):
                 if work is not None:

@@ -208,6 +208,10 @@ class BlockCopier:
         if trade.partners:
             await finish(asyncio.to_thread(copy.sync))
 
+    def _write(self, block: int, data: bytes | bytearray | memoryview) -> None:
+        """Store a block as the stream's own work, although a peer's connection has started the thread."""
+        self._replica.builder.activity.run(lambda: self._copy.write(block, data))
+
     def close(self) -> None:
         """Stop trading."""
         self._blocks.end_trade(self._stream)
@@ -228,7 +232,7 @@ class BlockCopier:
                 left = []
             elif run.source:
                 partners = Copy(run.source, Distance.SITE if run.is_near else Distance.FAR, trade=trade)
-                left = await reading.blocks_from(partners, run.blocks, copy.write)
+                left = await reading.blocks_from(partners, run.blocks, self._write)
             else:
                 left = await self._import(reading, run.blocks, is_near=run.is_near)
             trade.finished(run, left, time.monotonic())
@@ -236,7 +240,7 @@ class BlockCopier:
             changed.set()
 
         async with asyncio.TaskGroup() as tasks:
-            picking = tasks.create_task(self._blocks.fetch_picked(trade, reading.digests, copy.write))
+            picking = tasks.create_task(self._blocks.fetch_picked(trade, reading.digests, self._write))
             surveyed_s, is_near, can_import, present = -math.inf, False, False, copy.present
             while not trade.is_done and not (self._next_target and all(run.source for run in fetching)):
                 if (now_s := time.monotonic()) > surveyed_s + _SURVEY_S or (self._has_stalled and is_near):
@@ -281,7 +285,7 @@ class BlockCopier:
         self, reading: Reading, blocks: list[int], copies: Sequence[Copy] = (), *, is_near: bool
     ) -> list[int]:
         """Write blocks from whole copies, and return those that none gave. That may call for a next target."""
-        reach, write = Distance.SHARES if is_near else Distance.FAR, self._copy.write
+        reach, write = Distance.SHARES if is_near else Distance.FAR, self._write
         left = await reading.blocks(blocks, write, copies, reach)
         if left:
             left = await reading.blocks(left, write, [*copies, *(self._guesses() if is_near else ())], reach)

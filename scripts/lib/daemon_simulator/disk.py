@@ -295,7 +295,7 @@ class Disks:
                 self._replace(owner, name, _hooked(hook, getattr(owner, name)))
         # A batch is synced file by file. `syncfs` would hide a file that the caller forgot to list.
         self._replace(batch_sync, "_syncfs_is_cheap", lambda *_: False)
-        self._replace(batch_sync, "ThreadPoolExecutor", self._sync_pool)
+        self._replace(batch_sync, "TrackedPool", self._sync_pool)
         self._replace(stalls, "_sectors_written", lambda _: 0)  # the real device is none of the simulated disks
         return self
 
