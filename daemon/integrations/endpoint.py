@@ -20,7 +20,7 @@ import aiohttp
 import msgspec
 
 from ...protocol.text import shorten
-from ..errors import Exit, InProcessError
+from ..errors import DaemonError, Exit, InProcessError
 from ..runtime.keepalive import CONNECT_S, keep_alive
 from ..runtime.trust import client_tls
 from ..trainer.outage import Outage, outage_limit_s
@@ -280,11 +280,15 @@ class Connection:
         endpoint, clock, failure = self._endpoint, asyncio.get_running_loop().time, "no response"
         url, left_s, lost_s, unreachable = endpoint.url, endpoint.timeout_s, 0.0, set[str]()
         while left_s > 0:
-            began_s = clock()
+            began_s, watch, suspicion = clock(), endpoint.watch(url, path), None
             try:
-                async with asyncio.timeout(left_s) as limit, endpoint.watch(url, path).cancelling():
+                async with asyncio.timeout(left_s) as limit, watch.cancelling():
                     result = await attempt(url)
+            except DaemonError:  # a refusal
+                watch.note_answer()
+                raise
             except (_TryAgainError, aiohttp.ClientResponseError) as error:
+                watch.note_answer()
                 if isinstance(error, aiohttp.ClientResponseError) and error.status not in _RETRIED:
                     raise RolloutError(f"{url}{path}: {error}", remedy="check the endpoint's URL and token") from None
                 failure, endpoint.answered = str(error), endpoint.answered or url
@@ -293,9 +297,10 @@ class Connection:
             except (aiohttp.ClientSSLError, aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
                 raise RolloutError(f"{url}{path}: {error}", remedy="check the endpoint's URL and ca_file") from None
             except (aiohttp.ClientError, TimeoutError, RouterFrozenError) as error:
-                if limit.expired() and (url not in unreachable or left_s > CONNECT_S):
+                suspicion = watch.suspicion() if limit.expired() else None
+                if limit.expired() and not suspicion and (url not in unreachable or left_s > CONNECT_S):
                     break
-                failure = str(error) or type(error).__name__
+                failure = str(suspicion or error) or type(error).__name__
                 if not endpoint.answered:
                     if url not in unreachable:
                         await _refuse_tls_port(url)
@@ -318,7 +323,7 @@ class Connection:
                 endpoint.answered = following
             await asyncio.sleep(_RETRY_S)
             # A request whose own connection always breaks must end too, although others get through.
-            if is_outage and lost_s < endpoint.timeout_s + endpoint.outage.limit_s:
+            if (is_outage or suspicion) and lost_s < endpoint.timeout_s + endpoint.outage.limit_s:
                 lost_s += clock() - began_s
             else:
                 left_s -= clock() - began_s

@@ -4,7 +4,7 @@ A generation may be silent for hours, so the router is judged by probes on a con
 them, because a trainer's event loop may be blocked, and some callers have none.
 
 A full router accepts no connection, and so looks frozen to a new one. The probes therefore connect ahead of the
-requests, and stay connected. If the router sends them away, the answers to the requests are all that shows life.
+requests, and stay connected. While their connection has never been answered, the answers to requests show life too.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import ssl
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -31,14 +31,17 @@ _AFRESH_STEPS: Final = 5
 _HEAD_START_S: Final = 1.0
 """How long requests wait for the probes to connect."""
 _FULL_FACTOR: Final = 60
-"""A router that has sent the probes away may be silent for this many times FROZEN_S, since only rollouts can answer."""
+"""A router that has sent the probes away may be silent for this many times FROZEN_S, since only rollouts can answer.
+
+Each such verdict doubles that, or a longer rollout would be cut at every attempt.
+"""
 
 
 class RouterFrozenError(ConnectionError):
-    """A router has answered no probe for FROZEN_S."""
+    """A router has answered nothing for FROZEN_S or more."""
 
-    def __init__(self) -> None:
-        super().__init__(f"the router is frozen: it has answered nothing for {FROZEN_S:g} s")
+    def __init__(self, silent_s: float) -> None:
+        super().__init__(f"the router is frozen: it has answered nothing for {silent_s:.0f} s")
 
 
 class RouterWatch:
@@ -46,13 +49,18 @@ class RouterWatch:
 
     def __init__(self, url: str, target: str) -> None:
         self._url = parts = urlsplit(url)
-        # A gateway refuses an unknown stream by itself, without its engine. A router replaces the header.
+        # A gateway refuses an unknown stream by itself, without its engine. A router knows probes by it.
         headers = f"Host: {parts.netloc.rpartition('@')[2]}\r\nX-Patchswarm-Stream: -"
-        self._probe = f"HEAD {parts.path}{target} HTTP/1.1\r\n{headers}\r\n\r\n".encode()
+        self._probe, self._haproxy_probe = (
+            f"HEAD {parts.path}{each} HTTP/1.1\r\n{headers}\r\n\r\n".encode() for each in (target, HAPROXY_PROBE)
+        )
         self._lock = threading.Lock()
         self._cuts: set[Callable[[], object]] = set()
         self._is_running = self._is_frozen = self._is_full = False
-        self._silent_steps = 0.0
+        self._is_accepted = False
+        """Whether the probes' present connection has been answered. Until then, it may wait in the router's backlog."""
+        self._silent_steps = self._verdict_s = 0.0
+        self._full_factor = _FULL_FACTOR
         self._connected: Future[None] = Future()
         """Is done once the thread has tried to connect."""
 
@@ -61,12 +69,31 @@ class RouterWatch:
         """Return this process's watch. Unless it `needs_route`, it is enough that the router's HAProxy answers."""
         return _watch(os.getpid(), url, ROUTE_PROBE if needs_route else HAPROXY_PROBE)
 
+    def note_answer(self) -> None:
+        """Count a response of any status as life, unless the probes can tell. A block that ends well does this too."""
+        if not self._is_accepted:
+            self._silent_steps = 0.0
+
+    def suspicion(self) -> RouterFrozenError | None:
+        """Return the verdict for a request that cannot wait any longer, if only being full excuses the silence."""
+        return RouterFrozenError(self._silent_s) if self._is_full and self._silent_steps >= FROZEN_STEPS else None
+
+    @property
+    def _silent_s(self) -> float:
+        return self._silent_steps * FROZEN_S / FROZEN_STEPS
+
     @contextlib.contextmanager
     def cutting(self, cut: Callable[[], object]) -> Iterator[None]:
         """Call `cut` from another thread if the router freezes in the block. Raises RouterFrozenError if it has."""
+        with self._watching(cut):
+            wait([self._connected], _HEAD_START_S)
+            yield
+
+    @contextlib.contextmanager
+    def _watching(self, cut: Callable[[], object]) -> Iterator[None]:
         with self._lock:
             if self._is_frozen:
-                raise RouterFrozenError
+                raise RouterFrozenError(self._verdict_s)
             self._cuts.add(cut)
             if not self._is_running:
                 self._is_full, self._silent_steps, self._connected = False, 0.0, Future()
@@ -75,8 +102,7 @@ class RouterWatch:
                 self._is_running = True
         try:
             yield
-            if self._is_full:
-                self._silent_steps = 0.0
+            self.note_answer()
         finally:
             with self._lock:
                 self._cuts.discard(cut)
@@ -91,31 +117,30 @@ class RouterWatch:
                 limit.reschedule(loop.time())
 
         try:
-            with self.cutting(functools.partial(loop.call_soon_threadsafe, expire)):
+            with self._watching(functools.partial(loop.call_soon_threadsafe, expire)):
                 async with limit:
                     if not self._connected.done():
                         await within(_HEAD_START_S, asyncio.wrap_future(self._connected))
                     yield
         except TimeoutError:
             if limit.expired():
-                raise RouterFrozenError from None
+                raise RouterFrozenError(self._verdict_s) from None
             raise
         finally:
             is_open = False
 
     def _run(self) -> None:
         while True:
+            self._is_accepted = False
             try:
                 with self._connect() as connection:
                     while self._rest():
-                        answer = self._ask(connection)
-                        # A full router closes this connection if it is of 0.5.0, or has too many of them.
-                        self._is_full = b"connection: close" in answer.lower()
-                        if self._is_full or not answer:
+                        if not self._is_kept(connection):
                             break
                     else:
                         return
             except OSError as error:
+                self._is_accepted = False
                 if isinstance(error, TimeoutError) and not error.errno:  # a frozen router's backlog fills up
                     self._note_silence(CONNECT_S * FROZEN_STEPS / FROZEN_S)
                 else:  # the requests notice a lost connection by themselves
@@ -151,9 +176,22 @@ class RouterWatch:
             self._is_running = is_needed = bool(self._cuts)
         return is_needed
 
-    def _ask(self, connection: socket.socket) -> bytes:
+    def _is_kept(self, connection: socket.socket) -> bool:
+        """Probe the router, and return whether the connection stays open."""
+        # HAProxy is asked first, because a frozen `route` must not pass for a wait in the backlog.
+        first = self._probe if self._is_accepted or self._is_full else self._haproxy_probe
+        for probe in dict.fromkeys((first, self._probe)):
+            answer = self._ask(connection, probe)
+            # A full router closes this connection if it is of 0.5.0, or has too many of them.
+            self._is_full = b"connection: close" in answer.lower()
+            if self._is_full or not answer:
+                return False
+            self._is_accepted = True
+        return True
+
+    def _ask(self, connection: socket.socket, probe: bytes) -> bytes:
         """Return the start of the answer to a probe, however long that takes, or b"" if the connection is no use."""
-        unsent, waits = self._probe, 0
+        unsent, waits = probe, 0
         while True:
             try:
                 while unsent:
@@ -180,10 +218,13 @@ class RouterWatch:
     def _note_silence(self, steps: float) -> None:
         """Cut all requests once the router has been silent for too long."""
         self._silent_steps += steps
-        if self._silent_steps < FROZEN_STEPS * (_FULL_FACTOR if self._is_full else 1):
-            return
         with self._lock:
-            self._is_frozen = True
+            if not self._is_frozen:
+                if self._silent_steps < FROZEN_STEPS * (self._full_factor if self._is_full else 1):
+                    return
+                self._is_frozen, self._verdict_s = True, self._silent_s
+                if self._is_full and self._cuts:
+                    self._full_factor *= 2
             for cut in self._cuts:
                 with contextlib.suppress(OSError, RuntimeError):  # its socket or its event loop has closed
                     cut()

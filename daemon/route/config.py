@@ -423,9 +423,12 @@ frontend {FRONTEND}
     http-request return status 503 {_error(503, *STOPPING)} if stopping || leaving {{ path {READY_PATH} }}
     http-after-response set-header Connection close if stopping || leaving
     # Near the limit, idle connections must not keep other clients waiting. A hook's probes keep theirs, or it could
-    # not tell a full router from a frozen one. The table lists those, and leaves half of the connections to requests.
+    # not tell a full router from a frozen one. The table lists those that were kept in the last 15 s, even if they
+    # have closed since, up to half of the limit. One that stops probing leaves the table, but stays open.
     stick-table type string len 64 size 64k expire 15s
-    http-request set-var(txn.port) src_port if {{ method HEAD }} {{ path {ROUTE_PROBE} }}
+    # Rules cannot see "Connection: close", so the hooks' header tells their probes from one-shot health checks.
+    acl from_hook req.hdr({STREAM_HEADER}) -m str -- -
+    http-request set-var(txn.port) src_port if {{ method HEAD }} {{ path {ROUTE_PROBE} }} from_hook
     http-request set-var(txn.prober) src,concat(:,txn.port) if {{ var(txn.port) -m found }}
     acl may_stay var(txn.prober),in_table({FRONTEND})
     acl may_stay table_cnt({FRONTEND}) lt {self.connection_limit() // 2}

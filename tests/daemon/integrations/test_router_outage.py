@@ -265,7 +265,7 @@ async def test_every_client_stays_with_a_silent_router_and_leaves_a_frozen_one(m
         first.open.clear()
         answers = send(calls)
         await until(lambda: len(first.probes) > 35)
-        assert (len(first.seen), second.seen, set(first.probes)) == (4, [], {"/workers"})
+        assert (len(first.seen), second.seen, set(first.probes)) == (4, [], {"/workers?haproxy", "/workers"})
         first.awake.clear()
         assert await answers == sorted(second.seen) == [0, 1, 2, 3]
         await until(lambda: sum(not each.is_closing() for each in set(first.transports)) == 1)  # that of the probe

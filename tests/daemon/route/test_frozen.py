@@ -5,6 +5,7 @@ import contextlib
 import os
 import signal
 import socket
+import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,7 +24,7 @@ from support.system.certificates import write_certificate
 from support.timing import MS, takes, until
 
 from patchswarm.daemon.integrations import router_watch
-from patchswarm.daemon.integrations.endpoint import Endpoint
+from patchswarm.daemon.integrations.endpoint import Endpoint, RolloutError, _TryAgainError
 from patchswarm.daemon.ipc import router_answers
 from patchswarm.daemon.ipc.errors import ConnectionLostError
 from patchswarm.daemon.route import haproxy, main
@@ -31,6 +32,8 @@ from patchswarm.daemon.route.workers import WorkerSelector
 from patchswarm.daemon.runtime.segments import SMALL_BYTES
 
 require_haproxy()
+
+AS_HOOK = "HTTP/1.1\r\nX-Patchswarm-Stream: -"
 
 
 @contextlib.contextmanager
@@ -178,12 +181,12 @@ def idle_clients(url, count):
 
 
 @contextlib.asynccontextmanager
-async def request_to(url):
+async def request_to(url, *, needs_route=False):
     """Yield a task that stands for a silent rollout, and ends with the error that a hook would get."""
 
     async def wait():
         try:
-            async with router_watch.RouterWatch.of(url, needs_route=False).cancelling():
+            async with router_watch.RouterWatch.of(url, needs_route=needs_route).cancelling():
                 began.set()
                 await asyncio.Event().wait()
         except router_watch.RouterFrozenError as error:
@@ -196,6 +199,43 @@ async def request_to(url):
     finally:
         task.cancel()
         await asyncio.wait([task])
+
+
+async def verdict(request):
+    await until(request.done)
+    assert isinstance(request.result(), router_watch.RouterFrozenError)
+    return str(request.result())
+
+
+@contextlib.asynccontextmanager
+async def answered_requests(url, *, needs_route=False, error=None):
+    """Let the requests of an endpoint be answered throughout the block, as if on connections that it had before."""
+
+    async def attempt(_):
+        await asyncio.sleep(20 * MS)
+        if error:
+            raise error
+
+    async def repeat():
+        async with Endpoint.of(url, "", None, 600).connect() as connection:
+            while True:
+                with contextlib.suppress(RolloutError):
+                    await connection.retrying("/pause" if needs_route else "/generate", attempt)
+
+    task = asyncio.create_task(repeat())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+@pytest.fixture
+def silences(monkeypatch):
+    """Collect the steps of silence that the watches count, which are their clock."""
+    found, note = [], router_watch.RouterWatch._note_silence
+    monkeypatch.setattr(router_watch.RouterWatch, "_note_silence", lambda *a: found.append(note(*a)))
+    return found
 
 
 @pytest.mark.extended
@@ -238,7 +278,7 @@ async def test_rollouts_leave_a_router_that_freezes_while_it_is_full(site, answe
 @pytest.mark.extended
 async def test_probes_keep_at_most_half_of_a_full_routers_connections(site):
     async def is_kept(reader, writer):
-        writer.write(f"HEAD {router_answers.HAPROXY_PROBE} HTTP/1.1\r\nHost: router\r\n\r\n".encode())
+        writer.write(f"HEAD {router_answers.HAPROXY_PROBE} {AS_HOOK}\r\nHost: router\r\n\r\n".encode())
         return b"connection: close" not in (await reader.readuntil(b"\r\n\r\n")).lower()
 
     _, client = await site.router([], max_connections=6)
@@ -250,20 +290,122 @@ async def test_probes_keep_at_most_half_of_a_full_routers_connections(site):
             assert [await is_kept(*each) for each in (*probes[:3], *probes[:4])] == [True] * 6 + [False]
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("rest", ["HTTP/1.1\r\nConnection: close", "HTTP/1.1"], ids=["close", "like curl"])
+async def test_one_shot_probes_do_not_take_the_places_of_lasting_ones(site, rest):
+    async def ask(connection, rest):
+        connection[1].write(f"HEAD {router_answers.HAPROXY_PROBE} {rest}\r\nHost: router\r\n\r\n".encode())
+        return (await connection[0].readuntil(b"\r\n\r\n")).lower()
+
+    _, client = await site.router([], max_connections=6)
+    address = "127.0.0.1", int(client.url.rpartition(":")[2])
+    for _ in range(6):
+        with contextlib.closing((connection := await asyncio.open_connection(*address))[1]):
+            await ask(connection, rest)
+    with contextlib.closing((connection := await asyncio.open_connection(*address))[1]), idle_clients(client.url, 12):
+        for _ in range(20):  # HAProxy accepts the others meanwhile
+            assert b"connection: close" not in await ask(connection, AS_HOOK)
+
+
 @pytest.mark.slow
-async def test_a_router_that_closes_the_probes_connection_is_judged_by_its_answers(site, closes_probes, monkeypatch):
-    monkeypatch.setattr(router_watch, "_FULL_FACTOR", 4)
-    router, client = await site.router([await site.gateway(1)], max_connections=9)
-    watch = router_watch.RouterWatch.of(client.url, needs_route=False)
+@pytest.mark.parametrize("error", [None, _TryAgainError("HTTP 503"), RolloutError("HTTP 400", remedy="")])
+async def test_a_router_that_closes_the_probes_connection_is_judged_by_its_answers(
+    site, closes_probes, silences, monkeypatch, error
+):
+    monkeypatch.setattr(router_watch, "_FULL_FACTOR", 3)
+    _, client = await site.router([await site.gateway(1)], max_connections=9)
     async with request_to(client.url) as silent:
         with idle_clients(client.url, 12):
             await until(closes_probes)
-            for _ in range(80):
-                async with watch.cancelling():
-                    await asyncio.sleep(100 * MS)
-            assert not silent.done()
-            with frozen(router._process.pid):
-                await until(silent.done)
+            async with answered_requests(client.url, error=error):
+                await until(lambda: len(silences) > 4 * router_answers.FROZEN_STEPS)
+                assert not silent.done()
+            await verdict(silent)
+
+
+@pytest.mark.slow
+async def test_each_verdict_on_a_full_router_doubles_the_time_of_the_next(site, closes_probes, answers, monkeypatch):
+    monkeypatch.setattr(router_watch, "_FULL_FACTOR", 2)
+    _, client = await site.router([], max_connections=9)
+    watch = router_watch.RouterWatch.of(client.url, needs_route=False)
+    for factor in 2, 4:
+        answers.clear()
+        async with request_to(client.url) as silent:
+            with idle_clients(client.url, 12):
+                await until(closes_probes)
+                assert f"nothing for {factor * router_watch.FROZEN_S:.0f} s" in await verdict(silent)
+        await until(lambda: not watch._is_running)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_answered", [False, True])
+async def test_a_request_whose_limit_ends_before_the_verdict_on_a_full_router_goes_to_the_next(
+    site, closes_probes, monkeypatch, has_answered
+):
+    async def attempt(url):
+        if url == full.url:
+            with idle_clients(url, 12):
+                await until(closes_probes)
+                with frozen(router._process.pid):
+                    await asyncio.Event().wait()
+        return url
+
+    (router, full), (_, other) = await site.router([], max_connections=9), await site.router([])
+    monkeypatch.setattr(router_watch, "FROZEN_S", 100 * MS)
+    # The probe must be answered once, however busy the machine is.
+    monkeypatch.setattr(router_watch.RouterWatch, "_note_silence", once_full(router_watch.RouterWatch._note_silence))
+    endpoint = Endpoint.of(f"{full.url},{other.url}", "", None, 1800 / router_answers.FROZEN_S * router_watch.FROZEN_S)
+    endpoint.answered = full.url if has_answered else ""
+    async with endpoint.connect() as connection:
+        assert await connection.retrying("/generate", attempt) == other.url
+
+
+def once_full(note):
+    return lambda watch, steps: watch._is_full and note(watch, steps)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("needs_route", [False, True])
+@pytest.mark.usefixtures("answers")
+async def test_a_router_that_answers_requests_is_not_frozen_while_the_probes_wait_in_its_backlog(silences, needs_route):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        url = f"https://127.0.0.1:{server.getsockname()[1]}"
+        async with request_to(url, needs_route=needs_route) as silent:
+            async with answered_requests(url, needs_route=needs_route):
+                await until(lambda: len(silences) > 2 * router_answers.FROZEN_STEPS)
+                assert not silent.done()
+            await verdict(silent)
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("answers")
+async def test_answers_to_requests_do_not_hide_a_frozen_route_behind_a_living_haproxy():
+    async def only_haproxy(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError, OSError):
+            while True:
+                if router_answers.HAPROXY_PROBE.encode() in await reader.readuntil(b"\r\n\r\n"):
+                    writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+
+    with contextlib.closing(await asyncio.start_server(only_haproxy, "127.0.0.1", 0)) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with request_to(url, needs_route=True) as silent, answered_requests(url, needs_route=True):
+            await verdict(silent)
+
+
+@pytest.mark.usefixtures("answers")
+def test_the_probes_connect_ahead_of_a_synchronous_request(monkeypatch):
+    def connect_late(*given):
+        time.sleep(100 * MS)
+        tried.set()
+        return connect(*given)
+
+    tried, connect = threading.Event(), router_watch.RouterWatch._connect
+    monkeypatch.setattr(router_watch.RouterWatch, "_connect", connect_late)
+    monkeypatch.setattr(router_watch, "_HEAD_START_S", 60_000 * MS)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        watch = router_watch.RouterWatch.of(f"http://127.0.0.1:{server.getsockname()[1]}", needs_route=False)
+        with watch.cutting(list):
+            assert tried.is_set()
 
 
 @pytest.mark.extended
@@ -273,7 +415,7 @@ async def test_a_router_that_freezes_before_the_probes_handshake_is_noticed(site
     router, client = await site.router([], tls_cert=cert, tls_key=key)
     with frozen(router._process.pid):
         async with request_to(client.url) as silent:
-            await until(silent.done)
+            await verdict(silent)
 
 
 @pytest.mark.extended
@@ -284,7 +426,7 @@ async def test_a_frozen_router_whose_kernel_queues_no_more_connections_is_notice
         url = f"http://127.0.0.1:{server.getsockname()[1]}"
         with idle_clients(url, 1):
             async with request_to(url) as silent:
-                await until(silent.done)
+                await verdict(silent)
     watch = router_watch.RouterWatch.of(url, needs_route=False)
     await until(lambda: not watch._is_running)
     with watch.cutting(list):  # its successor gets requests
