@@ -106,11 +106,11 @@ def stalled(state: GatewayState, for_s: float) -> Effects:
 
 
 @_event
-def recognized(state: GatewayState, since_s: float, *, shows_restarts: bool = True) -> Effects:
-    """A check of the engine settles a stall from before `since_s`. One that cannot show a restart costs the label."""
+def recognized(state: GatewayState, since_s: float, *, may_have_restarted: bool = False) -> Effects:
+    """A check of the engine settles a stall from before `since_s`. If it leaves a restart open, the label goes."""
     effects: Effects = []
     if state.stall and state.stall.since_s <= since_s:
-        if state.model.applied and not shows_restarts:
+        if state.model.applied and may_have_restarted:
             effects = _lose(state, state.model, f"{state.stall.why}, and this engine may have restarted meanwhile")
         state.stall = None
     return effects

@@ -164,8 +164,6 @@ class Engine(Protocol):
     """Whether the engine can load new weights."""
     pauses: bool
     """Whether requests can stay in the engine during an update."""
-    shows_restarts: bool = True
-    """Whether a poll reveals a restart that ended before it."""
     renamed: tuple[str, str] | None = None
     """The original and the current served model name, if a reload has changed it."""
     ranks: int = 1
@@ -177,6 +175,11 @@ class Engine(Protocol):
     async def has_kept_pause(self) -> bool:
         """After a pause, return whether the engine is paused, or cannot tell."""
         return True
+
+    def may_hide_restart(self, from_s: float, until_s: float) -> bool:
+        """Return whether the last poll could confirm the label despite a restart between these monotonic times."""
+        del from_s, until_s
+        return False
 
     async def retract(self) -> None:
         """Stop generating, and discard all KV caches. Running requests are prefilled again after `resume`."""

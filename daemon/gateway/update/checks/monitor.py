@@ -4,7 +4,7 @@ A label alone is never enough to adopt an engine. A ping changes nothing in the 
 
 A restart takes longer than the time between polls, so only a gateway that has itself stood still can miss one. It then
 admits, labels and reports nothing until a poll that began afterwards has succeeded. If that poll cannot
-show a restart, the weights count as unknown, as they do for a new gateway.
+rule out a restart, the weights count as unknown, as they do for a new gateway.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ class EngineMonitor:
     def __init__(self, context: UpdateContext, pauses: PauseControl, slots: SlotHealth) -> None:
         self._context, self._engine, self._limits = context, context.engine, context.limits
         self._gate, self._state, self._pauses, self._slots = context.gate, context.gate.state, pauses, slots
+        self._missed_s = -math.inf
+        """When the first tick was due that the unsettled stalls have delayed."""
 
     async def run(self) -> None:
         """Watch the engine until cancelled."""
@@ -55,11 +57,15 @@ class EngineMonitor:
             while True:
                 gate.watched_until_s = now_s + watch_s + _LATE_S
                 await asyncio.sleep(watch_s)
-                now_s, stall = time.monotonic(), self._state.stall
+                due_s, now_s, stall = now_s + watch_s, time.monotonic(), self._state.stall
                 if now_s > gate.watched_until_s:
-                    gate.dispatch(events.stalled(now_s - gate.watched_until_s + _LATE_S))
-                elif stall and gate.loading and now_s - self._limits.loading_s < stall.since_s - _LATE_S:
-                    gate.dispatch(events.recognized(now_s))  # no poll runs in a load, but a restart would have ended it
+                    self._missed_s = self._missed_s if stall else due_s
+                    gate.dispatch(events.stalled(now_s - due_s))
+                elif stall and gate.loading and (loading_s := self._limits.loading_s):
+                    # No poll runs in a load. A restart would have ended it or, if it came first, lost only the pause.
+                    ran_through = now_s - loading_s < stall.since_s - _LATE_S
+                    if ran_through or not self._engine.pauses:
+                        gate.dispatch(events.recognized(now_s))
                 self._tick()
         finally:
             gate.watched_until_s = math.inf
@@ -124,8 +130,9 @@ class EngineMonitor:
             failure = str(error)
         self._tick()
         self._gate.dispatch(events.polled(began_s, failure))
-        if not failure:
-            self._gate.dispatch(events.recognized(began_s, shows_restarts=self._engine.shows_restarts))
+        if not failure and (stall := self._state.stall):
+            is_open = self._engine.may_hide_restart(self._missed_s, stall.since_s - _LATE_S)
+            self._gate.dispatch(events.recognized(began_s, may_have_restarted=is_open))
 
     async def _compare_adapters(self) -> None:
         """Notice a restart by the adapters' paths, if there is no version of the base model to notice it by."""
