@@ -2,20 +2,14 @@
 
 `POST {reload_path}` takes {"model_path", "weight_version"} and returns {"weight_version"} after loading. Without that
 route, requests are forwarded and version constraints are refused.
-
-Such a server has no identity, and the label is only remembered here. So each poll is repeated on a connection that
-stays open, which a restart would close.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import math
 import time
-from typing import Final, Self
-
-import aiohttp
+from typing import Final
 
 from ..response_stamp import Members
 from ..version_policy import Applied
@@ -23,8 +17,9 @@ from .base import PROBE_S, EngineAnswerError, EngineGoneError, EngineRefusedErro
 from .limits import Work
 from .routes import GENERATION, Routes
 
-_KEPT_S: Final = 10.0
-"""For how long an open connection rules out a restart. A proxy in front of the server may keep it through one."""
+_HICCUP_S: Final = 5.0
+_HICCUP_SHARE: Final = 0.25
+"""A restart includes a load, so it does not fit into this share of the last one. That is trusted up to `_HICCUP_S`."""
 
 
 class OpenAiEngine(HttpEngine):
@@ -39,24 +34,7 @@ class OpenAiEngine(HttpEngine):
         self._label: str | None = None
         self.loads = bool(reload_path)
         self.routes = Routes(blocked=reload_path, salted=GENERATION)
-        self._kept: aiohttp.ClientSession | None = None
-        self._has_answered = False
-        """Whether the last poll was answered on the connection that `_kept` opened at `_connected_s`."""
-        self._connected_s, self._load_sent_s = math.inf, -math.inf
-
-    async def __aenter__(self) -> Self:
-        async def connected(*_: object) -> None:
-            self._connected_s = time.monotonic()
-
-        trace = aiohttp.TraceConfig()
-        trace.on_connection_create_end.append(connected)
-        self._kept = aiohttp.ClientSession(trace_configs=[trace])
-        return await super().__aenter__()
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._kept is not None
-        await self._kept.close()
-        await super().__aexit__()
+        self._load_sent_s, self._load_took_s = -math.inf, 0.0
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Do nothing: the server cannot pause, so the gateway drains its requests first."""
@@ -81,6 +59,7 @@ class OpenAiEngine(HttpEngine):
             )
         body = {"model_path": load.path, "weight_version": str(load.applied.version)}
         answer = await self.table("POST", self._reload_path, body, timeout_s=Work.LOAD)
+        self._load_took_s = time.monotonic() - self._load_sent_s
         label = answer.get("weight_version")
         self._label = label if isinstance(label, str) else None
 
@@ -96,25 +75,12 @@ class OpenAiEngine(HttpEngine):
         except EngineGoneError:
             self._label = None  # it may come back with its start-up weights
             raise
-        self._has_answered = self.loads and await self._answers_on_kept_connection()
         return Running(self._label, None)
 
-    async def _answers_on_kept_connection(self) -> bool:
-        """The poll itself needs a new connection, because a stopping server may still answer on its old ones."""
-        assert self._kept is not None
-        url, key = f"{self._url}/v1/models", self._accepted.get("/v1/models")
-        headers = {"Authorization": f"Bearer {key}"} if key else {}
-        with contextlib.suppress(aiohttp.ClientError, OSError):
-            async with asyncio.timeout(PROBE_S), self._kept.get(url, headers=headers, allow_redirects=False) as answer:
-                async for _ in answer.content.iter_any():
-                    pass
-                return answer.status < 500  # a proxy answers for a server that is down
-        return False
-
     def may_hide_restart(self, from_s: float, until_s: float) -> bool:
-        """Return True, unless the label is from a later load, or the poll's connection has outlasted that time."""
-        is_same = self._has_answered and self._connected_s <= from_s and time.monotonic() <= from_s + _KEPT_S
-        return not is_same and self._load_sent_s < until_s
+        """Return True, unless the label is from a later load, or the gateway was away too briefly for a restart."""
+        is_hiccup = time.monotonic() - from_s <= min(_HICCUP_S, _HICCUP_SHARE * self._load_took_s)
+        return not is_hiccup and self._load_sent_s < until_s
 
     async def flush(self) -> None:
         """Do nothing: the reload route must clear the server's caches."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -42,8 +41,6 @@ class EngineApi:
         """Set by each call that is no poll."""
         self.instead: dict[str, tuple[int, object]] = {}
         """These routes give this status and body, and do nothing."""
-        self.connection_of: Callable[[Engine], object] = lambda engine: engine
-        """What a connection to the port lasts as long as."""
         self._calls: list[Call] = []
         self._world, self._faults, self._witness = world, faults, witness
         self._is_vllm = world.scenario.engine == "vllm"
@@ -68,7 +65,6 @@ class EngineApi:
         if engine is None:
             call.abort()
             return
-        call.connection = self.connection_of(engine)
         self._calls = [each for each in (*self._calls, call) if each.is_open]
         message = body["names"][0] if "names" in body else body.get("kwargs", {}).get("message")
         command = _COMMANDS.decode(message) if message else None

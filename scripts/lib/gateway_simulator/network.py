@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partialmethod
 from types import SimpleNamespace
 from typing import Any, Final, Self
@@ -34,9 +34,6 @@ class Call:
         self.headers: Mapping[str, str] = {}
         self.is_open = True
         self.on_hang_up: Callable[[], object] = lambda: None
-        self.connection = object()
-        """A server that keeps a connection open gives its calls the same value."""
-        self.on_connect: Sequence[Callable[..., Awaitable[object]]] = ()
         self._chunks: deque[bytes] = deque()
         self._is_broken = False
         self._waiter: asyncio.Future[None] | None = None
@@ -69,8 +66,6 @@ class Call:
 
     async def __aenter__(self) -> Self:
         try:
-            for callback in self.on_connect:
-                await callback()
             while not self.status:
                 await self._wait()
         except asyncio.CancelledError:
@@ -127,10 +122,8 @@ Servers = dict[str, Callable[[Call], None]]
 class Session:
     """Stands in for `aiohttp.ClientSession`."""
 
-    def __init__(self, servers: Servers, trace_configs: Sequence[aiohttp.TraceConfig] = (), **_options: object) -> None:
+    def __init__(self, servers: Servers, **_options: object) -> None:
         self._servers = servers
-        self._on_connect = [each for trace in trace_configs for each in trace.on_connection_create_end]
-        self._connection: object = None
 
     def request(self, method: str, url: object, *, data: bytes | None = None, headers: Any = None, **_: object) -> Call:
         """Send a request."""
@@ -140,8 +133,6 @@ class Session:
             self._servers[host](call)
         else:
             call.abort()
-        if call.connection is not self._connection:
-            self._connection, call.on_connect = call.connection, self._on_connect
         return call
 
     get = partialmethod(request, "GET")

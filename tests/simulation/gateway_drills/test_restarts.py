@@ -396,8 +396,6 @@ async def test_a_gateway_that_thaws_just_before_a_long_reload_is_not_reported_as
 
 @drill(**GENERIC, streamed=BOTH, restarts=BOTH)
 async def test_a_generic_engine_is_reloaded_after_a_freeze_that_could_hide_a_restart(run, streamed, restarts):
-    if not restarts:
-        run.host.api.connection_of = lambda _: object()  # it keeps none open
     await freeze(run, restarts=restarts)
     assert await run.ask(2, streamed=streamed) == UNAVAILABLE
     await run.recover(2)
@@ -421,29 +419,31 @@ async def test_a_new_generic_engine_does_not_get_the_label_of_a_reload_from_befo
     assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
 
 
-@drill(**GENERIC, for_s=[0.9, 1.3, 2.1, 8])
-async def test_a_hiccup_costs_a_generic_engine_no_reload_and_no_request(run, for_s):
+async def load_slowly(run, load_s):
+    run.at(RELOAD_PATH, Fault.SLOW, load_s)
+    run.publish()
+    await sleep(load_s + 5)
+
+
+@drill(**GENERIC, load_timeout_s=60.0, case=[(0.9, 0.1), (1.3, 20), (2.1, 20), (4.5, 20)])
+async def test_a_hiccup_costs_a_generic_engine_no_reload_and_no_request(run, case):
+    for_s, load_s = case
+    await load_slowly(run, load_s)
     running = await run.send(20)
-    if for_s < 1:
-        run.host.api.connection_of = lambda _: object()
     for index in range(5):
         await freeze_gateway(run.host, for_s)
         await sleep(0.3 + index / 4)
-    assert (await run.result(running), run.reloads) == ((2, 2, 2), 0)
+    assert (await run.result(running), run.reloads) == ((3, 3, 3), 1)
 
 
-@drill(**GENERIC)
-async def test_a_connection_that_a_proxy_keeps_does_not_vouch_for_a_long_freeze(run):
-    run.host.api.connection_of = lambda _: run
-    await sleep(3)
-    run.spawn(freeze_gateway(run.host, 12))
-    await sleep(0.5)
-    kill(run)
-    await sleep(10)
-    run.host.boot()
+@drill(**GENERIC, load_timeout_s=60.0, case=[(4, 8), (7, 50)])
+async def test_a_freeze_is_no_hiccup_if_it_is_long_or_the_engine_loads_quickly(run, case):
+    for_s, load_s = case
+    await load_slowly(run, load_s)
+    await freeze_gateway(run.host, for_s)
     await sleep(2)
-    await run.recover(2)
-    assert (await run.ask(), run.reloads) == ((2, 2, 2), 1)
+    await run.recover(3)
+    assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
 
 
 @drill(**GENERIC, load_timeout_s=60.0, load_s=[0, 20], restarts=BOTH)
@@ -458,7 +458,6 @@ async def test_a_stall_just_before_a_generic_engines_reload_costs_no_second_one(
 
     loader = run.gateway._running.updater.loader
     loader.reload = stall_and_reload
-    run.host.api.connection_of = lambda _: object()
     run.host.faults.suffer(Trouble.FROZEN_GATEWAYS, 3)
     if load_s:
         run.at(RELOAD_PATH, Fault.SLOW, load_s)
