@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,8 +24,6 @@ FORMAT: Final = 1
 
 _LOG_BYTES: Final = 1 << 20
 """The signed log is compacted once it exceeds twice its last compacted size by this many bytes."""
-
-_PAGE_ROWS: Final = 64
 
 _SCHEMA: Final = """
 CREATE TABLE objects (digest BLOB PRIMARY KEY, kind INTEGER NOT NULL, data BLOB NOT NULL) WITHOUT ROWID;
@@ -163,21 +161,18 @@ class Catalog:
             with suppress(NoSpaceError):  # a node whose disk is full starts and serves all the same
                 self._rewrite_log(self._log)
 
-    def _entries(self) -> Iterator[Entry]:
+    def _entries(self) -> Generator[Entry, None, None]:
         """Yield the entries that belong in the signed log. Node records are omitted, since nodes sign new ones."""
-        # In pages, because a cursor that a failed write leaves open would keep its read transaction.
-        query = "SELECT kind, digest, data FROM objects WHERE kind != ? AND digest > ? ORDER BY digest LIMIT ?"
-        after = b""
-        while rows := self._read(query, (int(ObjectKind.NODE), after, _PAGE_ROWS)):
+        query = "SELECT kind, digest, data FROM objects WHERE kind != ?"
+        with self._lock, self._told(), closing(self._database.execute(query, (int(ObjectKind.NODE),))) as rows:
             yield from (deletion(row[1]) if row[1] in self._forgotten else Entry(*row) for row in rows)
-            after = rows[-1][1]
         for key, value in self._read("SELECT key, value FROM settings"):
             yield Entry(SETTING, key.encode(), value)
 
     def _rewrite_log(self, log: SignedLog) -> None:
         self._log_due = True
-        with self._told():
-            self._log_limit = 2 * log.replace(self._entries()) + _LOG_BYTES
+        with self._told(), closing(self._entries()) as entries:  # or a failed write would leave its read open
+            self._log_limit = 2 * log.replace(entries) + _LOG_BYTES
         self._log_due, self._uncut = False, set()
 
     @contextmanager

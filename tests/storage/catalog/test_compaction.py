@@ -43,3 +43,15 @@ def test_a_compaction_that_cannot_read_the_catalog_leaves_the_old_log_and_no_oth
             log.replace(failing())
         assert list(log.read().values()) == [kept]
     assert list(tmp_path.iterdir()) == [log.path]
+
+
+def test_a_catalog_opens_although_damage_has_put_its_last_key_out_of_order(tmp_path):
+    objects = [(ObjectKind.STREAM, digest(b"%d" % number), b"record") for number in range(300)]
+    with closing(Catalog(path := tmp_path / "catalog.sqlite")) as catalog:
+        catalog.put_objects(objects)
+        catalog.fold()
+    log_path(path).unlink()
+    last = max(name for _, name, _ in objects)
+    path.write_bytes(path.read_bytes().replace(last, b"\0" + last[1:]))
+    Catalog(path).close()
+    assert len(SignedLog(log_path(path), Files()).read()) == 300
