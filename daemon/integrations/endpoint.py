@@ -297,7 +297,7 @@ class Connection:
             except (aiohttp.ClientSSLError, aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
                 raise RolloutError(f"{url}{path}: {error}", remedy="check the endpoint's URL and ca_file") from None
             except (aiohttp.ClientError, TimeoutError, RouterFrozenError) as error:
-                suspicion = watch.suspicion() if limit.expired() else None
+                suspicion = watch.suspicion() if limit.expired() and len(endpoint.urls) > 1 else None
                 if limit.expired() and not suspicion and (url not in unreachable or left_s > CONNECT_S):
                     break
                 failure = str(suspicion or error) or type(error).__name__

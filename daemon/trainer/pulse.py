@@ -213,7 +213,10 @@ class StandingPulse(Pulse):
         self.others = sorted(ranks)
 
     def wait_each(self, call: Callable[[int], T], ranks: Sequence[int]) -> list[T]:
-        """Return `call(rank)` for each rank in turn. Raises StalledError if that rank stalls, or the call loses it."""
+        """Return `call(rank)` for each rank in turn. Raises StalledError if that rank stalls, or the call loses it.
+
+        Without beats a frozen rank counts as late, so only the call's own deadline ends the wait.
+        """
         awaited = [ranks[0]]  # one whose turn is over may have ended its program
 
         def call_each(_deadline: float) -> list[T]:
