@@ -35,6 +35,8 @@ class OpenAiEngine(HttpEngine):
         self.loads = bool(reload_path)
         self.routes = Routes(blocked=reload_path, salted=GENERATION)
         self._load_sent_s, self._load_took_s = -math.inf, 0.0
+        self._lists_models = False
+        """Whether the last poll succeeded. A server that still loads, or its proxy, answers with an error."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Do nothing: the server cannot pause, so the gateway drains its requests first."""
@@ -69,9 +71,11 @@ class OpenAiEngine(HttpEngine):
 
     async def running(self) -> Running:
         """Return the version that the server last confirmed, unless it has been unreachable since."""
+        self._lists_models = False
         try:
             with contextlib.suppress(EngineRefusedError):  # that is an answer too
                 await self.call("GET", "/v1/models", timeout_s=PROBE_S)
+                self._lists_models = True
         except EngineGoneError:
             self._label = None  # it may come back with its start-up weights
             raise
@@ -80,7 +84,7 @@ class OpenAiEngine(HttpEngine):
     def may_hide_restart(self, from_s: float, until_s: float) -> bool:
         """Return True, unless the label is from a later load, or the gateway was away too briefly for a restart."""
         is_hiccup = time.monotonic() - from_s <= min(_HICCUP_S, _HICCUP_SHARE * self._load_took_s)
-        return not is_hiccup and self._load_sent_s < until_s
+        return not (is_hiccup and self._lists_models) and self._load_sent_s < until_s
 
     async def flush(self) -> None:
         """Do nothing: the reload route must clear the server's caches."""

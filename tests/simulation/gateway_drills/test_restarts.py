@@ -446,6 +446,17 @@ async def test_a_freeze_is_no_hiccup_if_it_is_long_or_the_engine_loads_quickly(r
     assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
 
 
+@drill(**GENERIC, load_timeout_s=60.0, status=[502, 503])
+async def test_a_freeze_is_no_hiccup_if_the_engine_then_answers_as_if_it_were_loading(run, status):
+    await load_slowly(run, 20)
+    run.host.api.instead["/v1/models"] = status, {}
+    await freeze_gateway(run.host, 3)
+    await sleep(1)
+    run.host.api.instead.clear()
+    await run.recover(3)
+    assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
+
+
 @drill(**GENERIC, load_timeout_s=60.0, load_s=[0, 20], restarts=BOTH)
 async def test_a_stall_just_before_a_generic_engines_reload_costs_no_second_one(run, load_s, restarts):
     async def stall_and_reload(*arguments, **options):
