@@ -358,7 +358,7 @@ class Catalog:
         try:
             yield
         except sqlite3.Error as error:
-            if error.sqlite_errorname == "SQLITE_FULL":
+            if getattr(error, "sqlite_errorname", "") == "SQLITE_FULL":  # the errors of Python's module have none
                 raise NoSpaceError(f"no space left to write {self.path}: free some") from error
             raise CatalogError(f"{self.path} cannot be used: {error}") from error
         except OSError as error:

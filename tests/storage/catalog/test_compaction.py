@@ -1,5 +1,6 @@
 """The signed log is compacted piece by piece, because malloc keeps the peak of each thread that has done it."""
 
+import sqlite3
 import tracemalloc
 from contextlib import closing
 
@@ -11,6 +12,7 @@ from patchswarm.storage.catalog.database import Catalog, log_path
 from patchswarm.storage.catalog.signed_log import SETTING, Entry, SignedLog
 from patchswarm.storage.errors import CatalogError
 from patchswarm.storage.files import Files
+from patchswarm.storage.recovery import open_catalog
 
 
 def test_a_compaction_holds_only_a_small_part_of_the_log_in_memory(tmp_path):
@@ -55,3 +57,17 @@ def test_a_catalog_opens_although_damage_has_put_its_last_key_out_of_order(tmp_p
     path.write_bytes(path.read_bytes().replace(last, b"\0" + last[1:]))
     Catalog(path).close()
     assert len(SignedLog(log_path(path), Files()).read()) == 300
+
+
+def test_a_catalog_is_rebuilt_if_a_digest_has_become_text(tmp_path):
+    objects = [(ObjectKind.STREAM, digest(b"%d" % number), b"record") for number in range(3)]
+    with closing(Catalog(path := tmp_path / "catalog.sqlite")) as catalog:
+        catalog.put_objects(objects)
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("UPDATE objects SET digest = CAST(digest AS TEXT) WHERE digest = ?", (objects[0][1],))
+    catalog, rebuilt = open_catalog(path, tmp_path / "slots")
+    catalog.close()
+    assert rebuilt
+    assert {(each.what, each.name, each.data) for each in SignedLog(log_path(path), Files()).read().values()} == set(
+        objects
+    )
