@@ -212,8 +212,9 @@ class Placement:
         if request.path.startswith("/v1/responses"):
             gateway = await self._search(request, name, known)
         elif known is None or (request.path.rstrip("/") == "/open_session" and not known.listed):
-            # No call finds a session. Routers with the same list make the same choice.
-            listed = (each for each in self._selector.gateways if each.listed and each.working)
+            # No call finds a session. Routers with the same list make the same choice. HAProxy may have begun to use
+            # a gateway since the last selection.
+            listed = (each for each in self._selector.gateways if each.listed and (each.working or self._server(each)))
             gateway = max(listed, key=lambda each: digest(f"{each.id} {name}".encode()), default=None)
         else:
             gateway = known

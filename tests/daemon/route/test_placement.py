@@ -91,6 +91,26 @@ async def test_ids_that_clients_choose_and_sessions_of_sglang_find_their_hosts(f
 
 
 @pytest.mark.extended
+async def test_routers_agree_on_a_session_while_one_has_yet_to_select_the_hosts_that_it_uses(fleet, monkeypatch):
+    for _ in range(3):
+        await fleet.join()
+    first = await fleet.router()
+    await first.using(3)
+    up = haproxy.Haproxy.up
+
+    async def outdated(router, workers):
+        return await up(router, workers) if router is first.haproxy else set()
+
+    monkeypatch.setattr(haproxy.Haproxy, "up", outdated)
+    second = await fleet.router()
+    await second.using(3)
+    for number in range(12):
+        opened = (await first.ask("/open_session", {"session_id": f"mine {number}"})).json()
+        answer = await second.ask("/generate", {"text": "x", "session_params": {"id": opened["id"]}})
+        assert (answer.status, answer.json().get("host")) == (200, opened["host"])
+
+
+@pytest.mark.extended
 async def test_a_response_is_reached_on_a_lagging_host_and_is_gone_with_its_host(fleet, monkeypatch):
     lagging, _, router = await fleet.join(), await fleet.join(), await fleet.router(max_lag=0)
     await router.using(2)
