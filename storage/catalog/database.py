@@ -105,6 +105,9 @@ class Catalog:
             error = CatalogError(f"{self.path} has format {found}, this version reads {FORMAT}: upgrade patchswarm")
             error.later_format = True
             raise error
+        # One bit tells bytes from text in SQLite's format, and its own check accepts both.
+        if self._read("SELECT 1 FROM objects WHERE typeof(digest) != 'blob' OR typeof(data) != 'blob' LIMIT 1"):
+            raise CatalogError(f"{self.path} is damaged (a signed record is not stored as bytes): rebuild it")
 
     @property
     def is_busy(self) -> bool:

@@ -360,6 +360,25 @@ async def test_a_request_whose_limit_ends_before_the_verdict_on_a_full_router_go
         assert await connection.retrying("/generate", attempt) == other.url
 
 
+@pytest.mark.slow
+async def test_a_request_to_a_lone_full_router_ends_at_its_limit(site, closes_probes, monkeypatch):
+    async def attempt(url):
+        attempts.append(url)
+        with idle_clients(url, 12):
+            await until(closes_probes)
+            with frozen(router._process.pid):
+                await asyncio.Event().wait()
+
+    attempts, (router, full) = [], await site.router([], max_connections=9)
+    monkeypatch.setattr(router_watch, "FROZEN_S", 100 * MS)
+    monkeypatch.setattr(router_watch.RouterWatch, "_note_silence", once_full(router_watch.RouterWatch._note_silence))
+    endpoint = Endpoint.of(full.url, "", None, 1800 / router_answers.FROZEN_S * router_watch.FROZEN_S)
+    async with endpoint.connect() as connection:
+        with pytest.raises(RolloutError, match=r"no rollout within .* s: no response"):
+            await connection.retrying("/generate", attempt)
+    assert attempts == [full.url]
+
+
 def once_full(note):
     return lambda watch, steps: watch._is_full and note(watch, steps)
 

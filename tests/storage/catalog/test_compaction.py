@@ -59,15 +59,18 @@ def test_a_catalog_opens_although_damage_has_put_its_last_key_out_of_order(tmp_p
     assert len(SignedLog(log_path(path), Files()).read()) == 300
 
 
-def test_a_catalog_is_rebuilt_if_a_digest_has_become_text(tmp_path):
-    objects = [(ObjectKind.STREAM, digest(b"%d" % number), b"record") for number in range(3)]
+@pytest.mark.parametrize("kind", [ObjectKind.STREAM, ObjectKind.NODE])
+@pytest.mark.parametrize("column", ["digest", "data"])
+def test_a_catalog_is_rebuilt_if_a_part_of_a_record_has_become_text(tmp_path, kind, column):
+    others = [(ObjectKind.STREAM, digest(b"%d" % number), b"record") for number in range(3)]
+    damaged = kind, digest(b"damaged"), b"record"
     with closing(Catalog(path := tmp_path / "catalog.sqlite")) as catalog:
-        catalog.put_objects(objects)
+        catalog.put_objects([*others, damaged])
     with closing(sqlite3.connect(path)) as database, database:
-        database.execute("UPDATE objects SET digest = CAST(digest AS TEXT) WHERE digest = ?", (objects[0][1],))
+        database.execute(f"UPDATE objects SET {column} = CAST({column} AS TEXT) WHERE digest = ?", damaged[1:2])  # noqa: S608
     catalog, rebuilt = open_catalog(path, tmp_path / "slots")
-    catalog.close()
+    with closing(catalog):
+        found = set(catalog.objects())
     assert rebuilt
-    assert {(each.what, each.name, each.data) for each in SignedLog(log_path(path), Files()).read().values()} == set(
-        objects
-    )
+    assert found == {*others, *([] if kind is ObjectKind.NODE else [damaged])}, "a node signs its record anew"
+    assert {(each.what, each.name, each.data) for each in SignedLog(log_path(path), Files()).read().values()} == found
