@@ -37,6 +37,7 @@ SEEDS = [
     *(2746, 2773, 2780),
 ]
 """The single ones reach the rare areas, several for each, because a change to the gateway changes what a seed does."""
+QUICK_SEEDS = 30
 AREAS = {
     *map(str, Trouble),
     *(f"call with {fault}" for fault in Fault),
@@ -52,10 +53,25 @@ AREAS = {
 }
 
 
+def violations(outcomes):
+    return [f"scripts/simulate/gateway --seed {each.seed}: {each.violation}" for each in outcomes if each.rule]
+
+
+@pytest.fixture(scope="module")
+def quick():
+    return [run_seed(seed) for seed in SEEDS[:QUICK_SEEDS]]
+
+
 @pytest.mark.timeout(900)
-def test_the_fixed_seeds_break_no_rule_and_reach_every_area():
-    outcomes = [run_seed(seed) for seed in SEEDS]
-    assert [f"scripts/simulate/gateway --seed {each.seed}: {each.violation}" for each in outcomes if each.rule] == []
+def test_the_quick_seeds_break_no_rule(quick):
+    assert violations(quick) == []
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_the_fixed_seeds_break_no_rule_and_reach_every_area(quick):
+    outcomes = [*quick, *map(run_seed, SEEDS[QUICK_SEEDS:])]
+    assert violations(outcomes) == []
     missed = AREAS - {area for each in outcomes for area in each.reached}
     assert not missed, f"add to SEEDS the `examples` of {missed} from scripts/simulate/gateway --seeds 3000 --json FILE"
 

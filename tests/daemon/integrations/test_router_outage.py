@@ -192,11 +192,10 @@ async def test_a_port_with_another_protocol_fails_at_once(problem, tmp_path):
     tls = None
     if "TLS" in problem:
         (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*write_certificate(tmp_path / "router"))
-    async with (
-        await asyncio.start_server(greet, "127.0.0.1", port := free_port(), ssl=tls),
-        asyncio.timeout(PATIENCE_S),
-    ):
-        with pytest.raises(RolloutError, match=problem):
+    server = await asyncio.start_server(greet, "127.0.0.1", port := free_port(), ssl=tls)
+    async with asyncio.timeout(PATIENCE_S):
+        # `async with server` would wait until the probes close their connection.
+        with contextlib.closing(server), pytest.raises(RolloutError, match=problem):
             await generate(Endpoint.of(f"127.0.0.1:{port}", "", None, 60), 0)
 
 

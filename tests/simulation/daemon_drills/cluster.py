@@ -13,7 +13,7 @@ from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 from .stage import drill, fill_disk
 
 
-@drill(has_mirror=True)
+@drill(has_mirror=True, tier="extended")
 def a_node_is_revoked_and_the_publisher_key_is_rotated(s):
     s.fleet.back_up()
     s.publish()

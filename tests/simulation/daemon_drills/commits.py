@@ -16,7 +16,7 @@ from .stage import Reader, drill, fill_disk, slot_files
 
 
 @drill("on_demand", True, retain_versions=1)
-@drill("each_step", False, kind=Kind.SHARDED, retain_versions=1)
+@drill("each_step", False, kind=Kind.SHARDED, retain_versions=1, tier="extended")
 def a_host_catches_up_and_loses_power_alone(s, on_demand):
     s.publish()
     host = s.host(on_demand)
@@ -31,7 +31,7 @@ def a_host_catches_up_and_loses_power_alone(s, on_demand):
 
 
 @drill("build", VersionBuilder, "rebuild", retain_versions=1, full_every=3, hosts=0)
-@drill("pending", PendingChain, "_save", retain_versions=1, full_every=3, hosts=0)
+@drill("pending", PendingChain, "_save", retain_versions=1, full_every=3, hosts=0, tier="extended")
 def a_slow_commit_keeps_its_patch_although_a_later_snapshot_has_arrived(s, owner, method):
     def slowly(self, route, *arguments):
         if s.world.scheduler.process.host is host.host and not kept:
@@ -56,7 +56,7 @@ def a_slow_commit_keeps_its_patch_although_a_later_snapshot_has_arrived(s, owner
 
 
 @drill("synced", False, kind=Kind.SHARDED, retain_versions=1)
-@drill("sync_fails", True, kind=Kind.SHARDED, retain_versions=1)
+@drill("sync_fails", True, kind=Kind.SHARDED, retain_versions=1, tier="extended")
 def a_host_of_a_sharded_stream_loses_power_after_it_has_undone_a_step(s, is_full):
     def sync(_):
         if is_full:
@@ -78,7 +78,7 @@ def a_host_of_a_sharded_stream_loses_power_after_it_has_undone_a_step(s, is_full
 
 
 @drill("in_place", 0.02)
-@drill("into_a_new_copy", 0.3)
+@drill("into_a_new_copy", 0.3, tier="extended")
 def a_rebuild_of_the_only_copy_is_interrupted(s, share):
     s.publish(2)
     host = s.host_without_a_snapshot()
@@ -104,7 +104,7 @@ def a_rebuild_of_the_only_copy_is_interrupted(s, share):
             host.start()
 
 
-@drill("two_slots", "", has_small_chunks=True)
+@drill("two_slots", "", has_small_chunks=True, tier="extended")
 @drill("one_slot", "slots = 1\n", has_small_chunks=True)
 def a_host_is_killed_or_fills_its_disk_in_a_step(s, settings):
     s.publish()
@@ -165,7 +165,7 @@ def nobody_hears_of_a_stored_step_while_a_lease_blocks_its_files(s):
     assert s.read(host) == 2
 
 
-@drill(model_bytes=9 << 20, cores=2)
+@drill(model_bytes=9 << 20, cores=2, tier="extended")
 def files_of_several_blocks_are_copied_patched_and_repaired(s):
     s.publish(2, 0.001)
     source = s.host(on_demand=False)

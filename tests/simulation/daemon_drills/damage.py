@@ -11,7 +11,7 @@ from .stage import Engine, Reader, drill, slot_files
 
 
 @drill("on_demand", True)
-@drill("each_step", False)
+@drill("each_step", False, tier="extended")
 def a_damaged_slot_is_withdrawn_doubted_and_repaired(s, on_demand):
     s.publish(2)
     host = s.host(on_demand)

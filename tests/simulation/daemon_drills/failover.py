@@ -33,7 +33,7 @@ def replace(s, heads):
 
 
 @drill("on_head", **FENCED)
-@drill("scheduled", kind=Kind.TOKEN, **FENCED)
+@drill("scheduled", kind=Kind.TOKEN, tier="extended", **FENCED)
 def a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement(s):
     heads, old = begin(s), s.head
     heads.lose_during(heads.hooks.begin, Loss.CUT_OFF, Moment.SIGNATURE)
@@ -73,7 +73,7 @@ def an_old_head_without_its_store_does_not_keep_the_only_host(s, is_mirrored, ad
     assert heads.step() == version + 2
 
 
-@drill(**FENCED)
+@drill(tier="extended", **FENCED)
 def a_host_leaves_an_old_head_ever_more_rarely_while_its_replacement_is_dead(s):
     heads, old = begin(s), s.head
     s.fleet.store.detours[old.host] = 1e6
@@ -108,7 +108,7 @@ def a_dead_earlier_mirror_does_not_make_a_head_doubt_its_term(s):
     assert not reads.called
 
 
-@drill(**FENCED)
+@drill(tier="extended", **FENCED)
 def a_host_stays_with_a_head_whose_store_is_slow_and_searches_only_meanwhile(s):
     begin(s)
     s.sleep(10)
@@ -127,7 +127,7 @@ def a_host_stays_with_a_head_whose_store_is_slow_and_searches_only_meanwhile(s):
     assert not ends.called
 
 
-@drill(kind=Kind.TOKEN, delay_s=0.03, **FENCED)
+@drill(kind=Kind.TOKEN, delay_s=0.03, tier="extended", **FENCED)
 def a_version_is_lost_in_a_replacement_that_fails_no_call(s):
     heads = begin(s)
     heads.lose_during(heads.hooks.begin, Loss.STOPPED, Moment.SIGNATURE)
@@ -190,7 +190,7 @@ def the_silent_address_in_a_token_does_not_hide_that_a_moved_head_has_restarted(
     assert heads.finish() > version
 
 
-@drill(**FENCED)
+@drill(tier="extended", **FENCED)
 def a_second_replacement_waits_for_the_store_and_inherits_everything(s):
     heads, old = begin(s), s.head
     checks = [change(s.fleet) for change in (inheritance.withdraw, inheritance.revoke, inheritance.pin)]
@@ -211,7 +211,7 @@ def a_second_replacement_waits_for_the_store_and_inherits_everything(s):
         check()
 
 
-@drill("host_in_time", False, **FENCED)
+@drill("host_in_time", False, tier="extended", **FENCED)
 @drill("host_late", True, **FENCED)
 def the_head_is_lost_and_its_store_goes_back_to_an_older_copy(s, is_late):
     heads, objects = begin(s), s.fleet.store.objects

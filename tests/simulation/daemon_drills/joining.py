@@ -52,7 +52,7 @@ def a_new_host_stops_waiting_for_steps_that_do_not_come(s, head_dies):
 
 
 @drill("power_cut", True)
-@drill("kill", False)
+@drill("kill", False, tier="extended")
 def a_new_host_fails_inside_its_first_pass(s, cuts_power):
     def finish():
         host.start()

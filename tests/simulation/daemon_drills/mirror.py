@@ -38,7 +38,7 @@ def a_restored_head_is_cut_off(s):
         s.expect(host, 4)
 
 
-@drill("is_no_evidence", "", delay_s=0.03)
+@drill("is_no_evidence", "", delay_s=0.03, tier="extended")
 @drill("is_older_than_the_backup", "backup", delay_s=0.03)
 @drill("has_a_version", "version", delay_s=0.03)
 @drill("stays_up", "uptime", delay_s=0.03)
@@ -74,7 +74,7 @@ def the_only_host_joins_just_before_the_head_is_lost(s, evidence):
 
 
 @drill("single", has_mirror=True, retain_versions=1, full_every=3, has_small_chunks=True)
-@drill("scheduled", has_mirror=True, retain_versions=1, full_every=3, kind=Kind.TOKEN)
+@drill("scheduled", has_mirror=True, retain_versions=1, full_every=3, kind=Kind.TOKEN, tier="extended")
 def only_the_mirror_is_left_after_retention(s):
     s.fleet.back_up()
     s.publish(2)
@@ -158,7 +158,7 @@ def a_restored_head_skips_a_number_that_only_the_mirror_has_heard_of(s):
     mirrored(s)
 
 
-@drill(has_mirror=True, kind=Kind.TOKEN)
+@drill(has_mirror=True, kind=Kind.TOKEN, tier="extended")
 def the_head_fills_the_mirror_from_a_host_after_the_trainer_has_gone(s):
     s.fleet.store.failing = 1.0
     s.publish(2)

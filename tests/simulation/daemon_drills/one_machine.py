@@ -79,7 +79,7 @@ def a_trainer_grows_from_one_machine_to_two_and_back(s):
 
 
 @drill("power_cut", True, retain_versions=1)
-@drill("kill", False, retain_versions=1)
+@drill("kill", False, retain_versions=1, tier="extended")
 def one_machine_fails_inside_publishes_and_rebuilds(s, cuts_power):
     def publish_and_read():
         return s.try_to_publish() and s.read(s.head)
@@ -117,7 +117,7 @@ def one_machine_publishes_a_step_right_after_a_reboot(s):
     s.expect(s.head, s.publish(2))
 
 
-@drill("roomy", 0.02, window=8, retain_versions=1)
+@drill("roomy", 0.02, window=8, retain_versions=1, tier="extended")
 @drill("documented_disk", 0.03, has_documented_disk=True, model_bytes=512 << 10)
 def retention_keeps_the_only_chain_of_one_machine_and_bounds_its_disk(s, share):
     s.trainer.ranks, used = 2, []

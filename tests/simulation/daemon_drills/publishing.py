@@ -30,8 +30,8 @@ def a_lone_head_loses_power_or_room_in_a_publish(s):
 
 
 @drill("then_a_reboot", False, has_ram=False)
-@drill("then_a_publish", True, has_ram=False)
-@drill("sharded", False, kind=Kind.SHARDED)
+@drill("then_a_publish", True, has_ram=False, tier="extended")
+@drill("sharded", False, kind=Kind.SHARDED, tier="extended")
 def a_publish_fails_on_a_disk_where_deleting_frees_nothing(s, publishes_again):
     def exhaust(machine):
         machine.disk.capacity_bytes = 0
@@ -97,7 +97,7 @@ def a_head_is_killed_while_it_replaces_a_small_file(s):
 
 
 @drill("baseline_in_ram", **TIGHT)
-@drill("baseline_on_disk", has_ram=False, **TIGHT)
+@drill("baseline_on_disk", has_ram=False, tier="extended", **TIGHT)
 def a_head_with_the_documented_disk_keeps_publishing(s):
     s.publish(3, 0.6)
     crashes = s.crashes(s.head, lambda: s.publish(share=0.6))

@@ -113,7 +113,7 @@ def engines_at_several_versions_get_their_own_deltas(s, is_relative):
     s.expect(host, 6, 3)
 
 
-@drill(kind=Kind.TOKEN)
+@drill(kind=Kind.TOKEN, tier="extended")
 def the_source_of_an_old_version_vanishes(s):
     s.publish()
     host = s.host()

@@ -17,7 +17,7 @@ from patchswarm.storage.errors import StorageError
 from .stage import drill, fill_disk
 
 
-@drill(kind=Kind.SHARDED, has_small_chunks=True, has_ram=False, retain_versions=1)
+@drill(kind=Kind.SHARDED, has_small_chunks=True, has_ram=False, retain_versions=1, tier="extended")
 def shares_outlast_failed_publishes_damage_and_power_cuts(s):
     s.publish(2)
     node = s.trainer.nodes[1]
@@ -58,7 +58,7 @@ def a_requeued_job_supersedes_the_old_one_and_needs_the_hosts(s):
     experiments.check_promise(s.fleet, s.trainer)
 
 
-@drill(kind=Kind.TOKEN, retain_versions=1)
+@drill(kind=Kind.TOKEN, retain_versions=1, tier="extended")
 def steps_outlast_their_trainer_on_the_head_or_are_skipped(s):
     s.trainer.start_job([s.trainer.new_node()])
     s.publish()
@@ -128,7 +128,7 @@ def the_connection_of_a_publish_outlasts_a_short_partition(s):
     s.publish()
 
 
-@drill(kind=Kind.TOKEN, window=8)
+@drill(kind=Kind.TOKEN, window=8, tier="extended")
 def the_heads_expired_snapshot_outlasts_a_newer_one_that_dies_with_its_trainer(s):
     s.trainer.start_job([node := s.trainer.new_node()])
     s.publish()
@@ -148,7 +148,7 @@ def the_heads_expired_snapshot_outlasts_a_newer_one_that_dies_with_its_trainer(s
     s.expect(host, version)
 
 
-@drill("head_restarts", True, kind=Kind.TOKEN, window=8)
+@drill("head_restarts", True, kind=Kind.TOKEN, window=8, tier="extended")
 @drill("head_stays", False, kind=Kind.TOKEN, window=8)
 def expired_steps_wait_on_the_head_for_the_only_host_with_their_base(s, restarts):
     s.trainer.start_job([node := s.trainer.new_node()])

@@ -67,7 +67,7 @@ def test_a_catalog_is_rebuilt_if_a_part_of_a_record_has_become_text(tmp_path, ki
     with closing(Catalog(path := tmp_path / "catalog.sqlite")) as catalog:
         catalog.put_objects([*others, damaged])
     with closing(sqlite3.connect(path)) as database, database:
-        database.execute(f"UPDATE objects SET {column} = CAST({column} AS TEXT) WHERE digest = ?", damaged[1:2])  # noqa: S608
+        database.execute(f"UPDATE objects SET {column} = CAST({column} AS TEXT) WHERE digest = ?", damaged[1:2])
     catalog, rebuilt = open_catalog(path, tmp_path / "slots")
     with closing(catalog):
         found = set(catalog.objects())
