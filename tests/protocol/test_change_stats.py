@@ -51,6 +51,7 @@ def test_counts_are_those_of_the_reference(data, kind):
     assert {at: n for at, n in enumerate(counts.distances.tolist()) if n} == classes
 
 
+@pytest.mark.extended
 @given(st.data(), kinds)
 def test_the_bound_is_that_of_the_reference(data, kind):
     tensors = data.draw(st.lists(versions(kind), max_size=3))

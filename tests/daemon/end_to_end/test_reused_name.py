@@ -10,6 +10,7 @@ from support.timing import until
 from patchswarm.daemon.node.sharded import trainer_node
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loses_epoch", [False, True])
 async def test_a_sharded_publish_follows_a_deletion_at_once(root, monkeypatch, loses_epoch):
     async with Cluster(root) as cluster:

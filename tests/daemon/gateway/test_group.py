@@ -248,6 +248,7 @@ async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_ha
     assert hashed == [(True, 1)] * 2
 
 
+@pytest.mark.extended
 @simulated
 async def test_files_are_believed_over_the_sums_unhashed_only_if_a_host_may_not_hash_them(leader, node, second):
     async def refuse(_stream, *, repair):

@@ -239,6 +239,7 @@ async def test_a_stale_tensor_is_never_served_and_a_full_comparison_names_it(dee
     await deep.gateway.until(lambda status: status.stale_modules == stale)
 
 
+@pytest.mark.extended
 async def test_requests_wait_through_the_rebuild_after_a_failed_sample(deep, monkeypatch):
     @contextlib.asynccontextmanager
     async def holding(*arguments, real=Group.holding):
@@ -324,6 +325,7 @@ async def test_an_engine_that_cannot_reload_a_sample_gets_the_full_comparison(de
     assert ((await deep.step(4)).checked, deep.gateway.status.stale_modules) == (False, [])
 
 
+@pytest.mark.extended
 async def test_with_an_older_daemon_the_sample_comes_from_rebuilt_files(deep, monkeypatch):
     monkeypatch.setattr(calls, "excerpt", lambda *_: calls.ApiCall("POST", "/v1/unknown", bytes))
     await deep.begin()

@@ -38,6 +38,7 @@ async def test_each_kind_of_delta_is_compared_with_a_full_reload_once(serve, ste
         assert gateway.status.stale_modules == []
 
 
+@pytest.mark.extended
 async def test_a_stale_derived_tensor_is_found_and_reloaded_from_then_on(serve, step, vllm, root, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(root / "cache"))
 

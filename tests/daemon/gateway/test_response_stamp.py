@@ -37,6 +37,7 @@ def test_an_openai_answer_is_what_it_was_with_the_marks_at_the_top(answer, separ
     assert stamped(answer, separators) == {**answer, **MARKS}
 
 
+@pytest.mark.extended
 @given(objects, objects, layouts)
 def test_an_answer_with_meta_info_has_them_there(answer, meta, separators):
     answer["meta_info"] = meta

@@ -190,6 +190,7 @@ async def test_a_daemon_answers_and_warns_while_it_compiles(tiny, children, tmp_
     assert children.get().child.signals.get() == signal.SIGKILL
 
 
+@pytest.mark.extended
 def test_code_comes_through_the_pipe_if_the_cache_is_read_only(tiny, opened, tmp_path):
     module = tiny(preamble=READ_ONLY.format(pid=os.getpid()))
     opened([Variant(module.double, INT)])

@@ -118,6 +118,7 @@ async def test_a_host_that_fails_at_once_gets_no_more_than_its_share_and_then_re
         assert (set(await second), (await first).count(500), bad.received) == ({200}, failed, failed)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("haproxy")
 async def test_a_resting_host_takes_the_queue_when_it_is_the_last(monkeypatch):
     monkeypatch.setattr(balancer, "_FIRST_REST_S", 600_000 * MS)

@@ -211,6 +211,7 @@ async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it
     assert (arrivals, await state()) == ([(False, None)], (False, 1))
 
 
+@pytest.mark.extended
 async def test_two_holds_at_once_do_not_take_the_last_two_hosts(fleet, monkeypatch):
     first, second = [await fleet.join() for _ in range(2)]
     router, waiting, answered = await fleet.router(), [second], []
@@ -401,6 +402,7 @@ async def test_a_request_stops_waiting_for_a_dead_held_host_once_the_others_are_
     assert await asyncio.wait_for(placing, 10) is None
 
 
+@pytest.mark.extended
 async def test_a_caller_without_the_token_learns_nothing_of_the_hosts(fleet, monkeypatch):
     monkeypatch.setattr(holds, "RETURN_S", 0)
     gateway = await fleet.join(access=Access(token="t" * 32))

@@ -317,6 +317,7 @@ async def test_the_held_bodies_have_a_common_limit(fleet, monkeypatch):
         assert answer["host"] == owner.engine.port
 
 
+@pytest.mark.extended
 async def test_a_host_without_the_models_settings_keeps_serving_its_adapters(fleet):
     good, refused = [await fleet.join(adapters={"a": "a"}) for _ in range(2)]
     refused.updater.settings.refusal = {"qwen": EngineSettingsError("a flag is missing")}.get

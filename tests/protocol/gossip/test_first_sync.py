@@ -75,6 +75,7 @@ def test_old_records_delay_only_their_stream_and_those_of_a_retired_key_only_for
             sync.tick()
 
 
+@pytest.mark.extended
 def test_a_stray_record_of_a_retired_key_does_not_use_up_the_wait():
     host, current = World().add("host", seeds=()), Publisher(epoch=2)
     host.say([current.record(), *current.version(99, node=host.node).end()])

@@ -73,6 +73,7 @@ def test_everyone_can_reach_everyone_and_nobody_wants_itself(nodes):
     assert not any(me in theirs for me, theirs in wanted.items())
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(10))
 @given(fleets, st.integers(0, 2**32))
 def test_the_rest_stays_connected_when_one_in_ten_vanishes(nodes, seed):

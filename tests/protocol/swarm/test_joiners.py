@@ -79,6 +79,7 @@ class Join:
             read(host)
 
 
+@pytest.mark.extended
 def test_joiners_at_the_site_of_the_head_take_one_copy_from_it():
     join = Join()
     join.add("aaa")

@@ -72,6 +72,7 @@ def delta_of(layout, patches, folder):
     return mapped
 
 
+@pytest.mark.extended
 @settings(max_examples=examples(120), deadline=None)
 @given(
     st.sampled_from(FORMATS),
@@ -129,6 +130,7 @@ def test_a_record_must_fit_its_region(regions):
         list(steps.decode_steps(chunk.data, np.array(regions, np.int64).reshape(-1, 2)))
 
 
+@pytest.mark.extended
 def test_a_mutated_chunk_is_refused_or_gives_a_valid_delta(tmp_path):
     random, survivors = np.random.default_rng(1), 0
     for _, chunk in valid_chunks():
@@ -153,6 +155,7 @@ def test_a_tensor_that_was_decoded_in_one_piece_is_not_copied(tmp_path):
     assert delta.body.size < 6 * positions.size + 256
 
 
+@pytest.mark.extended
 def test_a_damaged_mapped_delta_is_refused_or_stays_within_its_tensors(tmp_path):
     batch = Batch(Kind.BF16, np.array([(0, 0, 80), (1, 0, 80)]), np.arange(0, 80, 9, np.uint32), None, np.ones(9, "u2"))
     whole = delta_of(layout_of("BF16", Kind.BF16, [80, 80]), [[batch]], tmp_path).body.base

@@ -163,6 +163,7 @@ async def test_a_held_version_outlasts_its_records_and_every_restart(root, vllm,
             await until(lambda: not fleet.copies())
 
 
+@pytest.mark.extended
 async def test_a_step_that_cannot_be_undone_is_preceded_by_a_copy_which_is_checked(root, vllm):
     async with fleet_of(root, vllm, "each_step") as fleet:
         await fleet.start(hold=1)
@@ -269,6 +270,7 @@ async def test_a_gateway_with_a_new_address_takes_over_a_hold_unless_its_holder_
         await fleet.serving(2)
 
 
+@pytest.mark.extended
 async def test_an_engine_without_the_plugin_and_its_adapter_load_exact_files(root, sglang):
     async with head_of(root, min_interval_s=0.0, **EACH_STEP | {"slots": 1}) as head:
         for version in 1, 2, 3:

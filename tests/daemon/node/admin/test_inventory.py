@@ -37,6 +37,7 @@ def leave_litter(home):
     (home / f".undo-{STREAM}").write_bytes(b"old values")
 
 
+@pytest.mark.extended
 async def test_a_trainer_node_leaves_only_once_a_host_has_its_part_and_then_keeps_nothing(cluster):
     home = cluster.homes["trainer"]
     await cluster.publish_sharded(model(1))
@@ -214,6 +215,7 @@ async def test_a_deletion_frees_the_chunks_of_a_patch_whose_index_is_not_loaded_
     await cluster.freed("trainer")
 
 
+@pytest.mark.extended
 async def test_a_trainer_node_frees_its_part_though_the_deletion_came_before_the_index(cluster, monkeypatch):
     for name in ("request", "request_from"):
         monkeypatch.setattr(cluster.nodes["trainer"].driver.swarm.downloader, name, lambda *_: None)

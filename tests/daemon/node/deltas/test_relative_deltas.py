@@ -48,6 +48,7 @@ async def fleet():
         yield running
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
 async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
     async with fleet_of(rebuild) as fleet:

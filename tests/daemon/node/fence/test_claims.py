@@ -367,6 +367,7 @@ async def test_an_old_head_that_returns_ends_and_keeps_its_data(homes, root, pla
     assert any(path.is_file() for path in homes.first.chunks.rglob("*"))
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_late_record_with_a_reused_number_shows_that_the_mirror_was_outdated(homes, root, place):
     for steps in 0, 1:

@@ -115,6 +115,7 @@ async def test_a_stream_that_began_with_a_base_rolls_back_from_it(head, run, tmp
     assert files_of((await head.committed("qwen", 6)).path) == run.truth[2]
 
 
+@pytest.mark.extended
 async def test_a_pin_outlasts_retention_the_gossip_window_and_a_restart(root, run, monkeypatch):
     monkeypatch.setattr("patchswarm.protocol.gossip.state.WINDOW", 4)
     monkeypatch.setattr("patchswarm.protocol.chain.snapshot_policy._FAR", 3)

@@ -180,6 +180,7 @@ async def test_a_replaced_head_that_writes_late_changes_and_confirms_nothing(hea
             await heads.join(token)
 
 
+@pytest.mark.extended
 async def test_a_pin_survives_with_its_bytes_and_leaves_the_mirror_when_unpinned(heads, root, monkeypatch):
     def objects():
         return sorted(path for path in heads.place.folder.glob("pins/*/*") if "#" not in path.name)

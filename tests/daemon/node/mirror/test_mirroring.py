@@ -225,6 +225,7 @@ async def test_an_idle_stream_costs_a_reader_only_its_heartbeats(root, place, mo
         assert not list(cut_off.driver.swarm.connected())
 
 
+@pytest.mark.extended
 async def test_a_list_that_does_not_open_is_reported(root, place):
     head, member = await with_one_version(root, place)
     await publish_more(head, root, 1)
@@ -371,6 +372,7 @@ async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypa
     assert place.chunks
 
 
+@pytest.mark.extended
 async def test_a_head_restored_from_a_backup_learns_from_the_mirror_what_it_had_published(root, place):
     """Else it would sign another version under a number that is taken."""
     head, _ = await with_one_version(root, place)
@@ -445,6 +447,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("frequent_listings")
 async def test_what_the_mirror_loses_is_uploaded_again_while_nothing_is_published(root, place):
     head, member = await with_one_version(root, place)

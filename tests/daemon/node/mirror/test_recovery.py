@@ -186,6 +186,7 @@ async def test_the_number_of_a_version_whose_chunks_never_arrived_is_not_used_ag
         await loss.check_new_host(head, 3, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["no such directory", "is damaged"])
 async def test_a_restored_head_signs_nothing_while_it_cannot_read_the_mirror(root, place, loss, cause):
     await publish_more(loss.head, root, 0)
@@ -353,6 +354,7 @@ async def test_a_head_without_its_snapshot_fills_a_new_mirror_from_its_slot(root
         await loss.check_new_host(head, 3, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_hosted", [True, False], ids=["a host has it", "it is lost"])
 async def test_trainers_make_a_snapshot_only_for_a_version_that_the_fleet_has(
     root, place, loss, monkeypatch, is_hosted

@@ -87,6 +87,7 @@ async def test_after_its_bye_a_node_lets_the_peer_close_first(head, member):
     assert closed[0] == "head"
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_a_peer_that_stops_reading_does_not_delay_shutdown(tmp_path, head, member):
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(64 * MIB)})

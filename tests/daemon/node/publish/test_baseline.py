@@ -336,6 +336,7 @@ async def test_a_copied_home_leaves_the_originals_ram_alone_and_a_deleted_home_f
     assert not list(rig.ram.iterdir())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bands", [1, 4])
 @pytest.mark.parametrize("rebuild", ["each_step", "on_demand"])
 async def test_a_cumulative_patch_is_made_from_the_steps_for_a_host_that_can_use_it(rig, rebuild, bands):

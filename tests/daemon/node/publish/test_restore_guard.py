@@ -75,6 +75,7 @@ async def test_neither_a_new_node_nor_a_lagging_host_is_evidence(root, cluster):
             assert reserved.version == version
 
 
+@pytest.mark.extended
 async def test_a_head_that_is_forced_beside_a_lagging_host_names_its_backup_and_the_next_version_heals(cluster):
     await cluster.join("lagging")
     await cluster.join("current")
@@ -222,6 +223,7 @@ async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after
     await until(lambda: not cluster.of_stream("host"))
 
 
+@pytest.mark.extended
 async def test_an_ordinary_publish_is_a_step_after_a_sharded_one_and_after_its_rollback(cluster):
     await cluster.join("trainer")
     host = await cluster.join("host")

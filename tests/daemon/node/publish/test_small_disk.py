@@ -222,6 +222,7 @@ async def test_a_publish_waits_for_a_snapshot_that_leaves_it_no_room(rig, monkey
     await rig.survives(cut)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("place", ["ram", "disk"])
 async def test_a_large_step_gets_room_and_survives_a_reboot(rig, place):
     rig.place = place
@@ -303,6 +304,7 @@ async def test_a_baseline_in_ram_that_nothing_can_repair_is_replaced_by_the_next
     await rig.survives(rig.cut())
 
 
+@pytest.mark.extended
 async def test_a_baseline_in_ram_keeps_its_chain_if_the_disk_could_never_take_it(rig):
     rig.place = "ram"
     for each in rig.tensors.values():

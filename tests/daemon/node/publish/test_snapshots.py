@@ -65,6 +65,7 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(he
         assert Route.FULL not in kinds
 
 
+@pytest.mark.extended
 async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is_made_all_the_same(root, monkeypatch):
     monkeypatch.setattr(snapshots, "_log", log := CapturingLogger())
     monkeypatch.setattr(snapshots, "BaseSource", missed := Mock(wraps=snapshots.BaseSource))

@@ -100,6 +100,7 @@ async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head,
         await source.finish(again)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("changed", [0.002, 0.5], ids=["sparse", "journal overflows"])
 async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(root, monkeypatch, changed):
     overwritten, resume, encode = threading.Event(), threading.Event(), PatchEncoder.run

@@ -83,6 +83,7 @@ async def test_the_delta_comes_before_the_commit_and_the_commit_is_still_proven(
         assert await client.next_delta(STREAM, 2, 0.01) is None
 
 
+@pytest.mark.extended
 async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_the_manifest(monkeypatch):
     async with fleet_of(slots=1) as (steps, member, client):
         go, finish = asyncio.Event(), VersionEncoder._finish

@@ -48,6 +48,7 @@ def publish(head, member, change=lambda part: [part], size=4000, first=1):
         return leader.call(m.Commit([own, *change(other)]), m.Done).result
 
 
+@pytest.mark.extended
 async def test_the_head_signs_only_the_parts_that_it_authorised(head, root):
     async with (
         member_of(head, root, listen=f"127.0.0.1:{free_port()}") as member,

@@ -122,6 +122,7 @@ async def stall(link, response):
     return SimpleNamespace(read=read, answer=gateway_out.write, close=client_out.close)
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_slow_clients_stay_within_the_budget_lose_nothing_and_give_it_back(monkeypatch):
     monkeypatch.setattr(windows, "_SHARES", 8)
@@ -159,6 +160,7 @@ async def test_a_host_that_does_not_confirm_smaller_windows_waits_within_the_bud
         assert [await each.read() == response for each in clients] == [True] * 6
 
 
+@pytest.mark.extended
 @pytest.mark.virtual_clock
 async def test_many_hosts_answer_at_once_while_no_client_reads_and_nothing_is_cut(monkeypatch):
     monkeypatch.setattr(windows, "_SHARES", 4)
