@@ -6,6 +6,7 @@ route, requests are forwarded and version constraints are refused.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from typing import Final
@@ -34,8 +35,8 @@ class OpenAiEngine(HttpEngine):
         self.loads = bool(reload_path)
         self.routes = Routes(blocked=reload_path, salted=GENERATION)
         self._load_sent_s, self._load_took_s = -math.inf, 0.0
-        self._is_up = False
-        """Whether the last answer to a poll was no server error, which a loading server or its proxy would give."""
+        self._lists_models = False
+        """Whether the last poll succeeded. A server that still loads, or its proxy, answers with an error."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Do nothing: the server cannot pause, so the gateway drains its requests first."""
@@ -70,11 +71,11 @@ class OpenAiEngine(HttpEngine):
 
     async def running(self) -> Running:
         """Return the version that the server last confirmed, unless it has been unreachable since."""
+        self._lists_models = False
         try:
-            await self.call("GET", "/v1/models", timeout_s=PROBE_S)
-            self._is_up = True
-        except EngineRefusedError as error:  # that is an answer too
-            self._is_up = not error.failed
+            with contextlib.suppress(EngineRefusedError):  # that is an answer too
+                await self.call("GET", "/v1/models", timeout_s=PROBE_S)
+                self._lists_models = True
         except EngineGoneError:
             self._label = None  # it may come back with its start-up weights
             raise
@@ -83,7 +84,7 @@ class OpenAiEngine(HttpEngine):
     def may_hide_restart(self, from_s: float, until_s: float) -> bool:
         """Return True, unless the label is from a later load, or the gateway was away too briefly for a restart."""
         is_hiccup = time.monotonic() - from_s <= min(_HICCUP_S, _HICCUP_SHARE * self._load_took_s)
-        return not (is_hiccup and self._is_up) and self._load_sent_s < until_s
+        return not (is_hiccup and self._lists_models) and self._load_sent_s < until_s
 
     async def flush(self) -> None:
         """Do nothing: the reload route must clear the server's caches."""

@@ -446,15 +446,6 @@ async def test_a_freeze_is_no_hiccup_if_it_is_long_or_the_engine_loads_quickly(r
     assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
 
 
-@drill(**GENERIC, load_timeout_s=60.0, status=[401, 404])
-async def test_a_hiccup_costs_no_reload_if_the_engine_never_lists_its_models(run, status):
-    run.host.api.instead["/v1/models"] = status, {}
-    await load_slowly(run, 20)
-    await freeze_gateway(run.host, 3)
-    await sleep(3)
-    assert (await run.ask(), run.reloads) == ((3, 3, 3), 1)
-
-
 @drill(**GENERIC, load_timeout_s=60.0, status=[502, 503])
 async def test_a_freeze_is_no_hiccup_if_the_engine_then_answers_as_if_it_were_loading(run, status):
     await load_slowly(run, 20)
@@ -463,6 +454,20 @@ async def test_a_freeze_is_no_hiccup_if_the_engine_then_answers_as_if_it_were_lo
     await sleep(1)
     run.host.api.instead.clear()
     await run.recover(3)
+    assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
+
+
+@drill(**GENERIC, load_timeout_s=60.0, status=[401, 404])
+async def test_a_refusal_does_not_show_that_a_generic_engine_has_outlasted_a_freeze(run, status):
+    run.host.api.instead["/v1/models"] = status, {}
+    await load_slowly(run, 20)
+    run.spawn(freeze_gateway(run.host, 4))
+    await sleep(0.1)
+    kill(run)
+    await sleep(2.5)
+    run.host.boot()
+    run.host.api.instead["/v1/models"] = status, {}
+    await sleep(30)
     assert (await run.ask(), run.reloads) == ((3, 3, 3), 2)
 
 
