@@ -109,7 +109,11 @@ def _fill(catalog: Catalog, damaged: Path, slot_dir: Path, files: Files, reason:
     for row in _salvage(damaged, "objects", 3):
         with suppress(ValueError, TypeError):
             objects[bytes(row[0])] = (ObjectKind(row[1]), bytes(row[0]), bytes(row[2]))
-    settings = {row[0]: row[1] for row in _salvage(damaged, "settings", 2) if [*map(type, row)] == [str, bytes]}
+    settings: dict[str, bytes] = {}
+    for row in _salvage(damaged, "settings", 2):
+        with suppress(ValueError):
+            if [*map(type, row)] == [bytes, bytes]:
+                settings[row[0].decode()] = row[1]
     for entry in SignedLog(log_path(damaged), files).read().values():
         if entry.what == SETTING:
             settings.setdefault(entry.name.decode(), entry.data)
@@ -160,10 +164,10 @@ def _slot_states(files: Files, slot_dir: Path) -> Iterator[SlotState]:
 
 def _marks(damaged: Path, states: Sequence[SlotState]) -> dict[str, Mark]:
     found: dict[str, Mark] = {}
-    rows: list[tuple[Any, ...]] = [(each.stream, each.epoch, each.version, each.manifest) for each in states]
+    rows: list[tuple[Any, ...]] = [(each.stream.encode(), each.epoch, each.version, each.manifest) for each in states]
     for row in [*rows, *_salvage(damaged, "marks", 4)]:
         with suppress(TypeError, ValueError, MessageError):
-            stream, mark = check_stream_name(str(row[0])), Mark(int(row[1]), int(row[2]), bytes(row[3]))
+            stream, mark = check_stream_name(str(row[0], "utf-8")), Mark(int(row[1]), int(row[2]), bytes(row[3]))
             if len(mark.manifest) == 32 and (stream not in found or mark > found[stream]):
                 found[stream] = mark
     return found
@@ -171,21 +175,29 @@ def _marks(damaged: Path, states: Sequence[SlotState]) -> dict[str, Mark]:
 
 def _restore_leases(catalog: Catalog, damaged: Path) -> bool:
     """Whether all leases could be read."""
-    rows: list[tuple[Any, ...]] = []
     try:
-        with closing(sqlite3.connect(f"file:{damaged}?mode=ro", uri=True)) as database:
+        with closing(_open_damaged(damaged)) as database:
             rows = database.execute("SELECT * FROM leases").fetchall()
         for row in rows:
-            catalog.put_lease(LeaseRow(*row))
-    except (sqlite3.Error, TypeError, CatalogError):
+            if [*map(type, row)] != [bytes, bytes, int, int, bytes, float, int, bytes]:
+                return False
+            catalog.put_lease(LeaseRow(row[0].decode(), row[1].decode(), *row[2:]))
+    except (sqlite3.Error, ValueError, CatalogError):
         return False
     return True
+
+
+def _open_damaged(path: Path) -> sqlite3.Connection:
+    """Open a catalog so that its text reads as bytes, because damage may have turned either into the other."""
+    database = sqlite3.connect(f"file:{path}?mode=ro", uri=True)
+    database.text_factory = bytes
+    return database
 
 
 def _salvage(damaged: Path, table: str, columns: int) -> Iterator[tuple[Any, ...]]:
     """Yield the readable rows of a damaged table, scanning from each end up to the first error. Rows may repeat."""
     for order in ("ASC", "DESC"):
-        with suppress(sqlite3.Error), closing(sqlite3.connect(f"file:{damaged}?mode=ro", uri=True)) as database:
+        with suppress(sqlite3.Error), closing(_open_damaged(damaged)) as database:
             for row in database.execute(f"SELECT * FROM {table} ORDER BY 1 {order}"):  # noqa: S608 - our own names
                 if len(row) == columns:
                     yield row

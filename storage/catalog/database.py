@@ -33,6 +33,14 @@ CREATE TABLE settings (key TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
 CREATE TABLE leases (id TEXT PRIMARY KEY, stream TEXT NOT NULL, epoch INTEGER NOT NULL, version INTEGER NOT NULL,
   manifest BLOB NOT NULL, expires_at REAL NOT NULL, state INTEGER NOT NULL, boot BLOB NOT NULL) WITHOUT ROWID;
 """
+_MISTYPED: Final = """
+SELECT 'objects' FROM objects WHERE (typeof(digest), typeof(data)) != ('blob', 'blob')
+UNION SELECT 'marks' FROM marks WHERE (typeof(stream), typeof(manifest)) != ('text', 'blob')
+UNION SELECT 'settings' FROM settings WHERE (typeof(key), typeof(value)) != ('text', 'blob')
+UNION SELECT 'leases' FROM leases
+  WHERE (typeof(id), typeof(stream), typeof(manifest), typeof(boot)) != ('text', 'text', 'blob', 'blob')
+"""
+"""One bit tells bytes from text in SQLite's format, and its own check accepts both."""
 
 
 class Mark(NamedTuple):
@@ -105,9 +113,8 @@ class Catalog:
             error = CatalogError(f"{self.path} has format {found}, this version reads {FORMAT}: upgrade patchswarm")
             error.later_format = True
             raise error
-        # One bit tells bytes from text in SQLite's format, and its own check accepts both.
-        if self._read("SELECT 1 FROM objects WHERE typeof(digest) != 'blob' OR typeof(data) != 'blob' LIMIT 1"):
-            raise CatalogError(f"{self.path} is damaged (a signed record is not stored as bytes): rebuild it")
+        if mistyped := self._read(_MISTYPED):
+            raise CatalogError(f"{self.path} is damaged (a row of {mistyped[0][0]} has a wrong type): rebuild it")
 
     @property
     def is_busy(self) -> bool:

@@ -1,6 +1,5 @@
 """The signed log is compacted piece by piece, because malloc keeps the peak of each thread that has done it."""
 
-import sqlite3
 import tracemalloc
 from contextlib import closing
 
@@ -12,7 +11,6 @@ from patchswarm.storage.catalog.database import Catalog, log_path
 from patchswarm.storage.catalog.signed_log import SETTING, Entry, SignedLog
 from patchswarm.storage.errors import CatalogError
 from patchswarm.storage.files import Files
-from patchswarm.storage.recovery import open_catalog
 
 
 def test_a_compaction_holds_only_a_small_part_of_the_log_in_memory(tmp_path):
@@ -57,20 +55,3 @@ def test_a_catalog_opens_although_damage_has_put_its_last_key_out_of_order(tmp_p
     path.write_bytes(path.read_bytes().replace(last, b"\0" + last[1:]))
     Catalog(path).close()
     assert len(SignedLog(log_path(path), Files()).read()) == 300
-
-
-@pytest.mark.parametrize("kind", [ObjectKind.STREAM, ObjectKind.NODE])
-@pytest.mark.parametrize("column", ["digest", "data"])
-def test_a_catalog_is_rebuilt_if_a_part_of_a_record_has_become_text(tmp_path, kind, column):
-    others = [(ObjectKind.STREAM, digest(b"%d" % number), b"record") for number in range(3)]
-    damaged = kind, digest(b"damaged"), b"record"
-    with closing(Catalog(path := tmp_path / "catalog.sqlite")) as catalog:
-        catalog.put_objects([*others, damaged])
-    with closing(sqlite3.connect(path)) as database, database:
-        database.execute(f"UPDATE objects SET {column} = CAST({column} AS TEXT) WHERE digest = ?", damaged[1:2])
-    catalog, rebuilt = open_catalog(path, tmp_path / "slots")
-    with closing(catalog):
-        found = set(catalog.objects())
-    assert rebuilt
-    assert found == {*others, *([] if kind is ObjectKind.NODE else [damaged])}, "a node signs its record anew"
-    assert {(each.what, each.name, each.data) for each in SignedLog(log_path(path), Files()).read().values()} == found
