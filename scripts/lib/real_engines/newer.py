@@ -9,13 +9,13 @@ from collections.abc import Iterator
 
 from patchswarm.daemon.integrations.releases import TESTED
 
-from .install import VERSIONS, InstallError
+from .install import COMMON_PYTHON, VERSIONS, InstallError
 
 
 def newest(package: str) -> str:
     """Return a package's newest final release. Raises InstallError."""
     # pip would hide a release that needs a later Python than this one.
-    command = [sys.executable, "-m", "pip", "index", "versions", "--ignore-requires-python", package]
+    command = [sys.executable, "-m", "pip", "index", "versions", "--ignore-requires-python", COMMON_PYTHON, package]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode or not (found := re.match(r"\S+ \((\S+)\)", done.stdout)):
         raise InstallError(f"could not ask the package index for {package}:\n{done.stderr[-1000:]}")
