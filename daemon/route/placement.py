@@ -150,6 +150,11 @@ class Placement:
         worker = gateway.worker
         return self._router.up_ids.get(server_name(worker), 0) if self._router and worker else 0
 
+    def _is_up(self, gateway: Gateway) -> bool:
+        """Return whether a gateway passes its checks. HAProxy may have begun to use it since the last selection."""
+        up = self._router.up_ids if self._router else {}
+        return any(each in gateway.working or server_name(each) in up for each in gateway.paths)
+
     async def _forward(self, waiting: HeldRequest, gateway: Gateway) -> web.StreamResponse:
         if (worker := gateway.worker) is None:
             raise NoGatewayError("the gateway that this request needs cannot be reached")
@@ -212,9 +217,8 @@ class Placement:
         if request.path.startswith("/v1/responses"):
             gateway = await self._search(request, name, known)
         elif known is None or (request.path.rstrip("/") == "/open_session" and not known.listed):
-            # No call finds a session. Routers with the same list make the same choice. HAProxy may have begun to use
-            # a gateway since the last selection.
-            listed = (each for each in self._selector.gateways if each.listed and (each.working or self._server(each)))
+            # No call finds a session. Routers with the same list make the same choice.
+            listed = (each for each in self._selector.gateways if each.listed and self._is_up(each))
             gateway = max(listed, key=lambda each: digest(f"{each.id} {name}".encode()), default=None)
         else:
             gateway = known
