@@ -240,7 +240,7 @@ class EngineSupervisor:
         end = await first(
             self._other_node(), self._exit_of(process), self._redeclared(), self._attend(lease, files, holds)
         )
-        self._tell(f"stopping {command.kind}: {end.why}")
+        self._tell(f"stopping {command.kind}: {end.why}", planned=end.planned)
         if not (end.planned or end.refused or end.is_remote) and (other := await self._others.suspect()):
             end = _End.of(other) if other.code is None else end  # our rank exits when another node is lost
         if not (end.planned or end.refused) and (cause := end.cause or await process.cause(command.keys)):
@@ -372,13 +372,13 @@ class EngineSupervisor:
                 self._report(text)
             await asyncio.sleep(_POLL_S)
 
-    def _tell(self, text: str, is_progress: bool = False) -> None:
+    def _tell(self, text: str, is_progress: bool = False, *, planned: bool = False) -> None:
         """Say why nothing is served: to clients, to the service manager and in the log."""
         now_s = time.monotonic()
         if text == self._told or (is_progress and now_s < self._next_progress_s):
             return
         self._told = text
-        self._updater.engine_stopped(text)
+        self._updater.engine_stopped(text, planned=planned)
         self._report(text)
         if is_progress:
             self._next_progress_s = now_s + _PROGRESS_S

@@ -136,8 +136,9 @@ def ticked(state: GatewayState, overdue: str, cut_s: float) -> Effects:
 
 
 @_event
-def stopped(state: GatewayState, why: str) -> Effects:
+def stopped(state: GatewayState, why: str, *, planned: bool = False) -> Effects:
     """The supervised process has ended or is about to. Its weights, caches, pauses and faults end with it."""
+    state.is_stop_planned |= planned
     state.needed_restart()  # the weights that it has confirmed are about to be forgotten
     _forget_all(state, "the engine has restarted")
     state.model.lost, state.unsalted = "", frozenset()
@@ -156,6 +157,7 @@ def started(state: GatewayState, why: str) -> Effects:
             each.failure, each.target, each.failed_moves = None, None, 0
         each.phase = State.IDLE if each.phase is State.ERROR else each.phase
     state.postponed.clear()
+    state.is_stop_planned = False
     return stopped(why)(state) or []
 
 
@@ -464,6 +466,10 @@ def failed(state: GatewayState, version: VersionInfo, error: Exception) -> Effec
     stream, why, superseded = state.streams[version.stream], str(error), isinstance(error, UnknownVersionError)
     if isinstance(error, GroupRefusedError) and not stream.adapter:
         state.not_held = version.manifest
+    if state.is_stop_planned:  # the stop has cut it short, which says nothing about the version
+        stream.target = None
+        stream.phase = after(stream.phase, Step.FAILED) if stream.phase in MOVING else stream.phase
+        return [Log("info", "update ended by a restart", _about(stream, why, version=version.version))]
     is_news = stream.phase in MOVING or not (superseded or (stream.failure and stream.failure.why == why))
     stream.failure, stream.was_superseded = Finding(why, state.now_s), superseded
     _settle(stream)

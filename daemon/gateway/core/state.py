@@ -157,6 +157,8 @@ class GatewayState:
     """The time of the last event."""
     streams: Mapping[str, Stream] = field(default_factory=dict)
     faults: Mapping[Fault, Finding] = field(default_factory=dict)
+    is_stop_planned: bool = False
+    """Whether the supervisor has stopped a healthy engine, until the next one is up."""
     profile: EngineProfile = field(default_factory=EngineProfile)
     workers: tuple[Reply, ...] = ()
     """How the workers last described themselves."""

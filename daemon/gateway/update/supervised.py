@@ -49,10 +49,10 @@ class SupervisedUpdater(Updater):
         self._files: StartupFiles | None = None
         self.engine_stopped("it has not been started yet")
 
-    def engine_stopped(self, why: str) -> None:
-        """End all requests, and refuse new ones with this reason."""
+    def engine_stopped(self, why: str, *, planned: bool = False) -> None:
+        """End all requests, and refuse new ones with this reason. A `planned` stop fails no update."""
         self.limits.stop("the engine is being replaced")  # open calls would delay its exit
-        self.gate.dispatch(events.stopped(why))
+        self.gate.dispatch(events.stopped(why, planned=planned))
 
     async def engine_started(
         self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack, least: VersionInfo | None = None

@@ -84,6 +84,7 @@ class Supervisor:
 
     async def _outdated(self, updater: SupervisedUpdater) -> str:
         why = await updater.wait_outdated()
+        updater.engine_stopped(why, planned=True)
         self._world.reach(self._api.name, "restart in a turn" if self._world.scenario.hosts > 1 else "planned restart")
         return why
 

@@ -135,6 +135,25 @@ async def test_an_engine_that_freezes_in_a_commit_is_in_trouble_until_it_is_stop
     assert host.vllm.count("/resume") == 0
 
 
+@pytest.mark.parametrize("planned", [True, False])
+async def test_an_update_that_a_stop_ends_is_a_failure_only_if_that_was_not_planned(host, planned):
+    await host.begin()
+    host.vllm.silent_after = "Commit"
+    await host.publish(2)
+    await until(lambda: host.vllm.silent_after == "")
+    host.updater.engine_stopped("stopping vllm", planned=planned)
+    host.updater.engine_stopped("starting vllm")
+    await until(lambda: host.gateway.status().state == "error" and not host.updater.context.model_lock.locked())
+    (stream,) = host.gateway.status().streams
+    told = [each for each in (stream.failure, *stream.reasons) if "failed" in each]
+    assert told == ([] if planned else ["the last update failed: the engine is being replaced"] * 2)
+
+    host.vllm.workers_free.set()
+    await host.start(weights(2))
+    await host.hand_over()
+    assert not host.updater.state.is_stop_planned, "the next engine's failures count again"
+
+
 async def test_an_engine_that_cannot_generate_is_in_trouble_through_updates_until_it_is_stopped(host, monkeypatch):
     await host.begin()
     monkeypatch.setattr(host.updater.health, "_ask_for_token", lambda: asyncio.sleep(0, "CUDA error"))
