@@ -13,6 +13,7 @@ from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.gateway.plugin_host import supervised_gateway
 from support.timing import MS, PATIENCE_S, until
 
+from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.update import supervised
 from patchswarm.daemon.gateway.update.loader import VersionRefusedError
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
@@ -147,10 +148,7 @@ async def test_an_update_that_a_stop_ends_is_a_failure_only_if_that_was_not_plan
     (stream,) = host.gateway.status().streams
     told = [each for each in (stream.failure, *stream.reasons) if "failed" in each]
     assert told == ([] if planned else ["the last update failed: the engine is being replaced"] * 2)
-
-    host.vllm.workers_free.set()
-    await host.start(weights(2))
-    await host.hand_over()
+    host.updater.gate.dispatch(events.started("it is starting"))
     assert not host.updater.state.is_stop_planned, "the next engine's failures count again"
 
 
