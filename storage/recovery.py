@@ -106,14 +106,13 @@ def _free_name(files: Files, path: Path) -> Path:
 def _fill(catalog: Catalog, damaged: Path, slot_dir: Path, files: Files, reason: str) -> Rebuilt:
     states = list(_slot_states(files, slot_dir))
     objects: dict[bytes, tuple[ObjectKind, bytes, bytes]] = {}
-    for row in _salvage(damaged, "objects", 3):
-        with suppress(ValueError, TypeError):
-            objects[bytes(row[0])] = (ObjectKind(row[1]), bytes(row[0]), bytes(row[2]))
-    settings: dict[str, bytes] = {}
-    for row in _salvage(damaged, "settings", 2):
+    for name, kind, data in _salvage(damaged, "objects", [bytes, int, bytes]):
         with suppress(ValueError):
-            if [*map(type, row)] == [bytes, bytes]:
-                settings[row[0].decode()] = row[1]
+            objects[name] = (ObjectKind(kind), name, data)
+    settings: dict[str, bytes] = {}
+    for name, data in _salvage(damaged, "settings", [bytes, bytes]):
+        with suppress(ValueError):
+            settings[name.decode()] = data
     for entry in SignedLog(log_path(damaged), files).read().values():
         if entry.what == SETTING:
             settings.setdefault(entry.name.decode(), entry.data)
@@ -165,9 +164,9 @@ def _slot_states(files: Files, slot_dir: Path) -> Iterator[SlotState]:
 def _marks(damaged: Path, states: Sequence[SlotState]) -> dict[str, Mark]:
     found: dict[str, Mark] = {}
     rows: list[tuple[Any, ...]] = [(each.stream.encode(), each.epoch, each.version, each.manifest) for each in states]
-    for row in [*rows, *_salvage(damaged, "marks", 4)]:
-        with suppress(TypeError, ValueError, MessageError):
-            stream, mark = check_stream_name(str(row[0], "utf-8")), Mark(int(row[1]), int(row[2]), bytes(row[3]))
+    for row in [*rows, *_salvage(damaged, "marks", [bytes, int, int, bytes])]:
+        with suppress(ValueError, MessageError):
+            stream, mark = check_stream_name(row[0].decode()), Mark(*row[1:])
             if len(mark.manifest) == 32 and (stream not in found or mark > found[stream]):
                 found[stream] = mark
     return found
@@ -194,10 +193,10 @@ def _open_damaged(path: Path) -> sqlite3.Connection:
     return database
 
 
-def _salvage(damaged: Path, table: str, columns: int) -> Iterator[tuple[Any, ...]]:
+def _salvage(damaged: Path, table: str, types: list[type]) -> Iterator[tuple[Any, ...]]:
     """Yield the readable rows of a damaged table, scanning from each end up to the first error. Rows may repeat."""
     for order in ("ASC", "DESC"):
         with suppress(sqlite3.Error), closing(_open_damaged(damaged)) as database:
             for row in database.execute(f"SELECT * FROM {table} ORDER BY 1 {order}"):  # noqa: S608 - our own names
-                if len(row) == columns:
+                if [*map(type, row)] == types:
                     yield row

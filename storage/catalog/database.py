@@ -115,6 +115,7 @@ class Catalog:
             raise error
         if mistyped := self._read(_MISTYPED):
             raise CatalogError(f"{self.path} is damaged (a row of {mistyped[0][0]} has a wrong type): rebuild it")
+        self._read("SELECT id, stream FROM leases")  # text that is no longer UTF-8 must fail here, before any use
 
     @property
     def is_busy(self) -> bool:

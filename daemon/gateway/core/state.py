@@ -158,7 +158,7 @@ class GatewayState:
     streams: Mapping[str, Stream] = field(default_factory=dict)
     faults: Mapping[Fault, Finding] = field(default_factory=dict)
     is_stop_planned: bool = False
-    """Whether the supervisor has stopped a healthy engine, until the next one is up."""
+    """Whether the supervisor has stopped the engine for no fault of its own, until the next one is up."""
     profile: EngineProfile = field(default_factory=EngineProfile)
     workers: tuple[Reply, ...] = ()
     """How the workers last described themselves."""

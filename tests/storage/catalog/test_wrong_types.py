@@ -17,35 +17,36 @@ TEXTS = "marks.stream", "settings.key", "leases.id", "leases.stream"
 BLOBS = "objects.digest", "objects.data", "marks.manifest", "settings.value", "leases.manifest", "leases.boot"
 
 
-def filled(path):
-    with closing(Catalog(path)) as catalog:
+def after(folder, changes):
+    """Return what a catalog holds after this damage, and the report of its rebuild."""
+    with closing(Catalog(path := folder / "catalog.sqlite")) as catalog:
         catalog.put_objects(OBJECTS)
         catalog.raise_mark("qwen", *MARK)
         catalog.put("key", b"\xff value")
         catalog.put_lease(LEASE)
-    return path
-
-
-def contents(catalog):
-    return set(catalog.objects()), catalog.marks(), catalog.get("key"), catalog.leases("qwen")
+    with closing(sqlite3.connect(path)) as database:
+        database.executescript(changes)
+    catalog, rebuilt = open_catalog(path, folder / "slots")
+    with closing(catalog):
+        return (set(catalog.objects()), catalog.marks(), catalog.get("key"), catalog.leases("qwen")), rebuilt
 
 
 @pytest.mark.parametrize("place", TEXTS + BLOBS)
 def test_the_catalog_is_rebuilt_and_loses_nothing(tmp_path, place):
-    path, (table, column) = filled(tmp_path / "catalog.sqlite"), place.split(".")
-    with closing(sqlite3.connect(path)) as database, database:
-        database.execute(f"UPDATE {table} SET {column} = CAST({column} AS {'BLOB' if place in TEXTS else 'TEXT'})")
-    catalog, rebuilt = open_catalog(path, tmp_path / "slots")
-    with closing(catalog):
-        assert contents(catalog) == (OBJECTS, {"qwen": MARK}, b"\xff value", [LEASE])
+    (table, column), kind = place.split("."), "BLOB" if place in TEXTS else "TEXT"
+    found, rebuilt = after(tmp_path, f"UPDATE {table} SET {column} = CAST({column} AS {kind})")
+    assert found == (OBJECTS, {"qwen": MARK}, b"\xff value", [LEASE])
     assert rebuilt
 
 
-@pytest.mark.parametrize("column", ["manifest", "boot"])
-def test_a_lease_with_a_number_for_bytes_counts_as_lost(tmp_path, column):
-    with closing(sqlite3.connect(path := filled(tmp_path / "catalog.sqlite"))) as database, database:
-        database.execute(f"UPDATE leases SET {column} = 1")
-    catalog, rebuilt = open_catalog(path, tmp_path / "slots")
-    with closing(catalog):
-        assert contents(catalog) == (OBJECTS, {"qwen": MARK}, b"\xff value", [])
-    assert rebuilt.leases_lost
+@pytest.mark.parametrize("damage", ["manifest = 1", "boot = 1", "id = CAST(x'e1' AS TEXT)"])
+def test_a_lease_that_cannot_be_read_counts_as_lost(tmp_path, damage):
+    found, rebuilt = after(tmp_path, f"UPDATE leases SET {damage}")
+    assert (found, rebuilt.leases_lost) == ((OBJECTS, {"qwen": MARK}, b"\xff value", []), True)
+
+
+@pytest.mark.parametrize("number", [32, 10**15])
+def test_a_number_is_not_taken_for_that_many_zeros(tmp_path, number):
+    changes = f"UPDATE objects SET data = {number}; UPDATE marks SET manifest = {number}"
+    (objects, marks, *_), _ = after(tmp_path, changes)
+    assert (objects, marks) == ({each for each in OBJECTS if each[0] is not ObjectKind.NODE}, {})
