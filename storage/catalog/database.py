@@ -34,13 +34,15 @@ CREATE TABLE leases (id TEXT PRIMARY KEY, stream TEXT NOT NULL, epoch INTEGER NO
   manifest BLOB NOT NULL, expires_at REAL NOT NULL, state INTEGER NOT NULL, boot BLOB NOT NULL) WITHOUT ROWID;
 """
 _MISTYPED: Final = """
-SELECT 'objects' FROM objects WHERE (typeof(digest), typeof(data)) != ('blob', 'blob')
-UNION SELECT 'marks' FROM marks WHERE (typeof(stream), typeof(manifest)) != ('text', 'blob')
+SELECT 'objects' FROM objects WHERE (typeof(digest), typeof(kind), typeof(data)) != ('blob', 'integer', 'blob')
+UNION SELECT 'marks' FROM marks
+  WHERE (typeof(stream), typeof(epoch), typeof(version), typeof(manifest)) != ('text', 'integer', 'integer', 'blob')
 UNION SELECT 'settings' FROM settings WHERE (typeof(key), typeof(value)) != ('text', 'blob')
 UNION SELECT 'leases' FROM leases
-  WHERE (typeof(id), typeof(stream), typeof(manifest), typeof(boot)) != ('text', 'text', 'blob', 'blob')
+  WHERE (typeof(id), typeof(stream), typeof(epoch), typeof(version)) != ('text', 'text', 'integer', 'integer')
+  OR (typeof(manifest), typeof(expires_at), typeof(state), typeof(boot)) != ('blob', 'real', 'integer', 'blob')
 """
-"""One bit tells bytes from text in SQLite's format, and its own check accepts both."""
+"""One flipped bit can change a value's type in SQLite's format, and its own check accepts that."""
 
 
 class Mark(NamedTuple):
