@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 from numba import types as numba_types
+from numpy.typing import NDArray
 
 from ...protocol.codec.chunk import CodecOptions
 from ...protocol.codec.decode.chunk_index import COUNTS, read_framing
@@ -69,13 +70,17 @@ class SnapshotChunks:
         self._lent: Callable[[], object] = lambda: None  # a weak reference to the last chunk
         self._compressor, self._expander = Callback(partial(compress_into, codec)), Callback(expand_into)
 
-    def encode(self, count: int, size: int, target: int = 0) -> Iterator[tuple[memoryview, int]]:
+    def encode(
+        self, count: int, size: int, target: int = 0, ranges: NDArray[np.int64] | None = None, base: int = 0
+    ) -> Iterator[tuple[memoryview, int]]:
         """Yield the chunks of the first `count` ranges, which have `size` bytes, each with its number of elements.
 
         The next chunk reuses the memory of the last if nobody holds that. If `target` is given, it must point to `size`
-        writable bytes, which receive the ranges one after the other. Raises NotReproducedError.
+        writable bytes, which receive the ranges one after the other. Other `ranges` than this object's may have further
+        columns, and addresses that count from `base`. Raises NotReproducedError.
         """
-        if count > len(self.ranges) or size > MOST_BYTES:
+        ranges = self.ranges if ranges is None else ranges
+        if count > min(len(ranges), len(self.ranges)) or size > MOST_BYTES:
             raise ValueError(f"{count} ranges of {size} bytes do not fit the buffers")
         parts = 1 if size <= self._max_size + STRADDLE else -(-size // self._piece_bytes)
         start, stops = 0, [size * part // parts for part in range(parts, 0, -1)]
@@ -83,8 +88,8 @@ class SnapshotChunks:
             if self._lent() is not None:
                 self._out = np.empty_like(self._out)
             length, elements = encode_part(
-                self.ranges, count, start, stops[-1], target, self._decoded, self._scratch, self._out, self._max_size,
-                self._compressor.address, self._expander.address,
+                ranges, count, start, stops[-1], target, self._decoded, self._scratch, self._out, self._max_size,
+                self._compressor.address, self._expander.address, base,
             )  # fmt: skip
             if length < 0:
                 self._compressor.check()
@@ -116,6 +121,7 @@ def encode_part(
     max_size: int,
     compressor: int,
     expander: int,
+    base: int,
 ) -> Any:
     """Encode the elements that begin from byte `start` up to `stop` of the joined ranges, and decode them again.
 
@@ -131,7 +137,7 @@ def encode_part(
                 size = last - first if last - first <= RECORD_BYTES else (last - first) // 2 & -width
                 own, targets[used] = part[used], (target or start_of(decoded)) + at + first
                 own[REGION], own[KIND], own[OFFSET] = row[REGION], kind, row[OFFSET] + first
-                own[SIZE], own[SOURCE] = size, row[SOURCE] + first
+                own[SIZE], own[SOURCE] = size, base + row[SOURCE] + first
                 used, first, elements = used + 1, first + size, elements + size * 8 // KINDS[kind, ELEMENT_BITS]
             at += row[SIZE]
     length = encode_values(part[:used], scratch, out, compressor)
@@ -202,6 +208,6 @@ def read_block(
 def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     """Return each kernel with its argument types, for compiling ahead of time."""
     table, data = np.empty((0, 0), np.int64), np.empty(0, np.uint8)
-    calls = [(encode_part, (table, 0, 0, 0, 0, data, data, data, 0, 0, 0)), (read_block, (0, 0, 0, 0, 0, 0, 0, table))]
+    calls = [(encode_part, (table, *[0] * 4, data, data, data, *[0] * 4)), (read_block, (*[0] * 7, table))]
     encoding, reading = (tuple(map(function.typeof_pyval, arguments)) for function, arguments in calls)
     return [(encode_part, encoding), (read_block, (job.signatures()[0][1][0], *reading))]

@@ -101,6 +101,7 @@ class Baseline:
     def __init__(self, folder: Path, data: Path) -> None:
         self.folder = folder
         self._data = data
+        self._data_name = str(data)
         self.place = RamFolder(data)
         with contextlib.suppress(OSError):  # the next publish reports it
             self.place.open()
@@ -295,8 +296,17 @@ class Baseline:
         """Keep a batch, replacing what was there. Raises NoSpaceError."""
         self._addresses.pop(key, None)
         self._mapped.pop(key, None)
-        with named(self._data):
-            (self._data / key).write_bytes(batch.data)
+        data = batch.data
+        try:  # `Path.write_bytes` within `named` would add a fifth to the time under the GIL
+            descriptor = os.open(f"{self._data_name}/{key}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+            try:
+                while data:
+                    data = data[os.write(descriptor, data) :]
+            finally:
+                os.close(descriptor)
+        except OSError:
+            with named(self._data):
+                raise
 
     def check(self, key: str, size: int) -> None:
         """Delete a batch of the parent if it is damaged."""

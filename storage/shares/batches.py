@@ -91,6 +91,8 @@ class BatchTable:
         self.batches = np.column_stack((np.array(self.sizes, np.int64), np.array(bounds, np.int64).reshape(-1, 2)))
         self.extents = np.array(rows, np.int64).reshape(-1, EDGES_AT + 1)
         self.most_extents = max(counts, default=0)
+        self.bounds = bounds
+        """Each batch's first row in `extents`, and the end of its rows."""
         self.sum_slices = [slice(8 * first, 8 * end) for first, end in bounds]
         self.no_sums = [bytes(8 * count) for count in counts]
         self.starts = starts

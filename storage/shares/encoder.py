@@ -18,20 +18,18 @@ import numpy as np
 
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
 from ...protocol.codec.encode.events import REGION
-from ...protocol.codec.kernels.memory import address_of
 from ...protocol.errors import MessageError
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import Mode
 from ...protocol.wire.layout import Layout, match_regions
 from ..checkpoint.mapped_files import Bytes
-from ..dense.encode import SOURCE
 from ..errors import StorageError
 from ..patch.snapshot import NotReproducedError, SnapshotChunks
 from ..patch.sources import Parent, ParentVerifier
 from . import intake
 from .baseline import Baseline, pack_sums
 from .batches import BatchLayout, BatchTable, PlacedBatch
-from .in_place import NOT_REPRODUCED, InPlaceChunk, Rank, ShareUpdate
+from .in_place import NOT_REPRODUCED, Arrived, InPlaceChunk, Rank, ShareUpdate
 from .spool import Spool
 
 _MIN_CHUNK_BYTES: Final = 32 * 1024
@@ -95,6 +93,7 @@ class PatchSpool:
         self.changed = 0
         self._codec = codec
         self._covered_bytes = covered_bytes
+        self._limit_bytes = chunk_bytes_for(covered_bytes)
         self._outlet = outlet
         self._idle: list[_OpenChunk] = []
         self._makers: list[SnapshotChunks] = []  # those that no thread is using
@@ -103,7 +102,7 @@ class PatchSpool:
 
     def new_builder(self) -> ChunkBuilder:
         """Return a builder for this patch's chunks."""
-        return ChunkBuilder(self._codec, chunk_bytes_for(self._covered_bytes))
+        return ChunkBuilder(self._codec, self._limit_bytes)
 
     def add(
         self, spans: Sequence[Span], size: int, verify: Callable[[list[EncodedChunk]], None] = lambda _: None
@@ -121,20 +120,18 @@ class PatchSpool:
             self._idle.append(_OpenChunk(chunk.builder) if full else chunk)
         return records
 
-    def add_whole(self, table: BatchTable, number: int, new: Bytes) -> None:
+    def add_whole(self, table: BatchTable, number: int, new: Arrived) -> None:
         """Encode a batch that has no old bytes, and verify it. A large one gets chunks of its own."""
-        limit_bytes, (size, first, end) = chunk_bytes_for(self._covered_bytes), table.batches[number].tolist()
+        limit_bytes, size, (first, end) = self._limit_bytes, table.sizes[number], table.bounds[number]
         if 2 * size < limit_bytes:
-            _encode_apart(self, table.placed[number], None, new)
+            _encode_apart(self, table.placed[number], None, new.data)
             return
         with self._lock:
             maker = self._makers.pop() if self._makers else None
         if maker is None or len(maker.ranges) < end - first:
             maker = SnapshotChunks(self._codec, limit_bytes - limit_bytes // 8, limit_bytes, table.most_extents)
-        maker.ranges[: end - first] = table.extents[first:end, : SOURCE + 1]  # the last column is AT
-        maker.ranges[: end - first, SOURCE] += address_of(new)
         try:
-            for contents, elements in maker.encode(end - first, size):
+            for contents, elements in maker.encode(end - first, size, 0, table.extents[first:end], new.address):
                 self._keep(contents, elements)
                 del contents  # frees its memory for the next
         except NotReproducedError:
@@ -282,9 +279,8 @@ class ShareEncoder:
             if old is None:
                 self.patches[0].add_whole(update.table, number, new)
             else:
-                _encode_apart(self.patches[0], batch, old, new)
-            self._baseline.store(batch.key, new)
-            update.sum_anew(number, new)
+                _encode_apart(self.patches[0], batch, old, new.data)
+            self._baseline.store(batch.key, new.data)
         for number, new in run.items() if self.mode is Mode.BOTH else ():
             self.patches[1].add_whole(update.table, number, new)
 

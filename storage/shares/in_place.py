@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,6 +47,13 @@ class Rank(NamedTuple):
     """The socket on which it is told that buffers are free."""
 
 
+class Arrived(NamedTuple):
+    """A batch's new bytes in a rank's buffer."""
+
+    data: Bytes
+    address: int
+
+
 class ShareUpdate:
     """The state of all batches in one publish, which its threads share.
 
@@ -69,6 +76,8 @@ class ShareUpdate:
             (table.first_of(batches), len(batches), address_of(memory), -(-memory.size // BATCH_BYTES), handle)
             for batches, memory, handle in ranks
         ]
+        self.origins = [(row[intake.FIRST_BATCH], row[intake.BASE]) for row in rows]
+        """Each rank's first batch in the table, and the address of its buffers."""
         self.most_buffers = max((row[intake.BUFFERS] for row in rows), default=0)
         framed = np.zeros((self.most_buffers, 1 + max(map(len, replies), default=0)), np.uint8)
         for row, reply in zip(framed, replies, strict=False):
@@ -90,6 +99,7 @@ class ShareUpdate:
             np.zeros(count, np.int64),
             np.frombuffer(expected, np.uint64).reshape(-1, 2).copy(),
             np.empty((count, 2), np.uint64),
+            self.sums,
             np.empty(len(table.extents) * intake.MOST_SUBTREES * SUBTREE.itemsize, np.uint8),
             np.empty(table.edge_bytes, np.uint8),
             np.zeros((len(rows), self.most_buffers), np.int64),
@@ -131,6 +141,15 @@ class ShareUpdate:
         )
 
 
+def _without_dispatch(kernel: Any) -> Any:
+    """Return the variant of a kernel that has just run, to be called again with the same arrays.
+
+    Finding the types of those arrays takes as long as the rest of the call.
+    """
+    first, *others = kernel.signatures
+    return kernel if others else kernel.get_overload(first)
+
+
 class InPlaceChunk:
     """One thread's current run and its open chunk. The chunk's batches in the share are the decoder's `Memory`."""
 
@@ -144,6 +163,9 @@ class InPlaceChunk:
         self._work = intake.Work.allocate(len(table.keys))
         self._events = Events.allocate(2 * (extents + update.most_buffers * BATCH_BYTES // TILE_BYTES), MOST_EVENTS)
         self._cursor = self._work.cursor
+        # After a pass over a batch, the caches are cold, and these views cost a fraction of what numpy's indexing does.
+        self._fields, self._apart, self._counts = self._cursor.data, self._work.apart.data, self._events.counts.data
+        self._take_runs: Any = None
         self._mapped: dict[int, Bytes] = {}  # keeps alive the mappings that the baseline does not
         self._located: tuple[object, NDArray[np.int64]] = None, table.extents
         update.leaf_sums.append(self._work.leaf_sum[:2])
@@ -151,8 +173,7 @@ class InPlaceChunk:
     @property
     def request(self) -> list[int]:
         """The current run's rank, first buffer, number of batches, and first batch among the rank's."""
-        fields: list[int] = self._cursor[: intake.STAGE].tolist()
-        return fields
+        return self._fields[: intake.STAGE].tolist()
 
     def put(self, rank: int, buffer: int, count: int, number: int) -> None:
         """Give `advance` a request that does not come from the queue."""
@@ -163,9 +184,9 @@ class InPlaceChunk:
         while True:
             if self._builder.has_full_chunk:
                 self._cursor[intake.COVERED] = self._share.counts[[intake.ENOUGH, intake.MOST]].max()
-            outcome: int = intake.take_runs(
-                self._share, self._work, self._builder.open, self._events, queue, _RECV, _SEND
-            )
+            kernel = self._take_runs or intake.take_runs
+            outcome: int = kernel(self._share, self._work, self._builder.open, self._events, queue, _RECV, _SEND)
+            self._take_runs = self._take_runs or _without_dispatch(kernel)
             if outcome == intake.NEEDS_MAPPING:
                 self._map_run()
             elif outcome == intake.NO_ROOM:
@@ -173,24 +194,26 @@ class InPlaceChunk:
             else:
                 return outcome
 
-    def run(self) -> dict[int, Bytes]:
+    def run(self) -> dict[int, Arrived]:
         """Return the new bytes of the current run's batches, by their numbers in the table."""
         rank, buffer, count, number = self.request
-        first, memory = int(self._share.ranks[rank, intake.FIRST_BATCH]) + number, self._update.ranks[rank].memory
-        return {
-            first + each: memory[(buffer + each) * BATCH_BYTES :][: self._table.sizes[first + each]]
-            for each in range(count)
-        }
+        (first, base), memory, run = self._update.origins[rank], self._update.ranks[rank].memory, {}
+        for each in range(count):
+            batch, at = first + number + each, (buffer + each) * BATCH_BYTES
+            run[batch] = Arrived(memory[at : at + self._table.sizes[batch]], base + at)
+        return run
 
     def apart(self) -> list[int]:
         """Return the batches of the current run that cannot be encoded in place."""
-        numbers: list[int] = self._work.apart[: self._cursor[intake.APART]].tolist()
+        numbers = self._apart[: self._fields[intake.APART]].tolist()
         for number in numbers:
             self._mapped.pop(number, None)
         return numbers
 
-    def encode_left(self, run: dict[int, Bytes]) -> None:
+    def encode_left(self, run: dict[int, Arrived]) -> None:
         """Encode the ranges of the current run that have too many changes for the kernel."""
+        if not self._counts[LEFT]:
+            return
         events, spans = self._events, defaultdict(list)
         left, events.counts[LEFT] = events.left[: events.counts[LEFT], REGION : SIZE + 1].tolist(), 0
         for region, kind, start, total in left:
@@ -199,7 +222,7 @@ class InPlaceChunk:
                 row, place, at, _ = self._locate(np.array([(region, offset, 1)], np.int64))[:, 0].tolist()
                 number = int(self._work.held[place])
                 size = min(start + total - offset, int(self._table.extents[row, [intake.AT, SIZE]].sum()) - at)
-                old, new = self._old(number)[at : at + size], run[number][at : at + size]
+                old, new = self._old(number)[at : at + size], run[number].data[at : at + size]
                 spans[number].append(Span(region, Kind(kind), offset, old, new))
                 offset += size
         for each in spans.values():

@@ -16,8 +16,10 @@ from numpy.typing import NDArray
 
 from ...protocol.codec.decode.batches import first_at_least
 from ...protocol.codec.encode.events import (
+    ELEMENT_BITS,
     FOUND,
     KIND,
+    KINDS,
     LEFT,
     MANY_EVENTS,
     OFFSET,
@@ -32,6 +34,7 @@ from ...protocol.codec.encode.events import (
 from ...protocol.codec.encode.sparse import PAYLOAD_BYTES, OpenChunk, write_records
 from ...protocol.codec.format.record import MAX_RECORD_BYTES
 from ...protocol.codec.hashing.checksum_pair import PAIR_WORDS, begin_pair, finish_pair
+from ...protocol.codec.hashing.element_sum import sum_ranges
 from ...protocol.codec.hashing.leaf_sum import SCRATCH_WORDS
 from ...protocol.codec.hashing.xxh3 import xxh3_128
 from ...protocol.codec.kernels.bits import kernel, leaf_kernel
@@ -93,6 +96,8 @@ class Share(NamedTuple):
     expected: NDArray[np.uint64]
     checksums: NDArray[np.uint64]
     """The XXH3-128 of each batch's new bytes. `expected` has that of the parent's."""
+    sums: NDArray[np.uint64]
+    """The element sum of each extent in the share. A batch that is set apart gets those of its new bytes."""
     subtrees: NDArray[np.uint8]
     edges: NDArray[np.uint8]
     busy: NDArray[np.int64]
@@ -197,6 +202,17 @@ def _copy_ends(events: Any, saved: int, is_back: bool) -> None:
 
 
 @leaf_kernel
+def _sum_batch(share: Any, work: Any, number: int, address: int) -> None:
+    """Compute a batch's element sums from all its bytes at `address`."""
+    summed = array_at(start_of(work.scratch), 4, np.int64)
+    for row in range(share.batches[number, FIRST], share.batches[number, END]):
+        extent = share.extents[row]
+        summed[0], summed[1] = address + extent[AT], extent[OFFSET]
+        summed[2], summed[3] = extent[SIZE], KINDS[extent[KIND], ELEMENT_BITS]
+        sum_ranges(summed.reshape(1, 4), share.sums[row : row + 1])
+
+
+@leaf_kernel
 def _examine(share: Any, work: Any, events: Any, number: int, new: int) -> None:
     """Add a batch at the address `new` to the open chunk, or set it apart if its parent is missing or damaged."""
     cursor = work.cursor
@@ -207,6 +223,7 @@ def _examine(share: Any, work: Any, events: Any, number: int, new: int) -> None:
         cursor[COVERED] += share.batches[number, BYTES]
     else:
         _copy_ends(events, start_of(work.saved), np.bool_(1))
+        _sum_batch(share, work, number, new)
         work.apart[cursor[APART]] = number
         cursor[APART] += 1
 
@@ -309,8 +326,9 @@ def is_reproduced(share: Any, work: Any) -> bool:
 def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     """Return each kernel with its argument types, for compiling ahead of time."""
     table, row, data = np.empty((0, 0), np.int64), np.empty(0, np.int64), np.empty(0, np.uint8)
-    pairs, work = np.empty((0, 0), np.uint64), Work.allocate(1)
-    share = Share(table, table, table, np.empty((0, 0), np.uint8), row, row, row, row, pairs, pairs, data, data, table)
+    pairs, sums, replies = np.empty((0, 0), np.uint64), np.empty(0, np.uint64), np.empty((0, 0), np.uint8)
+    share = Share(table, table, table, replies, row, row, row, row, pairs, pairs, sums, data, data, table)
+    work = Work.allocate(1)
     calls = [
         (take_runs, (share, work, OpenChunk.allocate(1, 1), Events.allocate(1, 1), 0, 0, 0)),
         (locate, (share, work, row, row, row, table, table)),

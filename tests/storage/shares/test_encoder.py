@@ -1,5 +1,7 @@
 """A share is updated in place, and a publish that fails gives the old bytes back."""
 
+import errno
+import os
 import socket
 import threading
 
@@ -15,8 +17,9 @@ from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.records import BATCH_BYTES, RUN_REQUEST, Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.storage import memory_map, ram_folder
-from patchswarm.storage.errors import StorageError
+from patchswarm.storage.errors import NoSpaceError, StorageError
 from patchswarm.storage.parallel import for_each
+from patchswarm.storage.shares import intake
 from patchswarm.storage.shares.baseline import Baseline, State, leave_ram
 from patchswarm.storage.shares.batches import BatchLayout, PlacedBatch
 from patchswarm.storage.shares.encoder import ShareEncoder
@@ -106,6 +109,27 @@ def test_the_sums_of_a_whole_batch_are_computed_only_once_after_they_are_lost(tm
     assert len(calls) == (loss is not None)
 
 
+def test_the_kernel_sums_the_batches_of_a_first_publish(tmp_path, monkeypatch):
+    monkeypatch.delattr(PlacedBatch, "sums_at")
+    Share(tmp_path, Kind.BF16).encode(versions(0)[0], b"")
+
+
+def test_a_batch_is_stored_despite_short_writes_and_a_full_disk_is_named(tmp_path, monkeypatch):
+    def write_until_full(descriptor, data):
+        if os.fstat(descriptor).st_size >= 30:
+            raise OSError(errno.ENOSPC, "full")
+        return write(descriptor, data[:7])
+
+    baseline, data, write = Baseline(tmp_path / "state", tmp_path / "data"), np.arange(50, dtype=np.uint8), os.write
+    baseline.rewind(b"")
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "write", write_until_full)
+        with pytest.raises(NoSpaceError, match=str(tmp_path / "data")):
+            baseline.store("key", data)
+        baseline.store("key", data[:20])
+    assert (tmp_path / "data/key").read_bytes() == bytes(range(20))
+
+
 @pytest.mark.parametrize("part", [bytes(15), np.array([3, 1], "<u8").tobytes(), b"\xff" * 16])
 def test_malformed_sums_are_refused(tmp_path, part):
     with pytest.raises(MessageError, match="element sum"):
@@ -183,6 +207,23 @@ def test_what_was_compared_with_a_damaged_batch_is_forgotten(tmp_path, touching,
     for batch, old in zip(rows.batches, olds, strict=True):
         rows.baseline._mapped[batch.key] = old if touching else old.copy()
     rows.encode(rows.second, b"one")
+    assert np.array_equal(rows.patched(), rows.second)
+
+
+def test_whole_batches_are_encoded_from_their_own_buffers_with_one_dispatch_of_the_kernel(tmp_path, monkeypatch):
+    class Dispatcher:
+        def __call__(self, *arguments):
+            calls.append(1)
+            return take_runs(*arguments)
+
+        def __getattr__(self, name):
+            return getattr(take_runs, name)
+
+    rows, calls, take_runs = Rows(tmp_path), [], intake.take_runs
+    monkeypatch.setattr("patchswarm.storage.shares.encoder._MAX_CHUNK_BYTES", 2 * Rows.SIZE)
+    monkeypatch.setattr(intake, "take_runs", Dispatcher())
+    rows.encode(rows.second, b"made elsewhere")
+    assert (len(rows.left), len(calls)) == (8, 1)
     assert np.array_equal(rows.patched(), rows.second)
 
 
