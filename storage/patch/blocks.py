@@ -56,6 +56,7 @@ from .sources import (
     Tap,
     TappedSource,
     c_function,
+    without_dispatch,
 )
 from .sums import RunningSums
 
@@ -269,13 +270,16 @@ class BlockReader:
             held = source.files.view(file, first, end - first) if isinstance(source, HeldSlot) else None
             base = 0 if held is None else address_of(held) - first
             target = stack.enter_context(building.overwriting(file, first, end - first)) - first if building else 0
+            read = read_block
             for number, (_, start, size, skip, extra) in zip(blocks, rows, strict=True):
                 if held is None and not tap.read:
                     source.read_into(file, start, self._batch[: size + extra])
                 at = data if held is None else base + start
-                count = read_block(shared, number, tap.read, tap.ask, handle, tap.base, at, buffer, maker.ranges)
+                count = read(shared, number, tap.read, tap.ask, handle, tap.base, at, buffer, maker.ranges)
                 if count < 0:
                     break
+                if read is read_block:
+                    read = without_dispatch(read_block)
                 yield from maker.encode(count, size - skip + extra, target + start + skip if building else 0)
             else:
                 return

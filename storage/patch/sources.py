@@ -12,7 +12,7 @@ import threading
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import xxhash
@@ -58,6 +58,15 @@ class Tap(NamedTuple):
 def c_function(name: str) -> int:
     """Return the address of a function of the C library."""
     return ctypes.cast(getattr(ctypes.CDLL(None), name), ctypes.c_void_p).value or 0
+
+
+def without_dispatch(kernel: Any) -> Any:
+    """Return the variant of a kernel that has just run, to be called again with the same arrays.
+
+    It does not check their types again, which for a tuple of arrays takes as long as the rest of the call.
+    """
+    first, *others = kernel.signatures
+    return kernel if others else kernel.get_overload(first)
 
 
 class TappedSource(Source):

@@ -25,7 +25,7 @@ from ...protocol.sharding.leaf_runs import SUBTREE
 from ...protocol.sharding.records import BATCH_BYTES
 from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
-from ..patch.sources import c_function
+from ..patch.sources import c_function, without_dispatch
 from ..undo_record import Undo
 from . import intake
 from .baseline import Baseline
@@ -141,15 +141,6 @@ class ShareUpdate:
         )
 
 
-def _without_dispatch(kernel: Any) -> Any:
-    """Return the variant of a kernel that has just run, to be called again with the same arrays.
-
-    Finding the types of those arrays takes as long as the rest of the call.
-    """
-    first, *others = kernel.signatures
-    return kernel if others else kernel.get_overload(first)
-
-
 class InPlaceChunk:
     """One thread's current run and its open chunk. The chunk's batches in the share are the decoder's `Memory`."""
 
@@ -186,7 +177,7 @@ class InPlaceChunk:
                 self._cursor[intake.COVERED] = self._share.counts[[intake.ENOUGH, intake.MOST]].max()
             kernel = self._take_runs or intake.take_runs
             outcome: int = kernel(self._share, self._work, self._builder.open, self._events, queue, _RECV, _SEND)
-            self._take_runs = self._take_runs or _without_dispatch(kernel)
+            self._take_runs = self._take_runs or without_dispatch(kernel)
             if outcome == intake.NEEDS_MAPPING:
                 self._map_run()
             elif outcome == intake.NO_ROOM:

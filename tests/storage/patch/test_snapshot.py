@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from storage.patch.head import Head
+from support.storage.kernels import CountedKernel
 from support.streams import safetensors_bytes
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
@@ -123,6 +124,13 @@ def head(tmp_path):
 
 def blank(head):
     return head.stream.slots.begin(head.stream.source(2).layout, None)
+
+
+def test_the_blocks_of_a_job_are_read_with_one_dispatch_of_the_kernel(head, monkeypatch):
+    monkeypatch.setattr("patchswarm.storage.patch.blocks.read_block", read := CountedKernel(snapshot.read_block))
+    found = head.diff(None, None, threads=1, job_bytes=4 * BLOCK_BYTES).run()
+    assert bytes(found.digests) == block_digests(head.stream.source(2), 1)
+    assert read.dispatches == 1
 
 
 def test_a_first_publish_fills_and_journals_the_slot_with_one_call_for_each_block(head, monkeypatch):

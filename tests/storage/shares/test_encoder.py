@@ -8,6 +8,7 @@ import threading
 import numpy as np
 import pytest
 from support.running.ram import use_as_ram
+from support.storage.kernels import CountedKernel
 from support.storage.sums import plain_sum
 from support.timing import PATIENCE_S
 
@@ -211,19 +212,11 @@ def test_what_was_compared_with_a_damaged_batch_is_forgotten(tmp_path, touching,
 
 
 def test_whole_batches_are_encoded_from_their_own_buffers_with_one_dispatch_of_the_kernel(tmp_path, monkeypatch):
-    class Dispatcher:
-        def __call__(self, *arguments):
-            calls.append(1)
-            return take_runs(*arguments)
-
-        def __getattr__(self, name):
-            return getattr(take_runs, name)
-
-    rows, calls, take_runs = Rows(tmp_path), [], intake.take_runs
+    rows, take_runs = Rows(tmp_path), CountedKernel(intake.take_runs)
     monkeypatch.setattr("patchswarm.storage.shares.encoder._MAX_CHUNK_BYTES", 2 * Rows.SIZE)
-    monkeypatch.setattr(intake, "take_runs", Dispatcher())
+    monkeypatch.setattr(intake, "take_runs", take_runs)
     rows.encode(rows.second, b"made elsewhere")
-    assert (len(rows.left), len(calls)) == (8, 1)
+    assert (len(rows.left), take_runs.dispatches) == (8, 1)
     assert np.array_equal(rows.patched(), rows.second)
 
 
