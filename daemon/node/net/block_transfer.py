@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 from bitarray import bitarray
@@ -37,9 +37,24 @@ if TYPE_CHECKING:
 LOOK_S: Final = 0.5
 """Interval at which a download checks whether any peer is left to ask."""
 
+BATCH_BLOCKS: Final = 4
+BATCH_S: Final = 0.025
+"""Up to so many blocks collect for up to this long, and are then checked in one job. A pass over a block empties the
+CPU's caches, so Python code costs several times as much for a single block as for each one of a batch."""
+
 Body = bytes | bytearray | memoryview
 Store = Callable[[int, Body], object]
 """Takes a verified block and its number. It may block, and runs in several threads at once."""
+
+
+class _Arrival(NamedTuple):
+    """An unverified block from peer `number`. Without a key and a connection, it came over TLS."""
+
+    number: int
+    asked: Awaited
+    block: int
+    body: Body
+    connection: DataConnection | None
 
 
 @dataclass(slots=True, eq=False)
@@ -49,19 +64,36 @@ class _Job:
     digests: bytes
     store: Store
     left: set[int] = field(default_factory=set)
-    checking: set[asyncio.Future[bool | None]] = field(default_factory=set)
+    batch: list[_Arrival] = field(default_factory=list)
+    """The blocks that no thread has yet."""
+    batch_due: asyncio.TimerHandle | None = None
+    checking: dict[asyncio.Future[list[bool | None]], int] = field(default_factory=dict)
+    """The batches that threads have, with their sizes."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when it may have ended."""
     error: BaseException | None = None
 
-    def keep(self, block: int, key: bytes, body: Body) -> bool | None:
-        """Store a block if it is right, and return whether it is. None means that it does not open with `key`."""
-        data = open_block(key, memoryview(body)) if key else body
+    def keep(self, arrival: _Arrival, buffer: memoryview | None) -> bool | None:
+        """Store a block if it is right, and return whether it is. None means that its key does not open it."""
+        key = arrival.asked.key
+        data = open_block(key, memoryview(arrival.body), buffer) if key else arrival.body
         if data is None:
             return None
-        if is_good := self.digests.startswith(digest(data), DIGEST_BYTES * block):
-            self.store(block, data)
+        if is_good := self.digests.startswith(digest(data), DIGEST_BYTES * arrival.block):
+            self.store(arrival.block, data)
         return is_good
+
+    @property
+    def has_all(self) -> bool:
+        """Whether every block that is left has arrived."""
+        return 0 < len(self.left) <= len(self.batch) + sum(self.checking.values())
+
+    def take_batch(self) -> list[_Arrival]:
+        """Return the blocks that have collected, and begin a new batch."""
+        if self.batch_due is not None:
+            self.batch_due.cancel()
+        batch, self.batch, self.batch_due = self.batch, [], None
+        return batch
 
     async def wait(self) -> None:
         """Wait for a change or for LOOK_S. Raises what `store` has raised."""
@@ -171,6 +203,7 @@ class BlockTransferDriver:
             yield
         finally:
             del self._jobs[key]
+            job.take_batch()
             self._swarm.blocks.unwant(key)
             if job.checking:
                 await finish(asyncio.wait(job.checking))
@@ -218,9 +251,15 @@ class BlockTransferDriver:
             self._run_effects()
 
     def check_sealed(self, number: int, connection: DataConnection, asked: Awaited, sealed: memoryview) -> None:
-        """Start to decrypt, verify and store a block that came on a data connection."""
+        """Have a block that came on a data connection decrypted, verified and stored."""
         self._swarm.blocks.note_progress(number, self._now())
-        self._begin_check(number, asked, sealed, connection)
+        if job := self._add_to_batch(number, asked, sealed, connection):
+            # A batch waits only while more blocks are on their way than it has, so the connections stay busy.
+            awaited = sum(len(each.keys) for each in self._suppliers.values())
+            if job.has_all or len(job.batch) >= min(BATCH_BLOCKS, awaited):
+                self._check_batch(job)
+            elif job.batch_due is None:
+                job.batch_due = asyncio.get_running_loop().call_later(BATCH_S, self._check_batch, job)
 
     def take(self, number: int, piece: BlockPiece) -> bytearray | None:
         """Add a piece of a block received on connection `number`. Returns the block once complete, for `check`.
@@ -243,12 +282,11 @@ class BlockTransferDriver:
 
     async def check(self, number: int, request: int, body: bytearray | memoryview) -> None:
         """Verify a received block and pass it to its download."""
-        if (checking := self._begin_check(number, Awaited(request, b""), body, None)) is not None:
-            await asyncio.wait([checking])
+        if job := self._add_to_batch(number, Awaited(request, b""), body, None):
+            await asyncio.wait([self._check_batch(job)])
 
-    def _begin_check(
-        self, number: int, asked: Awaited, body: Body, connection: DataConnection | None
-    ) -> asyncio.Future[bool | None] | None:
+    def _add_to_batch(self, number: int, asked: Awaited, body: Body, connection: DataConnection | None) -> _Job | None:
+        """Return the block's download, or None if its request has been closed."""
         blocks, size_bytes = self._swarm.blocks, len(body) - (TAG_BYTES if asked.key else 0)
         self.count_received(number, size_bytes)
         pending = blocks.pending_block(number, asked.request)
@@ -256,36 +294,36 @@ class BlockTransferDriver:
             return None
         blocks.received(number, asked.request)
         blocks.hold_off(self._now() + self._chunk_io.book_download(size_bytes))
-        checking = asyncio.get_running_loop().run_in_executor(None, job.keep, pending[1], asked.key, body)
-        job.checking.add(checking)
-        checking.add_done_callback(partial(self._checked, job, pending[1], number, asked.request, connection))
+        job.batch.append(_Arrival(number, asked, pending[1], body, connection))
+        return job
+
+    def _check_batch(self, job: _Job) -> asyncio.Future[list[bool | None]]:
+        batch = job.take_batch()
+        buffers = [self._chunk_io.buffers.take(len(each.body)) if each.asked.key else None for each in batch]
+        checking = asyncio.get_running_loop().run_in_executor(None, list, map(job.keep, batch, buffers))
+        job.checking[checking] = len(batch)
+        checking.add_done_callback(partial(self._checked, job, batch))
         return checking
 
-    def _checked(
-        self,
-        job: _Job,
-        block: int,
-        number: int,
-        request: int,
-        connection: DataConnection | None,
-        checking: asyncio.Future[bool | None],
-    ) -> None:
-        job.checking.discard(checking)
+    def _checked(self, job: _Job, batch: list[_Arrival], checking: asyncio.Future[list[bool | None]]) -> None:
+        del job.checking[checking]
         if checking.cancelled():
             return
         if (error := checking.exception()) is not None:
             job.error = error
             job.changed.set()
-        elif (is_good := checking.result()) is not None:
-            if is_good and block in job.left:
-                job.left.remove(block)
-                if not job.left:
-                    job.changed.set()
-            self._swarm.blocks.arrived(number, request, self._now(), good=is_good)
-        elif connection is not None:
-            connection.close()  # anyone on the path could have done this, so the peer is not blamed
-            self.connection_lost(number)
-            self._swarm.blocks.request_again(number, request, self._now())
+            return
+        for (number, asked, block, _, connection), is_good in zip(batch, checking.result(), strict=True):
+            if is_good is not None:
+                if is_good and block in job.left:
+                    job.left.remove(block)
+                    if not job.left:
+                        job.changed.set()
+                self._swarm.blocks.arrived(number, asked.request, self._now(), good=is_good)
+            elif connection is not None:
+                connection.close()  # anyone on the path could have done this, so the peer is not blamed
+                self.connection_lost(number)
+                self._swarm.blocks.request_again(number, asked.request, self._now())
         self._run_effects()
 
     def peer_lost(self, number: int) -> None:

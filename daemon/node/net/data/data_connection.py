@@ -70,6 +70,9 @@ THREAD_BYTES: Final = 1024 * 1024
 _THREAD_WAIT_MS: Final = 50
 """How long a thread waits for the peer. It notices a pause or a close only after that."""
 
+_NEXT_WAIT_MS: Final = 3
+"""How long a thread that has read a block waits for the next header, which saves the event loop a wake-up."""
+
 _TURN_S: Final = 1.0
 """A thread returns a slow write to the event loop after this long, so that a cancellation waits no longer."""
 
@@ -126,6 +129,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._header = memoryview(bytearray(HEADER_BYTES))
         self._target = self._header
         self._name = b""
+        self._is_block = False
         self._filled = 0
         self._began_s = 0.0  # when the current body started to arrive
         self._gathered = 1
@@ -200,9 +204,10 @@ class DataConnection(asyncio.BufferedProtocol):
             _log.warning("data connection closed", reason=str(error))
             self.close()
             return
+        self._is_block = self._expected_block(name, size)
         if name == PADDING and 0 < size <= self._padding_left:
             self._padding_left -= size
-        elif self._expected(name) != size and not self._expected_block(name, size):
+        elif not self._is_block and self._expected(name) != size:
             _log.warning("data connection closed", reason=f"received an unrequested chunk of {size} bytes")
             self.close()
             return
@@ -228,8 +233,11 @@ class DataConnection(asyncio.BufferedProtocol):
             reading.add_done_callback(self._thread_has_read)
         return reading is not None
 
-    def _read_body(self) -> None:
-        """Read until the body is whole or stalls. The transport finds an error or the end of the stream afterwards."""
+    def _read_body(self) -> int:
+        """Read until the body is whole or stalls, and return how many bytes of the next header have come too.
+
+        The transport finds an error or the end of the stream afterwards.
+        """
         poll = select.poll()
         poll.register(self._out, select.POLLIN)
         with contextlib.suppress(OSError):
@@ -237,26 +245,33 @@ class DataConnection(asyncio.BufferedProtocol):
                 self._wake_at(min(left, THREAD_BYTES))
                 poll.poll(_THREAD_WAIT_MS)
                 if self._is_paused or self._transport is None:
-                    return
+                    return 0
                 if not (count := self._out.recv_into(self._target[self._filled :])):
-                    return
+                    return 0
                 self.received_bytes += count
                 self._filled += count
+            if self._is_block:
+                self._wake_at(1)
+                poll.poll(_NEXT_WAIT_MS)
+                return self._out.recv_into(self._header)
+        return 0
 
-    def _thread_has_read(self, _: object) -> None:
+    def _thread_has_read(self, reading: asyncio.Future[int]) -> None:
         self._thread_reads = False
         if self._transport is None or self._transport.is_closing():
             return
-        if not self._is_paused:
-            self._transport.resume_reading()
-        if self._filled < len(self._target):
-            self._gather()
-            return
         try:
-            self._end_body()
+            if self._filled < len(self._target):
+                self._gather()
+            else:
+                self._end_body()
+                if (count := reading.result()) and not self._transport.is_closing():
+                    self.buffer_updated(count)
         except Exception:
             self.close()  # as the transport does if a callback fails
             raise
+        if not self._is_paused and not self._transport.is_closing():
+            self.resume_reading()
 
     def _in_thread(self, size: int, work: Callable[[], T]) -> asyncio.Future[T] | None:
         """Start moving `size` bytes in a thread, or return None if the event loop has to."""

@@ -36,9 +36,9 @@ def seal_block(key: bytes, data: bytes | memoryview, buffer: memoryview) -> memo
     return sealed
 
 
-def open_block(key: bytes, sealed: memoryview) -> memoryview | None:
-    """Return a decrypted block, or None if it was altered on the way."""
-    data = unfilled(len(sealed[:-TAG_BYTES]))  # cryptography 51 refuses to work in place
+def open_block(key: bytes, sealed: memoryview, buffer: memoryview | None = None) -> memoryview | None:
+    """Decrypt a block into `buffer`, which must not overlap it. Returns None if it was altered on the way."""
+    data = (unfilled(len(sealed)) if buffer is None else buffer)[: len(sealed[:-TAG_BYTES])]
     try:
         AESGCM(key).decrypt_into(_NONCE, sealed, _CONTEXT, data)
     except InvalidTag:
@@ -58,6 +58,9 @@ class BlockKeys:
 
     def __init__(self) -> None:
         self._awaited: dict[bytes, Awaited] = {}
+
+    def __len__(self) -> int:
+        return len(self._awaited)
 
     def issue(self, request: int) -> bytes:
         """Return a new key for a request."""

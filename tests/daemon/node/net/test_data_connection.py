@@ -337,6 +337,33 @@ async def test_the_event_loop_copies_no_byte_of_a_large_body(monkeypatch):
     threads.join()
 
 
+@pytest.mark.parametrize("early", [0, 10, HEADER_BYTES, HEADER_BYTES + 5000])
+async def test_any_part_of_the_next_frame_may_follow_a_block_at_once(ends, early):
+    first, second, loop = sealed(1), sealed(2), asyncio.get_running_loop()
+    ends.far._expected_block = lambda name, _: name == digest(first)
+    one, two = (ends.near._codec.header(digest(data), SIZE) + data for data in (first, second))
+    await loop.sock_sendall(ends.near._out, one + two[:early])
+    assert await ends.next() == (digest(first), first)
+    await loop.sock_sendall(ends.near._out, two[early:])
+    assert await ends.next() == (digest(second), second)
+    assert ends.far.received_bytes == len(one + two)
+
+
+async def test_the_thread_that_reads_a_block_takes_the_next_header_and_a_false_one_closes(monkeypatch):
+    for name in "_THREAD_WAIT_MS", "_NEXT_WAIT_MS":
+        monkeypatch.setattr(module, name, PATIENCE_S * 1000)
+    ends, data, asked = await Ends(threads := LazyWorkers(2, "sockets")).open(), sealed(1), []
+    ends.far._expected_block, get_buffer = lambda *_: True, DataConnection.get_buffer
+    monkeypatch.setattr(DataConnection, "get_buffer", lambda *call: asked.append(1) or get_buffer(*call))
+    frames = [ends.near._codec.header(digest(data), SIZE) + data for _ in range(3)]
+    await asyncio.get_running_loop().sock_sendall(ends.near._out, b"".join(frames) + bytes(HEADER_BYTES))
+    await until(ends.far.gone.is_set)
+    assert [ends.came.get_nowait() for _ in frames] == 3 * [(digest(data), data)]
+    assert asked == [1], "the event loop has read only the first header"
+    await ends.close()
+    threads.join()
+
+
 async def test_large_frames_pass_while_every_thread_is_taken():
     ends, data, ended = await Ends(threads := LazyWorkers(1, "sockets")).open(), sealed(1), threading.Event()
     taken = threads.do(ended.wait)

@@ -1,14 +1,15 @@
 """Within a site, blocks travel encrypted on data connections, and fall back to TLS where those fail."""
 
 import asyncio
+import contextlib
 
 import numpy as np
 import pytest
 from daemon.single import head_of, member_of, short_path
-from support.timing import MS, until
+from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.node.net import block_uploader
+from patchswarm.daemon.node.net import block_transfer, block_uploader
 from patchswarm.daemon.node.net.block_uploader import _seal
 from patchswarm.daemon.node.net.data.data_connection import DataConnection
 from patchswarm.daemon.node.net.data.sealed_blocks import BlockKeys, frame_name, open_block
@@ -48,6 +49,44 @@ async def test_every_block_arrives_by_the_way_that_suits(monkeypatch, case):
     assert not any(block[:64] in frame for frame in frames for block in BLOCKS if len(block) > 64)
     if case == "same site":
         assert sorted(map(len, frames)) == sorted(len(block) + 16 for block in BLOCKS)
+
+
+@contextlib.asynccontextmanager
+async def fetching(read):
+    """Yield the block driver of a host whose only peer answers with `read`, and the sizes of the batches it checks."""
+    with short_path() as root:
+        async with head_of(root) as head, member_of(head, root, site=head.config.node.site) as host:
+            head.driver.peers.blocks.uploader.read, blocks, sizes = read, host.driver.peers.blocks, []
+            check = blocks._check_batch
+            blocks._check_batch = lambda job: sizes.append(len(job.batch)) or check(job)
+            await until(lambda: head.driver.peers.data_connections() and host.driver.peers.data_connections())
+            async with asyncio.timeout(PATIENCE_S):
+                yield blocks, sizes
+
+
+@pytest.mark.parametrize("wrong", [None, 1, 2])
+async def test_blocks_are_checked_in_batches_each_for_itself_and_the_last_does_not_wait(monkeypatch, wrong):
+    async def read(_manifest, block, **_):
+        return b"wrong" if block == wrong else BLOCKS[block]
+
+    monkeypatch.setattr(block_transfer, "BATCH_S", 2 * PATIENCE_S)
+    async with fetching(read) as (blocks, sizes):
+        for request in range(8):  # as if other downloads awaited blocks
+            blocks._suppliers.setdefault(-1, block_transfer._Supplier()).keys.issue(request)
+        got = await blocks.fetch(bytes(32), [1, 2, 3], DIGESTS)
+    assert (got, sizes) == ({number: BLOCKS[number] for number in (1, 2, 3) if number != wrong}, [3])
+
+
+async def test_a_block_is_stored_although_those_behind_it_are_late():
+    async def read(_manifest, block, **_):
+        if block != 1:
+            await is_stored.wait()
+        return BLOCKS[block]
+
+    is_stored, loop = asyncio.Event(), asyncio.get_running_loop()
+    async with fetching(read) as (blocks, sizes):
+        await blocks.fetch_into(bytes(32), [1, 2, 3], DIGESTS, lambda *_: loop.call_soon_threadsafe(is_stored.set))
+    assert (sizes[0], sum(sizes)) == (1, 3)
 
 
 def site_for(head, case):
