@@ -3,7 +3,7 @@
 Joiners of a stream are *partners*. They tell each other which blocks they have, and *claim* those that they are
 importing into their site. A block comes from the first of these that has it:
 
-1. a partner at this site with the same version, one block at a time;
+1. a partner at this site with the same version, a few blocks at a time;
 2. a partner at this site with another version;
 3. a partner at another site, unless this site has a whole copy;
 4. a whole copy.
@@ -25,6 +25,7 @@ from typing import Final
 from bitarray import bitarray
 from bitarray.util import count_n, intervals
 
+from ..bitmap import bits_of, to_ranges
 from ..rng import Rng
 from ..wire.manifest import TRADING_REVISION
 from ..wire.messages import MAX_CLAIMS, MAX_RANGES, BlockHave
@@ -61,8 +62,10 @@ _LONE_IMPORTS: Final = 3
 _IMPORTS: Final = 2
 _CONVERSIONS: Final = 4
 _DRAWS: Final = 4
-"""A host requests the rarest of this many random blocks. Hosts that all took the same would have nothing to trade."""
-_NEWS_BLOCKS: Final = 8
+"""A burst begins at the rarest of this many random blocks. Hosts that all took the same would have nothing to trade."""
+_COMPARED: Final = 24
+"""The most partners by whose maps rarity is judged."""
+_NEWS_BLOCKS: Final = 32
 _NEWS_S: Final = 0.25
 """New blocks are announced once there are _NEWS_BLOCKS of them, or after this long."""
 _NEWS_RATE: Final = 250.0
@@ -93,6 +96,7 @@ class _Partner:
     claims: Sequence[tuple[int, int]] = ()
     refusing_since_s: float = math.inf
     paused_until_s: float = 0.0
+    stalled_s: float = -math.inf  # when it was last passed over
 
 
 @dataclass(slots=True)
@@ -225,8 +229,9 @@ class BlockTrade:
         if (partner := self.partners.get(number)) is not None and partner.manifest == message.manifest:
             for first, last in message.ranges:
                 partner.have[first : last + 1] = 1
+                if self._free.find(1, first, last + 1) >= 0:
+                    self.hopeful.add(number)
             partner.claims = message.claims
-            self.hopeful.add(number)
 
     def forget(self, number: int) -> None:
         """Drop a partner and its claims."""
@@ -247,6 +252,11 @@ class BlockTrade:
             if now_s - partner.refusing_since_s >= REFUSING_S:
                 self.forget(number)
 
+    def stalled(self, number: int, now_s: float) -> None:
+        """Record that a partner's requests were given up, so that its blocks can still come from other partners."""
+        if partner := self.partners.get(number):
+            partner.stalled_s = now_s
+
     def delivered(self, number: int, now_s: float) -> None:
         """Record that a partner has sent a good block."""
         if partner := self.partners.get(number):
@@ -254,10 +264,22 @@ class BlockTrade:
             if self._peers[number].site == self.site:
                 self._supplied, self._supplied_s = self._supplied + 1, now_s
 
+    def holders(self, manifest: bytes, blocks: Iterable[int]) -> list[int]:
+        """Return the partners that have announced any of these blocks of a version."""
+        known = [block for block in blocks if block < len(self._have)]
+        return [
+            number for number, each in self.partners.items() if each.manifest == manifest and each.have[known].any()
+        ]
+
     def offers(self, number: int, manifest: bytes, block: int) -> bool:
         """Whether a partner has announced a block of a version."""
         partner = self.partners.get(number)
-        return partner is not None and partner.manifest == manifest and partner.have[block : block + 1].any()
+        return (
+            partner is not None
+            and partner.manifest == manifest
+            and block < len(partner.have)
+            and partner.have[block] == 1
+        )
 
     @property
     def has_claims(self) -> bool:
@@ -272,9 +294,9 @@ class BlockTrade:
             is_due = len(self._news) >= _NEWS_BLOCKS or now_s - self._news_s >= _NEWS_S or self.is_done
             if not (self._news and is_due and now_s - self._told_s >= len(self.partners) / _NEWS_RATE):
                 return
-        news, has_claims = sorted(self._news), self._claims_changed
+        news, has_claims = self._news, self._claims_changed
         self._news, self._news_s, self._told_s, self._claims_changed = [], math.inf, now_s, False
-        messages = self._messages(_ranges(news), is_first=False, asks=False) if self.partners else []
+        messages = self._messages(to_ranges(bits_of(news)), is_first=False, asks=False) if self.partners else []
         for number, partner in self.partners.items():
             if not partner.have.all() and (has_claims or not partner.have[news].all()):
                 for message in messages:
@@ -295,8 +317,8 @@ class BlockTrade:
             self._emit(Send(number, message))
 
     def _messages(self, ranges: list[tuple[int, int]], *, is_first: bool, asks: bool) -> list[BlockHave]:
-        claimed = sorted({block for run in self._runs if run.is_claimed for block in run.blocks})
-        claims, count = tuple(_ranges(claimed)[:MAX_CLAIMS]), len(self._have)
+        claimed = bits_of(block for run in self._runs if run.is_claimed for block in run.blocks)
+        claims, count = tuple(to_ranges(claimed)[:MAX_CLAIMS]), len(self._have)
         return [
             BlockHave(
                 self.stream, self.manifest, count, tuple(ranges[at : at + MAX_RANGES]), claims,
@@ -307,19 +329,23 @@ class BlockTrade:
 
     # -- choosing -------------------------------------------------------------------------------------------
 
-    def pick(self, number: int, now_s: float) -> int | None:
-        """Return a block to request from a partner at this site that has the same version, and count it as coming."""
+    def pick(self, number: int, most: int, now_s: float) -> list[int]:
+        """Return up to `most` blocks to request from a neighbor with the same version, and count them as coming."""
         partner = self.partners[number]
         if now_s < partner.paused_until_s:
-            return None
-        useful = partner.have & self._free
-        if partner.manifest != self.manifest or self._peers[number].site != self.site or not (count := useful.count()):
+            return []
+        is_alike = partner.manifest == self.manifest and self._peers[number].site == self.site
+        useful = partner.have & self._free if is_alike else bitarray()
+        if (count := useful.count()) <= most:
             self.hopeful.discard(number)
-            return None
-        drawn = {count_n(useful, self._rng.randrange(count) + 1) - 1 for _ in range(_DRAWS)}
-        block = min(drawn, key=lambda block: sum([each.have[block] for each in self.partners.values()]))
-        self._free[block] = 0
-        return block
+            blocks = list(useful.search(1))
+        else:
+            drawn = [count_n(useful, self._rng.randrange(count - most + 1) + 1) - 1 for _ in range(_DRAWS)]
+            maps = [each.have for each in islice(self.partners.values(), _COMPARED)]
+            first = min(drawn, key=lambda block: sum([have[block] for have in maps]))
+            blocks = list(islice(useful.search(1, first), most))
+        self._free[blocks] = 0
+        return blocks
 
     def next_run(self, now_s: float, *, is_near: bool, can_import: bool = True) -> Run | None:
         """Return a run to fetch, if any. Call `confirm` after `settling_s`, and `finished` at its end.
@@ -385,9 +411,14 @@ class BlockTrade:
         if left:
             self._waiting_s = now_s
             self.release(left)
-            holders = [number for number, each in self.partners.items() if each.refusing_since_s == math.inf]
-            for block in left:  # if a willing partner had the block, it was the steps that failed
-                self._only_whole[block] |= any(self.offers(number, run.source, block) for number in holders)
+            for number in self.holders(run.source, left):
+                each = self.partners[number]
+                if (
+                    each.refusing_since_s == math.inf
+                    and each.stalled_s < run.began_s
+                    and not self.is_passed_over(number)
+                ):
+                    self._only_whole[left] |= each.have[left]  # it was willing, so it was the steps that failed
         elif made and not run.source and made[0] not in self._urgent:  # a small file says nothing about the rate
             is_fragment = run.overtakes and len(made) < self._run_blocks()  # the next probe would be no longer
             is_warm = now_s - self._imported_s < _RATE_KNOWN_S
@@ -500,14 +531,3 @@ class BlockTrade:
 
     def _nearby(self, blocks: bitarray, first: int, count: int) -> list[int]:
         return list(islice(blocks.search(1, first, first + max(self.window // 2, count)), count))
-
-
-def _ranges(blocks: Iterable[int]) -> list[tuple[int, int]]:
-    """Return rising block numbers as inclusive (first, last) ranges."""
-    ranges: list[tuple[int, int]] = []
-    for block in blocks:
-        if ranges and ranges[-1][1] + 1 == block:
-            ranges[-1] = ranges[-1][0], block
-        else:
-            ranges.append((block, block))
-    return ranges

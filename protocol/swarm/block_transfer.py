@@ -1,8 +1,8 @@
 """Schedule requests for 4 MiB blocks from peers' slots and partial copies, for repairs and joins.
 
 Peers that advertise the version come first, same-site peers before others. After a reject, a wrong block or a timeout,
-a download does not ask that peer again. One that stalls is passed over until it answers, if another has a copy. The
-caller verifies the blocks.
+a download does not ask that peer again. One that stalls is passed over until it answers, if another has a copy. So is a
+partner that has fallen silent, which shows much sooner. The caller verifies the blocks.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from ..wire.messages import BlockHave, BlockReject, BlockRequest, Message, Reaso
 from .block_trade import BlockTrade
 from .effects import Effect, Send, ServeBlock
 from .peer import PeerState
+from .silence_watch import SilenceWatch
 
 BLOCKS_PER_PEER: Final = 4
 """The blocks requested from a whole copy at a time, until its rate calls for more."""
@@ -42,6 +43,9 @@ _RATE_S: Final = 0.5
 
 _LEAST_TRADED: Final = 8
 """The blocks requested from all partners at a time, until their rate calls for more."""
+
+_BURSTS: Final = 4
+"""Partners are asked again once this part of the window is free, so that one choice serves several blocks."""
 
 SILENCE_S: Final = 60.0
 """A peer that sends nothing for this long is not asked for that version again."""
@@ -121,6 +125,7 @@ class BlockTransfer:
         self._paces: dict[int, _Pace] = {}
         self._trade_pace = _Pace()
         self._heard_s: dict[int, float] = {}  # connection -> when part of a block last came
+        self._watch = SilenceWatch(peers, self._heard_s, emit)
         self._serving: dict[int, int] = {}  # blocks being sent, by connection
         self._slow: dict[bytes, float] = {}  # node -> until when other holders are preferred
         self._stalled: dict[int, float] = {}  # connection -> until when it is passed over
@@ -187,6 +192,7 @@ class BlockTransfer:
         new = set(blocks) - wanted.blocks
         wanted.blocks |= new
         wanted.unasked |= new
+        wanted.sources = None
         self.request(now_s)
 
     def unwant(self, manifest: Hashable) -> None:
@@ -212,22 +218,48 @@ class BlockTransfer:
         return {block for block in wanted.unasked if not any(_offers(peer, wanted, block) for peer in sources)}
 
     def request(self, now_s: float) -> None:
-        """Request wanted blocks from the peers that have room, and announce those that have come."""
+        """Request wanted blocks from the peers that have room, and announce those that have come.
+
+        During a trade, call it at least ten times a second, which is how silent partners are noticed.
+        """
+        if self._trades and now_s >= self._watch.due_s:
+            self._watch_partners(now_s)
         for wanted in self._wanted.values() if now_s >= self._idle_until_s else ():
             if wanted.trade is not None and wanted.key is wanted.trade:
                 self._request_picked(wanted, wanted.trade, now_s)
                 continue
             sources = self._sources_of(wanted) if wanted.unasked else ()
-            ready = [peer for peer in sources if self._has_room(peer, BLOCKS_PER_PEER)]
+            ready = [peer for peer in sources if self._room(peer, BLOCKS_PER_PEER)]
             for block in sorted(wanted.unasked) if ready else ():
                 if peer := min((each for each in ready if _offers(each, wanted, block)), key=self._rank, default=None):
                     self._send_request(peer, block, wanted, now_s)
-                    if not self._has_room(peer, BLOCKS_PER_PEER):
+                    if not self._room(peer, BLOCKS_PER_PEER):
                         ready = [each for each in ready if each is not peer]
                         if not ready:
                             break
         for trade in self._trades.values():
             trade.announce(now_s)
+
+    def _watch_partners(self, now_s: float) -> None:
+        """Pass over the partners with open requests or claims for as long as they are silent."""
+        awaited = {
+            number: pace.took_s if (pace := self._paces.get(number)) else self._peers[number].path.rtt_s
+            for trade in self._trades.values()
+            for number, partner in trade.partners.items()
+            if (partner.claims or self._load.get(number)) and number not in self._stalled and not trade.is_done
+        }
+        for number in self._watch.look(awaited, now_s):
+            if number in self._watch.silent:
+                self._pass_over(number, now_s)
+            else:
+                self._stalled.pop(number, None)
+                self._reconsider()
+
+    def _pass_over(self, number: int, now_s: float) -> None:
+        self._stalled[number] = now_s + LONGEST_S
+        for trade in self._trades.values():
+            trade.stalled(number, now_s)
+        self._ask_others(number)
 
     def _request_picked(self, wanted: _Wanted, trade: BlockTrade, now_s: float) -> None:
         """Fill a trade's window from the partners that answer soonest."""
@@ -235,17 +267,22 @@ class BlockTransfer:
             trade.release(wanted.unasked)
             wanted.blocks -= wanted.unasked
             wanted.unasked.clear()
-        room = min(trade.window, _LEAST_TRADED + self._trade_pace.window(0.0)) - len(wanted.blocks)
-        if room <= 0:
+        window = min(trade.window, _LEAST_TRADED + self._trade_pace.window(0.0))
+        room, burst = window - len(wanted.blocks), max(window // _BURSTS, 1)
+        if room < burst or not trade.hopeful:
             return
-        least = max(BLOCKS_PER_PEER // max(len(trade.partners), 1), 1)
+        least = max(BLOCKS_PER_PEER // len(trade.partners), 1)
         for number in sorted(trade.hopeful - self._stalled.keys(), key=lambda each: self._took_s(each, now_s)):
-            while self._has_room(peer := self._peers[number], least):
-                if (block := trade.pick(number, now_s)) is None:
-                    break
-                wanted.blocks.add(block)
-                self._send_request(peer, block, wanted, now_s)
-                if not (room := room - 1):
+            peer = self._peers[number]
+            free = self._room(peer, least)
+            if 2 * free < min(self._load[number], burst):
+                continue
+            while free > 0 and (blocks := trade.pick(number, min(free, room), now_s)):
+                wanted.blocks.update(blocks)
+                for block in blocks:
+                    self._send_request(peer, block, wanted, now_s)
+                free, room = free - len(blocks), room - len(blocks)
+                if not room:
                     return
 
     def _took_s(self, number: int, now_s: float) -> float:
@@ -253,16 +290,13 @@ class BlockTransfer:
         pace = self._paces.get(number)
         return 0.0 if pace is None else pace.took_s - (now_s - pace.at_s) / 16
 
-    def _has_room(self, peer: PeerState, least: int) -> bool:
-        """Whether a peer may be asked for another block. It still counts a request for a moment after answering."""
-        load = self._load[peer.number]
+    def _room(self, peer: PeerState, least: int) -> int:
+        """Return for how many more blocks a peer may be asked. It counts a request for a moment after answering."""
         if peer.number in self._busy:
-            return False
-        if load < least:
-            return True
+            return 0
         pace = self._paces.get(peer.number)
-        most = self.most_served(peer.number) * 3 // 4
-        return pace is not None and load < min(pace.window(peer.path.min_rtt_s or 0.0), most)
+        window = min(pace.window(peer.path.min_rtt_s or 0.0), self.most_served(peer.number) * 3 // 4) if pace else 0
+        return max(max(window, least) - self._load[peer.number], 0)
 
     def most_served(self, number: int) -> int:
         """Return how many requests either end of a connection accepts at a time."""
@@ -298,7 +332,7 @@ class BlockTransfer:
 
     def _sources_of(self, wanted: _Wanted) -> list[PeerState]:
         if wanted.sources is None and wanted.trade is not None:
-            numbers = (number for number, each in wanted.trade.partners.items() if each.manifest == wanted.manifest)
+            numbers = wanted.trade.holders(wanted.manifest, wanted.blocks)
             peers = (self._peers[number] for number in numbers if number not in self._stalled)
             wanted.sources = [
                 peer
@@ -387,7 +421,7 @@ class BlockTransfer:
 
     def note_progress(self, number: int, now_s: float) -> None:
         """Extend the deadlines of all requests on a connection, because part of a block has arrived on it."""
-        if self._stalled.pop(number, None) is not None:
+        if number not in self._watch.silent and self._stalled.pop(number, None) is not None:
             self._patient.add(number)
             self._reconsider()
         if number in self._peers:
@@ -400,6 +434,7 @@ class BlockTransfer:
 
     def not_reading(self, now_s: float) -> None:
         """Record that this node has not been reading, so that no peer has stalled."""
+        self._watch.not_reading(now_s)
         for pending in self._requests.values():
             pending.heard_s = now_s
 
@@ -444,6 +479,7 @@ class BlockTransfer:
         for by_connection in self._serving, self._stalled, self._load, self._paces, self._heard_s, self._busy_since_s:
             by_connection.pop(peer.number, None)
         self._patient.discard(peer.number)
+        self._watch.forget(peer.number)
         self.request(now_s)
 
     def _ask_others(self, number: int) -> None:
@@ -468,8 +504,7 @@ class BlockTransfer:
             elif not pending.is_whole and now_s - max(pending.heard_s, heard_s) >= STALL_S:
                 is_partner = pending.wanted.trade is not None and number not in self._patient
                 if is_partner or self.can_spare(number, pending.wanted.manifest):
-                    self._stalled[number] = now_s + LONGEST_S
-                    self._ask_others(number)
+                    self._pass_over(number, now_s)
         self.request(now_s)
         for pending in list(self._requests.values()):
             if not pending.is_doubled and now_s >= max(pending.asked_s + SLOW_S, self._idle_until_s):

@@ -7,6 +7,7 @@ The daemon or the simulator reports events (`peer_connected`, `receive`, `chunk_
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
@@ -15,7 +16,7 @@ from ..errors import MessageError
 from ..gossip.anti_entropy import AntiEntropy
 from ..gossip.clock_skew import ClockSkew
 from ..gossip.dialer import ENOUGH, Dialer
-from ..gossip.presence import Presence
+from ..gossip.presence import Presence, downloads
 from ..gossip.report_tree import ReportTree
 from ..gossip.state import Gossip, Learned
 from ..gossip.topology import FULL_MESH, Topology, label_of
@@ -53,6 +54,8 @@ from .effects import Dial, Effect, Hangup, Rival, Send, SiteFound
 from .peer import PeerState
 from .peer_score import PeerScores
 from .record_expiry import RecordExpiry
+from .request_window import LOOK_S
+from .silence_watch import SilenceWatch
 
 TICK_S: Final = 1.0
 SILENT_S: Final = 6.0
@@ -139,6 +142,9 @@ class Swarm:
         """Says why this head, which was restored from a backup, may not know the latest versions; or returns ""."""
         self._topology = Topology(self.gossip, self.node)
         self.scores = PeerScores()
+        self._watch = SilenceWatch(self.peers, {}, self._effects.append)
+        self._joiners: list[PeerState] = []
+        self._watch_due_s = math.inf
         self._dialled: dict[int, str] = {}
         self._unfollowed: set[str] = set()
         self._record = b""
@@ -164,7 +170,7 @@ class Swarm:
 
     def wake_s(self) -> float:
         """Return the time by which `tick` should be called."""
-        return min(self.downloader.due_s(), self.reports.due_s, self._next_tick_s)
+        return min(self.downloader.due_s(), self.reports.due_s, self._watch_due_s, self._next_tick_s)
 
     # -- this node ------------------------------------------------------------------------------------------
 
@@ -237,6 +243,9 @@ class Swarm:
             self.presence.lost(peer.node)
             if peer.record.issuer_proof and not peer.record.unconfirmed and peer.node not in self.survived:
                 self.survived = (*self.survived, peer.node)[-MAX_SURVIVED:]
+        if number in self._watch.silent:
+            peer.score.set_silent(now_s, is_silent=False)
+        self._watch.forget(number)
         self._anti_entropy.peer_lost(peer)
         self.reports.peer_lost(peer, now_s)
         self.downloader.peer_lost(peer, now_s)
@@ -394,6 +403,7 @@ class Swarm:
 
     def not_reading(self, now_s: float) -> None:
         """Report that this node has paused reading, so that peers are not timed out. Repeat it during the pause."""
+        self._watch.not_reading(now_s)
         for peer in self.peers.values():
             peer.extend_deadlines(now_s)
 
@@ -440,6 +450,8 @@ class Swarm:
             self.downloader.run_due(now_s)
         if self.reports.due_s <= now_s:
             self.reports.begin_round(now_s)
+        if self._watch_due_s <= now_s:
+            self._watch_joiners(now_s)
         if now_s < self._next_tick_s:
             return
         self._next_tick_s = now_s + TICK_S
@@ -455,10 +467,38 @@ class Swarm:
         self.expiry.tick()
         self._anti_entropy.tick(now_s)
         self.downloader.tick(now_s)
+        self._joiners = self._fellow_joiners()
+        self._watch_joiners(now_s)
         self.blocks.tick(now_s)
         self.reports.tick(now_s)
         self._find_site()
         self._maintain_connections(now_s)
+
+    def _fellow_joiners(self) -> list[PeerState]:
+        """Return the peers with which this node splits the download of a snapshot that has no chunk assignment."""
+        plans = self.downloader.plans
+        streams = {
+            patch.stream
+            for patch in self.downloader.planner.wanted()
+            if not patch.source and (plan := plans.get(patch.attempt)) and plan[0].active is None
+        }
+        return [
+            peer
+            for stream in streams
+            for peer in self.peers.values()
+            if peer.record and downloads(peer.record, stream)
+            if all(head.stream != stream for head in peer.record.all_heads)
+        ]
+
+    def _watch_joiners(self, now_s: float) -> None:
+        """Penalize those peers while they are silent, so that the others take over their shares."""
+        awaited = {peer.number: peer.path.rtt_s for peer in self._joiners if peer.number in self.peers}
+        changed = self._watch.look(awaited, now_s)
+        for number in changed:
+            self.peers[number].score.set_silent(now_s, is_silent=number in self._watch.silent)
+        if changed:
+            self.downloader.request(now_s)
+        self._watch_due_s = now_s + LOOK_S if awaited else math.inf
 
     def _find_site(self) -> None:
         """Derive a site label from the nearby peers if none is configured."""

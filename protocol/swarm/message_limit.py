@@ -34,7 +34,7 @@ REFUSAL: Final = 20.0
 """The cost of a rejected request. Honest peers are rejected only occasionally, and then ask another node."""
 
 PING: Final = 20.0
-"""The cost of a ping, which needs an answer. Honest peers send at most one per second."""
+"""The cost of a ping, which needs an answer. Honest peers send at most a few per second."""
 
 BUCKETS: Final = 200.0
 """The cost of bucket digests, whose answer lists every differing bucket. Honest peers send them once a second.

@@ -37,6 +37,12 @@ class PeerScore:
     broken_offers: int = 0
     is_mute: bool = False
     """Whether the node has stopped sending chunks altogether. That ends with a chunk, or when a strike expires."""
+    is_silent: bool = False
+    """Whether the node is penalized because it answers nothing at present. That is no strike."""
+
+    def set_silent(self, now_s: float, *, is_silent: bool) -> None:
+        """Penalize the node while it is silent. Afterwards only what is left of a strike's penalty remains."""
+        self.is_silent, self.is_penalized = is_silent, is_silent or now_s < self.penalized_until_s
 
     def strike(self, now_s: float) -> None:
         """Record a failure and penalize the node, each time for twice as long."""
@@ -58,11 +64,11 @@ class PeerScore:
         """Record that the node delivered an intact chunk."""
         self.broken_offers, self.is_mute = 0, False
         if self.strikes <= SECOND_CHANCES:
-            self.is_penalized = False
+            self.is_penalized, self.penalized_until_s = False, 0.0
 
     def forgive(self, now_s: float) -> None:
         """End an expired penalty, and remove one strike for every FORGIVE_S without a new one."""
-        if self.is_penalized and now_s >= self.penalized_until_s:
+        if self.is_penalized and not self.is_silent and now_s >= self.penalized_until_s:
             self.is_penalized = False
         if self.strikes and now_s - self.struck_at_s > FORGIVE_S:
             self.strikes, self.is_mute = self.strikes - 1, False

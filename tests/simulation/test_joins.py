@@ -4,7 +4,10 @@ from dataclasses import replace
 
 import pytest
 from simulator.joins import Case, main
-from simulator.places import Lie
+from simulator.places import GBIT, MBIT, Lie, map_of_sites
+from simulator.snapshot_joins import SnapshotWorld
+
+from patchswarm.protocol.swarm.block_trade import BlockTrade
 
 pytestmark = pytest.mark.extended
 
@@ -32,13 +35,39 @@ def test_a_partner_that_lies_costs_seconds(lie):
     assert world.uploaded < 3.1
 
 
-def test_a_partner_that_falls_silent_costs_the_time_to_notice_that():
-    world = Case("", (6,), preempted=0.2).world(BLOCKS, 1, alone_s=0.5)
-    assert sum(not node.alive for node in world.joiners) == 1
-    assert world.longest_s < 4.0
+@pytest.mark.parametrize("versions", [1, 3])
+def test_partners_that_fall_silent_cost_under_a_second(versions):
+    case = Case("", (7,), versions=versions)
+    world = replace(case, preempted=0.33).world(BLOCKS, 1, alone_s=0.5)
+    assert sum(not node.alive for node in world.joiners) == 2
+    assert world.longest_s < case.world(BLOCKS, 1).longest_s + 1.0
+    assert world.uploaded < 1.3
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        Case("pauses", (5,), pause_s=0.9),
+        Case("far pauses", (1, 2, 2), versions=2, pause_s=0.9),
+        Case("slow and far", (1, 2, 2), change=lambda _, host: replace(host, up=20 * MBIT, down=20 * MBIT)),
+    ],
+    ids=lambda case: case.name,
+)
+def test_partners_that_are_only_slow_are_not_passed_over(case, monkeypatch):
+    monkeypatch.setattr(BlockTrade, "stalled", lambda *_: pytest.fail("a partner was passed over"))
+    world = case.world(BLOCKS // 8, 1)
+    assert world.longest_s < 200
     assert world.uploaded < 1.5
 
 
 def test_the_command_judges_its_cases(capsys):
     assert main(["8 hosts, 1 slow", "--gib", "2"]) in (0, 3)
     assert "of 2 met" in capsys.readouterr().out.splitlines()[-1]
+
+
+def test_the_share_of_a_snapshot_that_a_silent_joiner_had_passes_on_within_a_second():
+    world = SnapshotWorld(map_of_sites((5,), wan=GBIT, access=GBIT, seed=1), 64, 1)
+    world.at(0.3, lambda: world.kill(world.joiners[3], said=False))
+    world.run()
+    assert world.longest_s < 3.5, "the head needs 2.1 s for one copy"
+    assert world.uploaded < 1.5

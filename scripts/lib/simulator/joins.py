@@ -27,6 +27,7 @@ from patchswarm.protocol.wire.messages import BlockReject, Reason
 from .node import BOASTING, SILENT, Node
 from .places import GBIT, Host, Lie, Map, Patch, map_of_sites
 from .release import STREAM
+from .snapshot_joins import SnapshotWorld
 from .trust import remembered_signatures
 from .wire import Parcel
 from .world import Options, World
@@ -48,6 +49,7 @@ class Joiner(Node):
         self.have.setall(not number)
         self.sent_blocks = 0
         self.imported_blocks = 0
+        self.wasted_blocks = 0
         self.began_s = math.inf
         self._trade: BlockTrade | None = None
         self._left: dict[Run, set[int]] = {}
@@ -101,6 +103,8 @@ class Joiner(Node):
     def _do(self, effect: Effect) -> None:
         if not isinstance(effect, ServeBlock):
             super()._do(effect)
+        elif (wait_s := self._world.pause_s - self.clock.now_s % 1.0) > 1e-6:
+            self.clock.at(self.clock.now_s + wait_s, self._do, effect)
         elif (wire := self.wires.get(effect.link)) is not None and self.host.lie not in SILENT:
             if effect.manifest == self.manifest and self.have[effect.block]:
                 self.sent_blocks += 1
@@ -127,6 +131,7 @@ class Joiner(Node):
         blocks.note_progress(number, now_s)
         key, asked = blocks.download_of(number, parcel.request), blocks.pending_block(number, parcel.request)
         blocks.arrived(number, parcel.request, now_s, good=parcel.intact)
+        self.wasted_blocks += asked is None or self.have[asked[1]]
         if asked is not None and parcel.intact:
             self.have[asked[1]] = 1
             if isinstance(key, Run):
@@ -140,10 +145,15 @@ class Joiner(Node):
 
 
 class JoinWorld(World):
-    """Host 0 has the model. The others start within `spread_s`, and aim at `versions` different versions."""
+    """Host 0 has the model. The others start within `spread_s`, and aim at `versions` different versions.
 
-    def __init__(self, map_: Map, blocks: int, seed: int, *, versions: int = 1, spread_s: float = 0.0) -> None:
-        self.blocks, self.versions, self.source = blocks, versions, digest(b"source")
+    No upload begins in the first `pause_s` of each second, as while the hosts work on steps.
+    """
+
+    def __init__(
+        self, map_: Map, blocks: int, seed: int, *, versions: int = 1, spread_s: float = 0.0, pause_s: float = 0.0
+    ) -> None:
+        self.blocks, self.versions, self.source, self.pause_s = blocks, versions, digest(b"source"), pause_s
         self.joiners: list[Joiner] = []
         self._spread_s = spread_s
         step_s = _STEP_S if len(map_.hosts) > 2 else _STEP_S / 10  # with coarse steps, a lone flow would seem slow
@@ -178,6 +188,11 @@ class JoinWorld(World):
         return self.head.sent_blocks / self.blocks
 
     @property
+    def wasted(self) -> int:
+        """The blocks that joiners have received in vain."""
+        return sum(node.wasted_blocks for node in self.joiners)
+
+    @property
     def imported(self) -> float:
         """The most models that have entered one site."""
         sites = range(len(self.map.sites))
@@ -196,20 +211,34 @@ class Case:
     preempted: float = 0.0
     """The share of them that fall silent during the join."""
     change: Callable[[int, Host], Host] = lambda _, host: host
+    pause_s: float = 0.0
+    is_snapshot: bool = False
 
     def world(self, blocks: int, seed: int, alone_s: float = 0.0) -> JoinWorld:
         """Run the case, on hosts with 10 Gbit/s at sites with 5 Gbit/s."""
-        map_ = map_of_sites(self.hosts, wan=5 * GBIT, access=10 * GBIT, seed=seed)
-        map_ = replace(map_, hosts=tuple(self.change(at, host) for at, host in enumerate(map_.hosts)))
+        map_ = self._map(seed)
         with remembered_signatures():
-            world = JoinWorld(map_, blocks, seed, versions=self.versions, spread_s=self.spread * alone_s)
+            spread_s = self.spread * alone_s
+            world = JoinWorld(map_, blocks, seed, versions=self.versions, spread_s=spread_s, pause_s=self.pause_s)
+        self._run(world, alone_s)
+        return world
+
+    def snapshot_world(self, blocks: int, seed: int, alone_s: float = 0.0) -> SnapshotWorld:
+        """Run the case with a snapshot's chunks in place of blocks, and one version."""
+        self._run(world := SnapshotWorld(self._map(seed), blocks, seed), alone_s)
+        return world
+
+    def _map(self, seed: int) -> Map:
+        map_ = map_of_sites(self.hosts, wan=5 * GBIT, access=10 * GBIT, seed=seed)
+        return replace(map_, hosts=tuple(self.change(at, host) for at, host in enumerate(map_.hosts)))
+
+    def _run(self, world: JoinWorld | SnapshotWorld, alone_s: float) -> None:
         for node in world.rng.sample(world.joiners, round(self.preempted * len(world.joiners))):
             world.at(world.rng.random() * alone_s, lambda node=node: world.kill(node, said=False))  # type: ignore[misc]
         world.run()
-        return world
 
     def alone(self, blocks: int, seed: int) -> float:
-        """Return the seconds that one host needs, at the last site."""
+        """Return the seconds that one host needs for the blocks, at the last site."""
         others = len(self.hosts) - 1
         return Case("", (1, *[0] * (others - 1), 1) if others else (2,)).world(blocks, seed).longest_s
 
@@ -228,6 +257,8 @@ CASES: Final = (
     Case("3 far sites of 8", (1, 8, 8, 8)),
     Case("4 sites of 8", (9, 8, 8, 8)),
     Case("2 far sites of 60", (1, 60, 60)),
+    Case("12 from a snapshot", (13,), is_snapshot=True),
+    Case("12 from a snapshot, 3 gone", (13,), preempted=0.25, is_snapshot=True),
 )
 
 
@@ -246,11 +277,11 @@ def main(arguments: list[str]) -> int:
     print(f"{'':26} {'one host':>9} {'last host':>9} {'ratio':>6} {'uploaded':>9} {'into a site':>12}")
     for case in cases:
         alone_s = case.alone(blocks, asked.seed)
-        world = case.world(blocks, asked.seed, alone_s)
-        ratio = world.longest_s / alone_s
+        world = (case.snapshot_world if case.is_snapshot else case.world)(blocks, asked.seed, alone_s)
+        ratio, imported = world.longest_s / alone_s, world.imported if isinstance(world, JoinWorld) else 0.0
         print(
             f"{case.name:26} {alone_s:8.1f}s {world.longest_s:8.1f}s {ratio:6.2f} {world.uploaded:9.2f} "
-            f"{world.imported:12.2f}",
+            f"{imported:12.2f}",
             flush=True,
         )
         targets += [Target(f"{case.name}: time over one host's", ratio, 2.0)]

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
+from patchswarm.protocol.wire.manifest import RosterSite
 from patchswarm.protocol.wire.messages import ObjectKind
 
 from .clock import Clock
@@ -42,6 +43,8 @@ class Options:
     versions: int = 1
     """How many are published, `every_s` apart."""
     every_s: float = 1.0
+    later: Patch | None = None
+    """The patch of the versions after the first, if it differs."""
     absent: frozenset[int] = frozenset()
     """Places of hosts that are not there at the start."""
 
@@ -61,7 +64,7 @@ class World:
         self.cluster = Cluster(self.rng)
         self.releases = [Release(self.cluster, patch, self.rng)]
         while len(self.releases) < options.versions:
-            self.releases.append(Release(self.cluster, patch, self.rng, self.releases[-1]))
+            self.releases.append(Release(self.cluster, options.later or patch, self.rng, self.releases[-1]))
         first = self.releases[0]
         self.size = first.sealed_bytes
         self.sizes = dict(first.old_chunks)
@@ -165,15 +168,17 @@ class World:
             self.published_s = now_s
             for node in self.nodes:
                 node.tally.control_before = node.tally.control_sent
-        roster = assign_relays(head.swarm.gossip.nodes, head.id, self.patch.chunks)
         head.store.update(name for name, _ in release.list_chunks)
-        for kind, data in release.opening(head.id, roster):
+        for kind, data in release.opening(head.id, self._roster(release)):
             head.learn(kind, data)
         head.carry_out()
         made_s = 0.0
         for made_s, page, names in release.pages():
             self.clock.at(now_s + made_s, self._page, page, names)
         self.clock.at(now_s + made_s, self._close, release)
+
+    def _roster(self, release: Release) -> tuple[RosterSite, ...]:
+        return assign_relays(self.head.swarm.gossip.nodes, self.head.id, release.patch.chunks)
 
     def _page(self, page: bytes, names: list[bytes]) -> None:
         head = self.head

@@ -72,8 +72,28 @@ def test_each_block_comes_from_the_nearest_source(joiner):
     joiner.hears(FAR, ranges=((0, 1021),), manifest=OTHER)
     runs = [(run.source, run.blocks) for run in iter(joiner.run, None)]
     assert runs == [(OTHER, [1020, 1021]), (b"", [1022]), (b"", [1023])]
-    assert sorted(iter(lambda: joiner.trade.pick(NEAR, 0.0), None)) == [*range(500)]
-    assert joiner.trade.pick(FAR, 0.0) is None
+    picks = list(iter(lambda: joiner.trade.pick(NEAR, 8, 0.0), []))
+    assert sorted(block for blocks in picks for block in blocks) == [*range(500)]
+    assert [len(blocks) for blocks in picks] == [8] * 62 + [4]
+    assert not joiner.trade.pick(FAR, 8, 0.0)
+
+
+def test_news_of_blocks_that_are_not_missing_leads_to_no_pick(joiner):
+    joiner.trade.gained(range(10), 0.0)
+    joiner.hears(NEAR, ranges=((0, 9),))
+    assert not joiner.trade.hopeful
+    joiner.hears(NEAR, ranges=((0, 10),))
+    assert joiner.trade.hopeful == {NEAR}
+
+
+def test_traded_blocks_are_announced_together(joiner):
+    joiner.hears(NEAR)
+    joiner.trade.announce(0.0)
+    joiner.sent.clear()
+    for block in range(64):
+        joiner.trade.gained([block], block / 200)
+        joiner.trade.announce(block / 200)
+    assert [each.message.ranges for each in joiner.sent] == [((0, 31),), ((32, 63),)]
 
 
 def test_a_site_with_a_whole_copy_takes_nothing_from_another(joiner):
@@ -93,6 +113,14 @@ def test_a_block_that_could_not_be_made_from_a_partner_is_imported(joiner):
     runs = list(iter(joiner.run, None))
     joiner.trade.finished(runs[0], runs[0].blocks[:1], 0.1)
     assert [run.blocks for run in iter(joiner.run, None) if not run.source] == [runs[0].blocks[:1]]
+
+
+def test_the_blocks_of_a_run_whose_partner_stalled_can_still_come_from_partners(joiner):
+    joiner.hears(NEAR, ranges=ALL, manifest=OTHER)
+    run = joiner.run()
+    joiner.trade.stalled(NEAR, 0.5)
+    joiner.trade.finished(run, run.blocks, 1.0)
+    assert {run.source for run in iter(lambda: joiner.run(1.0), None)} == {OTHER}
 
 
 def test_a_partner_that_refuses_for_a_moment_is_asked_again(joiner):

@@ -93,3 +93,15 @@ def test_strikes_outlive_the_connection():
     scores.of(b"struck").strike(0.0)
     scores.expire(frozenset(), 1.0)
     assert [scores.strikes(node) for node in (b"struck", b"stranger")] == [1, 0]
+
+
+@pytest.mark.parametrize("has_strike", [False, True])
+def test_silence_is_penalized_while_it_lasts_and_neither_adds_nor_ends_a_strike(has_strike):
+    score = PeerScore()
+    if has_strike:
+        score.strike(0.0)
+    score.set_silent(1.0, is_silent=True)
+    score.forgive(2.0)
+    assert score.is_penalized
+    score.set_silent(3.0, is_silent=False)
+    assert (score.is_penalized, score.strikes) == (has_strike, has_strike)
