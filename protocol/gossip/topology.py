@@ -5,7 +5,8 @@ within its site (to all members, or to the site relays and a few others), a rela
 other sites and to the publishers, and every node has a few neighbors on a global hash ring. Relays of sites that do
 not fit in a chunk assignment connect to some sites that do.
 
-Only a stream's followers pass it on, so they also form such a graph among themselves.
+Only a stream's followers pass it on, so they also form such a graph among themselves. So do those that have a
+version while half of some site is still joining, so that their steps do not depend on the joiners.
 
 Relays, and nodes with too few peers, also connect to the routers. Hosts behind NAT may otherwise have only the head.
 
@@ -15,7 +16,7 @@ An unlabeled node adopts the smallest label among itself and the unlabeled peers
 from __future__ import annotations
 
 import heapq
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
@@ -56,6 +57,7 @@ class Topology:
         self._moves = -1
         self._publishers: set[bytes] = set()
         self._streams: dict[str, bool] = {}  # whether a patch of each is known
+        self._serving: dict[str, frozenset[bytes]] = {}  # by stream, if they form a graph of their own
         self._wanted: set[bytes] = set()
         self._routers: set[bytes] = set()
 
@@ -63,8 +65,9 @@ class Topology:
         """Return the IDs of the nodes that this one should be connected to."""
         publishers = self._gossip.publishers()
         streams = {stream: bool(self._gossip.routes(stream)) for stream in self._gossip.streams}
-        if (self._moves, self._publishers, self._streams) != (self._gossip.moves, publishers, streams):
-            self._moves, self._publishers, self._streams = self._gossip.moves, publishers, streams
+        state = self._gossip.moves, publishers, streams, _outnumbered(self._gossip, streams)
+        if (self._moves, self._publishers, self._streams, self._serving) != state:
+            self._moves, self._publishers, self._streams, self._serving = state
             nodes = self._gossip.nodes
             self._wanted = self._links(self._gossip.running())
             if len(nodes) <= FULL_MESH or (self._me in nodes and not nodes[self._me].addresses):
@@ -83,6 +86,7 @@ class Topology:
         if len(nodes) <= FULL_MESH:
             return wanted
         groups = {(frozenset(ids), self._streams[stream]) for stream, ids in _followers(nodes, self._streams).items()}
+        groups |= {(frozenset(nodes.keys() & (ids | self._publishers)), True) for ids in self._serving.values()}
         for ids, has_patch in groups:
             if me not in ids or len(ids) == len(nodes):
                 continue
@@ -106,6 +110,24 @@ def _followers(nodes: Mapping[bytes, NodeRecord], streams: Collection[str]) -> d
         only_names = all(each in streams for each in follow)
         for stream in follow if only_names else [each for each in streams if matches_stream(follow, each)]:
             found[stream] += ids
+    return found
+
+
+def _outnumbered(gossip: Gossip, streams: Collection[str]) -> dict[str, frozenset[bytes]]:
+    """Return the nodes that have a version of each stream, if at one of their sites at least as many have none."""
+    if len(nodes := gossip.running()) <= FULL_MESH:
+        return {}
+    holders: defaultdict[str, set[bytes]] = defaultdict(set)
+    for node, record in nodes.items():
+        for head in record.all_heads:
+            holders[head.stream].add(node)
+    found = {}
+    for stream, ids in _followers(nodes, streams).items():
+        serving = frozenset(holders[stream].intersection(ids))
+        joining = Counter(nodes[node].site for node in set(ids) - serving)
+        counts = Counter(nodes[node].site for node in serving) if joining else {}
+        if any(count <= joining[site] for site, count in counts.items()):
+            found[stream] = serving
     return found
 
 

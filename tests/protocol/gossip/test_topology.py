@@ -22,7 +22,7 @@ from patchswarm.protocol.scheduler.relay_assignment import (
     max_relays,
     relays_of,
 )
-from patchswarm.protocol.wire.manifest import NodeRecord
+from patchswarm.protocol.wire.manifest import Head, NodeRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 
 
@@ -180,6 +180,22 @@ def test_the_followers_of_a_stream_reach_each_other_without_other_nodes(streams)
                 mine.add(other)
                 linked[other].add(me)
     assert reachable(linked, min(linked)) == set(linked)
+
+
+def test_hosts_that_serve_reach_each_other_directly_only_while_joiners_outnumber_them():
+    gossip = Gossip(bytes(32))
+    gossip.streams, gossip.nodes = {"s": None}, fleet([100])
+    nodes = list(gossip.nodes)
+    topologies = {node: Topology(gossip, node) for node in nodes[:10]}
+    usual = {node: set(each.wanted()) for node, each in topologies.items()}
+
+    def serve(count):
+        for node in nodes[:count]:
+            gossip.nodes[node] = replace(gossip.nodes[node], heads=(Head("s", 1, 1, bytes(32)),))
+        return {node: each.wanted() for node, each in topologies.items()}
+
+    assert serve(10) == {node: usual[node] | topologies.keys() - {node} for node in topologies}
+    assert serve(51) == usual
 
 
 def test_every_site_and_every_lonely_host_dials_a_router_even_while_it_is_stopped():
