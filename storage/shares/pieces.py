@@ -82,18 +82,20 @@ class ShareReader:
         self._index = index
         self._batch = lru_cache(_CACHED_BATCHES)(partial(read_batch, folder, checksums))
 
-    def pieces(self, position: int, size: int) -> list[tuple[int, bytes]]:
-        """Return the intact parts of a range in rising order, each with its offset in the range."""
+    def pieces(self, position: int, size: int) -> list[tuple[int, memoryview]]:
+        """Return views of the intact parts of a range in rising order, each with its offset in the range."""
         return [
-            (offset, batch[at : at + length])
+            (offset, memoryview(batch)[at : at + length])
             for offset, length, key, at in self._index.within(position, size)
             if (batch := self._batch(key)) is not None
         ]
 
     def read(self, position: int, size: int) -> Bytes | None:
         """Return a copy of a range, or None unless all of it is here."""
-        data = bytearray().join(piece for _, piece in self.pieces(position, size))
-        return np.frombuffer(data, np.uint8) if len(data) == size else None
+        pieces = [np.frombuffer(piece, np.uint8) for _, piece in self.pieces(position, size)]
+        if sum(map(len, pieces)) != size:
+            return None
+        return np.concatenate([np.empty(0, np.uint8), *pieces])  # unlike `join`, it copies without the GIL
 
     def drop_cache(self) -> None:
         """Free the batches that were read last."""

@@ -56,7 +56,10 @@ class BlockPart:
         """Take (offset, bytes) pieces of the block."""
         spans = []
         for offset, data in pieces:
-            self._data[offset : offset + len(data)] = data
+            if len(data) > PIECE_BYTES:  # numpy copies without the GIL
+                np.copyto(np.asarray(self._data[offset : offset + len(data)]), np.frombuffer(data, np.uint8))
+            else:
+                self._data[offset : offset + len(data)] = data
             spans.append((offset, offset + len(data)))
         self.missing = without(self.missing, merged(_spans(spans)))
 

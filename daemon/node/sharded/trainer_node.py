@@ -144,7 +144,7 @@ class TrainerNode:
         finally:
             await finish(self._leave(part))
 
-    def share_pieces(self, manifest: bytes, number: int) -> list[tuple[int, bytes]]:
+    def share_pieces(self, manifest: bytes, number: int) -> list[tuple[int, memoryview]]:
         """Return the verified pieces of a version's block that are here, as (offset in the block, bytes) in order.
 
         This blocks, and may be called in any thread. Batches that a publish has overwritten are left out.

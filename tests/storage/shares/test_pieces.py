@@ -11,7 +11,7 @@ from patchswarm.storage.files import Files
 from patchswarm.storage.shares import parent_draft
 from patchswarm.storage.shares.baseline import Baseline, State
 from patchswarm.storage.shares.batches import BatchLayout
-from patchswarm.storage.shares.pieces import ExtentIndex, checksum
+from patchswarm.storage.shares.pieces import ExtentIndex, ShareReader, checksum
 
 
 def test_the_extent_index_keeps_its_format():
@@ -38,6 +38,15 @@ def test_only_intact_pieces_are_read_after_a_restart(tmp_path, damaged, expected
     reader = Baseline(*folders).reader(b"one")
     assert (reader and reader.pieces(2, 9)) == expected
     assert Baseline(*folders).reader(b"another") is None
+
+
+def test_pieces_are_views_of_their_batch_and_a_whole_range_is_a_copy(tmp_path):
+    (tmp_path / "a").write_bytes(data := b"abcdefgh")
+    reader = ShareReader(tmp_path, {"a": checksum(data)}, ExtentIndex(["a"], np.array([(0, 4, 0, 4), (4, 4, 0, 0)])))
+    (_, first), (_, second) = reader.pieces(2, 4)
+    assert first.obj is second.obj
+    reader.read(2, 4)[:] = 0
+    assert (bytes(reader.read(2, 4)), reader.read(6, 4), len(reader.read(0, 0))) == (b"ghab", None, 0)
 
 
 @pytest.mark.parametrize("fault", ["gap", "flip"])
