@@ -174,6 +174,17 @@ def compare_blocks(
     return _differing(np.frombuffer(found, np.uint8), digests, first)
 
 
+def right_blocks(blocks: Mapping[int, memoryview], digests: bytes) -> dict[int, memoryview]:
+    """Return those numbered blocks that match a digest table. All are hashed in one call."""
+    arrays = [np.frombuffer(data, np.uint8) for data in blocks.values()]
+    found = hash_ranges([*map(address_of, arrays)], [*map(len, arrays)]).tobytes()
+    return {
+        number: data
+        for at, (number, data) in zip(range(0, len(found), DIGEST_BYTES), blocks.items(), strict=True)
+        if digests.startswith(found[at : at + DIGEST_BYTES], number * DIGEST_BYTES)
+    }
+
+
 def good_block(name: bytes, number: int, sources: Iterable[Callable[[int], bytes | None]]) -> bytes | None:
     """Block `number` from the first source whose bytes hash to `name`, or None."""
     for source in sources:

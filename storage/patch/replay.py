@@ -308,6 +308,22 @@ class _Stage(NamedTuple):
     others: list[int]
 
 
+class Plan(NamedTuple):
+    """How a `Replay` makes some extents. `Replay._locate` explains `owners`, `pieces` and `wanted`."""
+
+    owners: Numbers
+    pieces: Numbers
+    wanted: Spans
+    needed: Spans
+    stages: list[_Stage]
+    reads: list[tuple[int, Extent]]
+
+    @property
+    def needs(self) -> list[Extent]:
+        """What is read of the first version. Each extent lies within one block."""
+        return [extent for _, extent in self.reads]
+
+
 class Replay:
     """The way from a version with the layout `start`, along `hops`, to one with the layout `end`. Thread-safe.
 
@@ -342,7 +358,13 @@ class Replay:
 
     def needs(self, extents: Sequence[Extent]) -> list[Extent]:
         """Return what `make` reads of the first version for these extents of the last. Each lies within one block."""
-        return [extent for _, extent in self._reads(self._plan(self._locate(extents)[2])[0])]
+        return self.plan(extents).needs
+
+    def plan(self, extents: Sequence[Extent]) -> Plan:
+        """Do the part of `make` that needs no bytes of the first version, for a caller that has to fetch those."""
+        owners, pieces, wanted = self._locate(extents)
+        needed, stages = self._stages(wanted)
+        return Plan(owners, pieces, wanted, needed, stages, self._reads(needed))
 
     def make(
         self,
@@ -352,6 +374,7 @@ class Replay:
         *,
         consume: bool = False,
         memory: Bytes | None = None,
+        plan: Plan | None = None,
     ) -> list[Bytes | None]:
         """Return extents of the last version, with None for each one that cannot be made.
 
@@ -361,12 +384,12 @@ class Replay:
         `consume` saves a copy: the caller gives up the writable buffers that `read` returns, even if this call fails.
         They may be changed and returned. `read` is then called in this thread, and should not have to wait.
         `memory` saves an allocation if it is large enough. The results are then valid until it is used again.
+        `plan` saves making the one for these extents again.
         """
-        owners, pieces, wanted = self._locate(extents)
-        needed, stages = self._plan(wanted)
+        owners, pieces, wanted, needed, stages, reads = plan or self.plan(extents)
         is_in_place = consume and not any(stage.others for stage in stages)  # a record's bands need one array
         spans = merged(needed, *(stage.wanted for stage in stages))
-        window, known = self._fill(spans, needed, read, memory, in_place=is_in_place)
+        window, known = self._fill(spans, reads, read, memory, in_place=is_in_place)
         for stage in stages:
             known = self._apply(stage, window, known)
         self._cache.end_call()
@@ -427,7 +450,7 @@ class Replay:
         pieces = np.column_stack((addresses + within, geometry.table.offset[regions] + within[:, 0]))
         return owners, pieces, merged(addresses + elements)
 
-    def _plan(self, wanted: Spans) -> tuple[Spans, list[_Stage]]:
+    def _stages(self, wanted: Spans) -> tuple[Spans, list[_Stage]]:
         """Return what must be known before the first hop, and the stages from there."""
         stages: list[_Stage] = []
         reach, end, extra_bytes = self._reach, len(self._patches), 0
@@ -505,10 +528,10 @@ class Replay:
         return merged(*firsts), merged(*seconds)
 
     def _fill(
-        self, spans: Spans, needed: Spans, read: Read, memory: Bytes | None, *, in_place: bool
+        self, spans: Spans, reads: list[tuple[int, Extent]], read: Read, memory: Bytes | None, *, in_place: bool
     ) -> tuple[Window, Spans]:
-        """Return a window with the `needed` bytes of the first version, and which of them could be read."""
-        reads, given, got = self._reads(needed), dict[int, Bytes](), dict[int, Bytes | None]()
+        """Return a window with some bytes of the first version, and which of them could be read."""
+        given, got = dict[int, Bytes](), dict[int, Bytes | None]()
         ranges = np.array([(address, address + size) for address, (_, _, size) in reads], np.int64).reshape(-1, 2)
         if in_place:
             rows = self._rows[self.start.derived(_Geometry).regions[:, 0].searchsorted(ranges, "right") - 1]

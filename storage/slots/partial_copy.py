@@ -9,7 +9,7 @@ Only the versions' manifest digests are saved. After a restart or a crash, hashi
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
@@ -21,7 +21,7 @@ from ...protocol.codec.kernels.memory import address_of
 from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from .. import lookup
-from ..block_table import block_table
+from ..block_table import block_runs, block_table
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError
 from ..files import Files, make_folders, read_at, remove_file, remove_tree
@@ -41,7 +41,7 @@ _MOST_ASIDE: Final = 128
 class PartialCopy:
     """The files of one version under `directory`, of which only some blocks are present. All methods block.
 
-    `read` and `write` may run in several threads at once, and `block` at any time. The other methods run alone. They
+    `read` and the writes may run in several threads at once, and `block` at any time. The other methods run alone. They
     raise StorageError or OSError, after which `close` and `open` recover what is intact.
     """
 
@@ -140,11 +140,16 @@ class PartialCopy:
 
     def write(self, block: int, data: bytes | bytearray | memoryview) -> None:
         """Store a block that the caller has verified."""
-        file, offset, size = self._blocks[block]
-        prefault(address_of(self._mapped.view(file, offset, size)), size)  # `view` also checks the file
-        self._mapped.writable(file)[offset : offset + size] = np.frombuffer(data, np.uint8)
-        self._hashes[block], self._held[block] = _table(self.digests)[block], self._versions[self.manifest][0]
-        self._present[block] = self._matches[self.manifest][block] = True
+        self.write_all({block: data})
+
+    def write_all(self, blocks: Mapping[int, bytes | bytearray | memoryview]) -> None:
+        """Store verified blocks by their numbers. Those that follow each other in a file cost about as much as one."""
+        for run, (file, offset, size) in block_runs(self.layout, blocks):
+            prefault(address_of(self._mapped.view(file, offset, size)), size)  # `view` also checks the file
+            data = [np.frombuffer(blocks[block], np.uint8) for block in range(run.start, run.stop)]
+            np.concatenate(data, out=self._mapped.writable(file)[offset : offset + size])
+            self._hashes[run], self._held[run] = _table(self.digests)[run], self._versions[self.manifest][0]
+            self._present[run] = self._matches[self.manifest][run] = True
 
     def give_up(self, blocks: Iterable[int]) -> None:
         """Count blocks of earlier versions as missing. They can be read until they are overwritten."""

@@ -21,6 +21,7 @@ from patchswarm.storage.verify import (
     block_digests,
     compare_blocks,
     hash_ranges,
+    right_blocks,
 )
 
 LIBRARY = {block_digest: blake3, block_checksum: xxh3_128}
@@ -105,3 +106,11 @@ def test_a_copy_is_complete_even_if_the_kernel_stops_early_or_refuses(source, tm
     os.truncate(source.directory / "d", 5)
     with pytest.raises(SourceChangedError):
         copy_regions(Limited(), source, source.layout, targets, 2)
+
+
+def test_blocks_in_memory_are_kept_only_under_their_own_numbers():
+    blocks = [b"zero", b"one", b"two", b"three"]
+    digests = b"".join(LIBRARY[block_digest](each).digest() for each in blocks)
+    given = {3: b"three", 0: b"zerO", 1: b"two", 2: b"two", 4: b"beyond"}
+    assert right_blocks({n: memoryview(data) for n, data in given.items()}, digests) == {3: b"three", 2: b"two"}
+    assert right_blocks({}, digests) == {}

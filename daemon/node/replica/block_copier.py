@@ -232,7 +232,7 @@ class BlockCopier:
                 left = []
             elif run.source:
                 partners = Copy(run.source, Distance.SITE if run.is_near else Distance.FAR, trade=trade)
-                left = await reading.blocks_from(partners, run.blocks, self._write)
+                left = await reading.runs_from(partners, run.blocks, self._copy.write_all)
             else:
                 left = await self._import(reading, run.blocks, is_near=run.is_near)
             trade.finished(run, left, time.monotonic())
@@ -285,10 +285,10 @@ class BlockCopier:
         self, reading: Reading, blocks: list[int], copies: Sequence[Copy] = (), *, is_near: bool
     ) -> list[int]:
         """Write blocks from whole copies, and return those that none gave. That may call for a next target."""
-        reach, write = Distance.SHARES if is_near else Distance.FAR, self._write
-        left = await reading.blocks(blocks, write, copies, reach)
+        reach, write = Distance.SHARES if is_near else Distance.FAR, self._copy.write_all
+        left = await reading.runs(blocks, write, copies, reach)
         if left:
-            left = await reading.blocks(left, write, [*copies, *(self._guesses() if is_near else ())], reach)
+            left = await reading.runs(left, write, [*copies, *(self._guesses() if is_near else ())], reach)
         if len(left) < len(blocks):
             self._progress_s = time.monotonic()
         if left:

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from itertools import groupby, islice
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import structlog
@@ -34,11 +34,11 @@ from ....storage.block_table import block_table
 from ....storage.checkpoint.mapped_files import Bytes
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import ChunkCorruptError, ChunkMissingError, NotRetainedError
-from ....storage.parallel import for_each
+from ....storage.parallel import in_threads
 from ....storage.patch.replay import Extent, Hop, Read, Replay, within_blocks
 from ....storage.slots.manager import StreamSlots
 from ....storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy, first_blocks
-from ....storage.verify import DIGEST_BYTES, block_digest
+from ....storage.verify import right_blocks
 from ...runtime.threads import finish
 from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
@@ -54,6 +54,7 @@ Sink = Callable[[int, memoryview], object]
 RangeSink = Callable[[int, int, memoryview], object]
 Wanted = dict[int, Extent]
 Made = dict[int, memoryview]
+RunSink = Callable[[Made], object]
 
 _THREAD_BLOCKS: Final = 16
 _MOST_BLOCKS: Final = 128
@@ -79,6 +80,13 @@ _DETOUR_SHARE: Final = 4
 
 _APPLY_SHARE: Final = 64
 """Applying this many bytes of a patch counts as much as downloading one from another site."""
+
+
+class _Given(NamedTuple):
+    """What a copy gave, and whether those are blocks that have yet to be verified."""
+
+    made: Made
+    must_check: bool = False
 
 
 class VersionReader:
@@ -249,23 +257,40 @@ class Reading:
         `sink` may block, and runs in several threads at once. What it raises ends the call. `copies` are further local
         copies, besides the slots. No copy beyond `reach` is asked.
         """
+        return await self.runs(numbers, partial(_singly, sink), copies, reach)
+
+    async def runs(
+        self, numbers: Iterable[int], sink: RunSink, copies: Sequence[Copy] = (), reach: Distance = Distance.FAR
+    ) -> list[int]:
+        """Do what `blocks` does, but pass `sink` many blocks at a time, by their numbers."""
         return await self._read(self._extents(numbers), sink, copies, reach, whole=True)
 
-    async def blocks_from(self, copy: Copy, numbers: Iterable[int], sink: Sink) -> list[int]:
-        """Do what `blocks` does for at most one window, and ask only `copy`."""
+    async def runs_from(self, copy: Copy, numbers: Iterable[int], sink: RunSink) -> list[int]:
+        """Do what `runs` does for at most one window, and ask only `copy`."""
         wanted, paths = self._extents(numbers), self._recent_paths()
         if copy.manifest not in paths.costs:
             return [*wanted]
-        made = await self._try(copy, paths.path(copy.manifest), wanted, whole=True) or {}
-        await self._hand_out(made, sink)
-        return [number for number in wanted if number not in made]
+        given = await self._try(copy, paths.path(copy.manifest), wanted, whole=True)
+        done = await self._hand_out(given, sink) if given else set()
+        return [number for number in wanted if number not in done]
 
     def _extents(self, numbers: Iterable[int]) -> Wanted:
         wanted = sorted(set(numbers))
         return dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
 
-    async def _hand_out(self, made: Made, sink: Sink) -> None:
-        await finish(asyncio.to_thread(for_each, lambda n: sink(n, made[n]), made, self._reader.threads))
+    async def _hand_out(self, given: _Given, sink: RunSink) -> set[int]:
+        """Pass on what is right, and return its numbers. Each thread takes one run, which it hashes in one call."""
+        if not (numbers := sorted(given.made)):
+            return set()
+
+        def hand_out(own: list[int]) -> Iterable[int]:
+            run = {number: given.made[number] for number in own}
+            sink(run := right_blocks(run, self.digests) if given.must_check else run)
+            return list(run)
+
+        count = min(-(-len(numbers) // _THREAD_BLOCKS), self._reader.threads)
+        runs = [numbers[len(numbers) * n // count : len(numbers) * (n + 1) // count] for n in range(count)]
+        return set[int]().union(*await finish(asyncio.to_thread(in_threads, hand_out, runs, count)))
 
     def _recent_paths(self, *, anew: bool = False) -> PathsTo:
         if anew or time.monotonic() > self._planned_s + _PLAN_S:
@@ -278,13 +303,12 @@ class Reading:
         The caller checks the whole that it makes of them, and falls back to `blocks`.
         """
         pieces = [piece for extent in sorted(extents) for piece in within_blocks(*extent)]
-        missing = await self._read(
-            dict(enumerate(pieces)), lambda n, data: sink(*pieces[n][:2], data), (), reach, whole=False
-        )
+        take = partial(_singly, lambda number, data: sink(*pieces[number][:2], data))
+        missing = await self._read(dict(enumerate(pieces)), take, (), reach, whole=False)
         return [pieces[number] for number in missing]
 
     async def _read(
-        self, extents: Wanted, sink: Sink, copies: Sequence[Copy], reach: Distance, *, whole: bool
+        self, extents: Wanted, sink: RunSink, copies: Sequence[Copy], reach: Distance, *, whole: bool
     ) -> list[int]:
         """Read numbered extents a window at a time. If they are `whole` blocks, each is verified."""
         missing, size_bytes = list[int](), self._later_bytes + sum(size for *_, size in extents.values())
@@ -310,16 +334,18 @@ class Reading:
                 }
                 copy = min(rivals, key=rivals.__getitem__)
                 tries[copy.distance] += 1
-                if (made := await self._try(copy, paths.path(copy.manifest), left, whole=whole)) is not None:
+                if (given := await self._try(copy, paths.path(copy.manifest), left, whole=whole)) is not None:
                     tried.add(copy)
-                    if distance is Distance.SITE and (not made or time.monotonic() > began_s + SLOW_S):
+                    is_slow = time.monotonic() > began_s + SLOW_S
+                    done = await self._hand_out(given, sink)
+                    if distance is Distance.SITE and (is_slow or not done):
                         poor.append(copy)
-                    await self._hand_out(made, sink)
-                    size_bytes -= sum(left.pop(number)[2] for number in made)
+                    size_bytes -= sum(left.pop(number)[2] for number in done)
+                    del given  # or its memory would last through the next window
             missing += left
         return missing
 
-    async def _try(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> Made | None:
+    async def _try(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> _Given | None:
         """Return what a copy gives, or None if it is worth another try."""
         try:
             return await self._make(copy, path, wanted, whole=whole)
@@ -330,31 +356,28 @@ class Reading:
         except (NotRetainedError, ProtocolError) as error:
             _log.info("a copy cannot be used", copy=short(copy.manifest), reason=str(error))
             self._unreachable[copy.manifest] = time.monotonic() + _RETRY_S
-            return {}
+            return _Given({})
 
-    async def _make(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> Made:
-        reader, read, extents = self._reader, copy.read, list(wanted.values())
+    async def _make(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> _Given:
+        reader, read, extents, plan = self._reader, copy.read, list(wanted.values()), None
         by_blocks = whole and copy.distance in (Distance.SITE, Distance.FAR)
         if by_blocks and not path:
             got = await reader.download(copy, [*wanted], self.digests)
-            return {number: memoryview(data).toreadonly() for number, data in got.items()}
+            return _Given({number: memoryview(data).toreadonly() for number, data in got.items()})
         async with self._preparing.setdefault(copy.manifest, asyncio.Lock()):
             replay, digests = await self._replay_from(copy, path)
         history = await self._stored_history() if any(move.backward for move in path) else None
         if copy.distance is Distance.LOCAL:
             reader.note_read()
-        elif needed := await finish(asyncio.to_thread(replay.needs, extents)):
+        elif needed := (plan := await finish(asyncio.to_thread(replay.plan, extents))).needs:
             if by_blocks:
                 blocks = await reader.download(copy, blocks_of(needed, replay.start), digests)
                 read = Copy.of_blocks(copy.manifest, blocks, replay.start).read
             else:
                 read = await reader.download_parts(copy, needed, replay.start)
         otherwise = partial(_from_patches, history) if history else None
-        results = await finish(asyncio.to_thread(replay.make, extents, read, otherwise, consume=by_blocks))
-        made = {number: data for number, data in zip(wanted, results, strict=True) if data is not None}
-        if whole:
-            await finish(asyncio.to_thread(for_each, partial(self._drop_if_wrong, made), list(made), reader.threads))
-        return {number: data.data for number, data in made.items()}
+        results = await finish(asyncio.to_thread(replay.make, extents, read, otherwise, consume=by_blocks, plan=plan))
+        return _Given({n: data.data for n, data in zip(wanted, results, strict=True) if data is not None}, whole)
 
     async def _replay_from(self, copy: Copy, path: Sequence[Move]) -> tuple[Replay, bytes]:
         """Return the replay from a copy, and the copy's digest table unless it is local. The last few are kept."""
@@ -380,9 +403,10 @@ class Reading:
                 self._history = await self._reader.prepare(NOTHING, path)
         return self._history
 
-    def _drop_if_wrong(self, blocks: dict[int, Bytes], number: int) -> None:
-        if not self.digests.startswith(block_digest(blocks[number]), DIGEST_BYTES * number):
-            del blocks[number]
+
+def _singly(sink: Sink, made: Made) -> None:
+    for number, data in made.items():
+        sink(number, data)
 
 
 def _windows(extents: Wanted, blocks: int) -> Iterator[Wanted]:

@@ -5,9 +5,11 @@ from support.streams import flip, manifest_of, read_tree
 
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.wire.layout import File, Layout, Region, Role
+from patchswarm.protocol.wire.layout import BLOCK_BYTES, File, Layout, Region, Role
+from patchswarm.storage import block_table
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.files import Files
+from patchswarm.storage.slots import partial_copy
 from patchswarm.storage.slots.partial_copy import PartialCopy
 
 
@@ -83,3 +85,19 @@ def test_a_restart_finds_the_intact_blocks_of_each_version_by_their_hashes(copy)
     copy.open(*version(2, NEW))
     copy.recognize(*version(1, OLD))
     assert (copy.missing(9), copy.held_at(manifest_of(1))) == ([0, 1], [2])
+
+
+def test_consecutive_blocks_of_a_file_are_written_in_one_call(tmp_path, monkeypatch):
+    sizes = {"a": 3 * BLOCK_BYTES + 5, "b": BLOCK_BYTES + 1}
+    layout = Layout(tuple(File(name, (Region(Role.BLOB, Kind.BYTES, size),)) for name, size in sizes.items()))
+    blocks = [bytes([number + 1]) * size for number, (_, _, size) in enumerate(layout.blocks())]
+    copy, calls = PartialCopy(tmp_path, 1), []
+    monkeypatch.setattr(partial_copy, "prefault", lambda _, size: calls.append(size))
+    monkeypatch.setattr(block_table, "RUN_BLOCKS", 2)
+    copy.open(manifest_of(1), layout, b"".join(map(digest, blocks)))
+    copy.write_all({number: blocks[number] for number in (5, 0, 2, 3, 4)})
+    assert (calls, copy.missing(9)) == ([BLOCK_BYTES, BLOCK_BYTES + 5, BLOCK_BYTES + 1], [1])
+    copy.write_all(dict(enumerate(blocks[:3])))
+    assert calls[3:] == [2 * BLOCK_BYTES, BLOCK_BYTES]
+    assert copy.verify()
+    copy.close()

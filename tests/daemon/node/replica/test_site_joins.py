@@ -81,9 +81,9 @@ def across_sites(*hosts):
 
 @pytest.fixture
 async def run(head, root, monkeypatch):
-    def counted(copy, block, data, real=PartialCopy.write):
-        sizes.append(len(data))
-        real(copy, block, data)
+    def counted(copy, blocks, real=PartialCopy.write_all):
+        sizes.extend(map(len, blocks.values()))
+        real(copy, blocks)
 
     monkeypatch.setattr(bootstrap, "LOOK_S", 50 * MS)
     for name in "PATIENCE_POLLS", "STRANDED_POLLS", "_RECORDS_POLLS":  # these last as long as by default
@@ -93,7 +93,7 @@ async def run(head, root, monkeypatch):
         monkeypatch.setattr(module, name, PATIENCE_S / 3)
     patient_peers.apply(monkeypatch.setattr)
     monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 4)  # runs of two blocks
-    monkeypatch.setattr(PartialCopy, "write", counted)
+    monkeypatch.setattr(PartialCopy, "write_all", counted)
     made = Run(head, root)
     sizes = made.written
     return made
@@ -123,7 +123,7 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
         async with turn:
             return await blocks_and_a_step(*arguments)
 
-    async def blocks_and_a_step(reading, *arguments, real=version_reader.Reading.blocks):
+    async def blocks_and_a_step(reading, *arguments, real=version_reader.Reading.runs):
         left = await real(reading, *arguments)
         if not left and (bands != 4 or len(run.written) in (3, 5)):
             await run.step(*neighbors)
@@ -134,7 +134,7 @@ async def test_a_host_copies_from_its_site_while_steps_go_on(run, monkeypatch, r
             await until(lambda: run.version in {each.version for each in host.driver.view.complete("s")})
         return left
 
-    monkeypatch.setattr(version_reader.Reading, "blocks", blocks)
+    monkeypatch.setattr(version_reader.Reading, "runs", blocks)
     host = await run.add("new", rebuild)
     await run.reaches(host)
     await run.check(host)
