@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import BLOCK_BYTES
-from ..block_table import block_table
+from ..block_table import Run, block_runs
 from ..cgroup import free_memory_bytes
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..files import Files
@@ -73,15 +73,15 @@ class WriteBuffer(MappedFiles):
         super().__init__(files.directory, files.layout, Files(), writable=True)
         self._target = files
         self._threads = threads
-        self._blocks, self._firsts = block_table(files.layout), first_blocks(files.layout)
-        self._blank = np.full(len(self._blocks), is_blank)
+        self._firsts = first_blocks(files.layout)
+        self._blank = np.full(self._firsts[-1], is_blank)
         self._held: set[int] = set()
         self._most_blocks = 0
         self._is_bypassed = True
         if limit_bytes:
             # Each block has its own addresses, and only the held ones take memory. Strict overcommit may refuse that.
             with suppress(OSError):
-                self._memory = mmap.mmap(-1, (len(self._blocks) + 1) * BLOCK_BYTES, mmap.MAP_PRIVATE | _NO_RESERVE)
+                self._memory = mmap.mmap(-1, (self._firsts[-1] + 1) * BLOCK_BYTES, mmap.MAP_PRIVATE | _NO_RESERVE)
                 # A huge page across two blocks would stay partly in memory after a flush.
                 self._start = -address_of(np.frombuffer(self._memory, np.uint8)) % BLOCK_BYTES
                 self._data: Bytes = np.frombuffer(self._memory, np.uint8, offset=self._start)
@@ -111,13 +111,15 @@ class WriteBuffer(MappedFiles):
             return
         if (excess := len(self._held | wanted) - self._most_blocks) > 0:
             self.flush(np.array(sorted(self._held - wanted)[-excess:]))  # the last ones are needed last
-        for_each(self._load, [block for block in sorted(wanted - self._held) if not self._blank[block]], self._threads)
+        new = [block for block in wanted - self._held if not self._blank[block]]
+        for_each(self._load, block_runs(self.layout, new), self._threads)
         self._held |= wanted
 
     def flush(self, blocks: NDArray[np.int64]) -> None:
         """Write the changed pages of some blocks to the files, and free their memory."""
         held = self._held.intersection(blocks.tolist())
-        for_each(self._store, sorted(held), self._threads)
+        blank = {block for block in held if self._blank[block]}
+        for_each(self._store, block_runs(self.layout, blank) + block_runs(self.layout, held - blank), self._threads)
         self._held -= held
 
     def close(self) -> None:
@@ -126,26 +128,27 @@ class WriteBuffer(MappedFiles):
             self._memory.madvise(mmap.MADV_DONTNEED)
         self._held.clear()
 
-    def _load(self, block: int) -> None:
-        old = self._target.view(*self._blocks[block].tolist())
-        self._data[block * BLOCK_BYTES :][: old.size] = old
+    def _load(self, run: Run) -> None:
+        old = self._target.view(*run[1])
+        self._data[run[0].start * BLOCK_BYTES :][: old.size] = old
 
-    def _store(self, block: int) -> None:
-        file, offset, size = self._blocks[block].tolist()
-        old, new = self._target.view(file, offset, size), self._data[block * BLOCK_BYTES :][:size]
+    def _store(self, run: Run) -> None:
+        blocks, (file, offset, size) = run
+        at = blocks.start * BLOCK_BYTES
+        old, new = self._target.view(file, offset, size), self._data[at : at + size]
         target = self._target.writable(file)[offset : offset + size]
-        if self._blank[block]:
+        if self._blank[blocks.start]:
             prefault(address_of(target), size)
             target[:] = new
         else:
             for start, end in _changed(old, new).tolist():
                 target[start:end] = new[start:end]
-        self._blank[block] = False
-        self._memory.madvise(mmap.MADV_DONTNEED, self._start + block * BLOCK_BYTES, BLOCK_BYTES)
+        self._blank[blocks] = False
+        self._memory.madvise(mmap.MADV_DONTNEED, self._start + at, blocks.stop * BLOCK_BYTES - at)
 
 
 def _changed(old: Bytes, new: Bytes) -> NDArray[np.intp]:
-    """Return the ranges in which two blocks differ, in whole units. The last may reach beyond their end."""
+    """Return the ranges in which two arrays differ, in whole units. The last may reach beyond their end."""
     whole = old.size - old.size % _UNIT_BYTES
     words = old[:whole].view(np.uint64) != new[:whole].view(np.uint64)
     differs = np.append(words.reshape(-1, _UNIT_BYTES // 8).any(axis=1), (old[whole:] != new[whole:]).any())

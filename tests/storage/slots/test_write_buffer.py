@@ -81,3 +81,11 @@ def test_a_file_that_was_truncated_meanwhile_is_reported(files):
     (files.directory / "7").write_bytes(b"")
     with pytest.raises(SlotDamagedError, match="0 bytes instead of 7"):
         buffer.flush(ALL)
+
+
+def test_consecutive_blocks_are_loaded_and_flushed_in_one_call(files, monkeypatch):
+    monkeypatch.setattr(files, "view", view := Mock(wraps=files.view))
+    buffer = WriteBuffer(files, 4 * BLOCK_BYTES, 1, is_blank=False)
+    buffer.hold(ALL)
+    buffer.flush(ALL)
+    assert [call.args for call in view.call_args_list] == [(0, 0, SIZES[0]), (2, 0, SIZES[2])] * 2
