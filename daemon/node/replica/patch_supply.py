@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -56,20 +56,29 @@ class PatchSupply:
     async def fetch(self, patches: Sequence[Transition]) -> None:
         """Return once the patches are stored. Raises NotRetainedError."""
         plan, added = self._driver.view.plan(self._stream), set[bytes]()
+        later, ahead = deque(patches), list[Transition]()
+        gone = f"a patch of {self._stream} is no longer announced"
+        if plan is None or len(self._states(patches)) < len(patches):
+            raise NotRetainedError(gone)
+
+        def is_lacking(patch: Transition) -> bool:
+            if (state := self._driver.view.patches.get(patch.attempt)) is None:
+                raise NotRetainedError(gone)
+            return not state.complete()
 
         def left() -> int:
-            states = self._states(patches)
-            lacking = {state.attempt for state in states if not state.complete()}
-            if plan is None or len(states) < len(patches):
-                raise NotRetainedError(f"a patch of {self._stream} is no longer announced")
-            ahead = [state.attempt for state in states if state.attempt in lacking][:_AHEAD]
-            if unwanted := set(ahead) - plan.restore:  # another user of the set may have ended its own request
+            ahead[:] = filter(is_lacking, ahead)
+            while later and len(ahead) < _AHEAD:
+                if is_lacking(patch := later.popleft()):
+                    ahead.append(patch)
+            # Another user of the set may have ended its own request.
+            if unwanted := {patch.attempt for patch in ahead} - plan.restore:
                 added.update(unwanted)
                 self._driver.want_patches(self._stream, unwanted, ())
-            return len(lacking) + sum(state.missing_bytes() for state in states if state.attempt in lacking)
+            return len(later) + sum(1 + state.missing_bytes() for state in self._states(ahead))
 
         try:
-            await self._until_none(left, "patches", patches)
+            await self._until_none(left, "patches", ahead)
         finally:
             if added:
                 self._driver.want_patches(self._stream, (), added)

@@ -22,3 +22,24 @@ async def test_a_stored_patch_in_the_mirror_is_no_reason_to_wait_for_a_lost_one(
     supply = patch_supply.PatchSupply("policy", SimpleNamespace(view=view), None, 1)
     with pytest.raises(NotRetainedError, match="no connected peer"):
         await asyncio.wait_for(supply.fetch([stored, lost]), 5)
+
+
+@pytest.mark.virtual_clock
+async def test_a_long_chain_is_fetched_without_looking_at_all_of_it_again_and_again():
+    stored, looks = set(), []
+
+    def state(attempt):
+        def complete():
+            looks.append(attempt)
+            return attempt in stored
+
+        return SimpleNamespace(attempt=attempt, complete=complete, missing_bytes=lambda: 1)
+
+    states = {number: state(number) for number in range(400)}
+    view = SimpleNamespace(
+        patches=states, plan=lambda _: SimpleNamespace(restore=set()), mirrored=lambda _: (), connected=list
+    )
+    driver = SimpleNamespace(view=view, want_patches=lambda _, wanted, __: stored.update(wanted))
+    await patch_supply.PatchSupply("policy", driver, None, 1).fetch([*states.values()])
+    assert stored == states.keys()
+    assert len(looks) <= 2 * len(states)
