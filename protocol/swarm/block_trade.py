@@ -67,7 +67,9 @@ _COMPARED: Final = 24
 """The most partners by whose maps rarity is judged."""
 _NEWS_BLOCKS: Final = 32
 _NEWS_S: Final = 0.25
-"""New blocks are announced once there are _NEWS_BLOCKS of them, or after this long."""
+"""New blocks are announced once there are _NEWS_BLOCKS of them, or after this long and the trade's slack."""
+_SLACK_SHARE: Final = 0.1
+_MOST_SLACK_S: Final = 1.5
 _NEWS_RATE: Final = 250.0
 """The most announcements of new blocks per second, to all partners together."""
 
@@ -148,6 +150,7 @@ class BlockTrade:
         self._urgent: Sequence[int] = ()
         self._only_whole = self._none()  # these could not be made from partners' blocks
         self._runs: list[Run] = []
+        self._wanted_s, self._gained = now_s, 0  # when the blocks were last replaced, and how many have come
         self._cursor = -1
         self._recent: list[bytes] = []  # the partners' versions that were used last, whose steps are prepared
         self._banned: set[bytes] = set()
@@ -173,6 +176,7 @@ class BlockTrade:
     def want(self, blocks: bitarray, now_s: float, urgent: Sequence[int] = ()) -> None:
         """Replace the blocks to fetch, while none is on its way. The `urgent` ones are imported first."""
         self._wanted, self._free, self._urgent = blocks.copy(), blocks.copy(), urgent
+        self._wanted_s, self._gained = now_s, 0
         self._runs.clear()
         self._claims_changed = True
         self._trade_rate, self._traded, self._period_s = math.inf, 0, now_s
@@ -190,9 +194,17 @@ class BlockTrade:
         """Whether no wanted block is on its way."""
         return self._free == self._wanted
 
+    def slack_s(self, now_s: float) -> float:
+        """Return a delay that does not matter yet, because much of the copy is left. It saves messages."""
+        if not self._gained:
+            return 0.0
+        left_s = (now_s - self._wanted_s) * self._wanted.count() / self._gained
+        return min(_SLACK_SHARE * left_s, _MOST_SLACK_S)
+
     def gained(self, blocks: Iterable[int], now_s: float, *, traded: bool = False) -> None:
         """Record that blocks were verified and written."""
         for block in blocks:
+            self._gained += self._wanted[block]
             self._traded += traded and self._wanted[block]
             self._wanted[block] = self._free[block] = 0
             if not self._have[block]:
@@ -291,8 +303,10 @@ class BlockTrade:
     def announce(self, now_s: float) -> None:
         """Send the news that is due. New claims go at once, or a neighbor would import the same blocks."""
         if not self._claims_changed:
-            is_due = len(self._news) >= _NEWS_BLOCKS or now_s - self._news_s >= _NEWS_S or self.is_done
-            if not (self._news and is_due and now_s - self._told_s >= len(self.partners) / _NEWS_RATE):
+            if not self._news or now_s - self._told_s < len(self.partners) / _NEWS_RATE:
+                return
+            late_s = now_s - self._news_s - _NEWS_S
+            if len(self._news) < _NEWS_BLOCKS and (late_s < 0 or late_s < self.slack_s(now_s)) and not self.is_done:
                 return
         news, has_claims = self._news, self._claims_changed
         self._news, self._news_s, self._told_s, self._claims_changed = [], math.inf, now_s, False

@@ -242,12 +242,13 @@ class BlockTransfer:
 
     def _watch_partners(self, now_s: float) -> None:
         """Pass over the partners with open requests or claims for as long as they are silent."""
-        awaited = {
-            number: pace.took_s if (pace := self._paces.get(number)) else self._peers[number].path.rtt_s
-            for trade in self._trades.values()
-            for number, partner in trade.partners.items()
-            if (partner.claims or self._load.get(number)) and number not in self._stalled and not trade.is_done
-        }
+        awaited: dict[int, float] = {}
+        for trade in (each for each in self._trades.values() if not each.is_done):
+            slack_s = trade.slack_s(now_s)
+            for number, partner in trade.partners.items():
+                if (partner.claims or self._load.get(number)) and number not in self._stalled:
+                    pace = self._paces.get(number)
+                    awaited[number] = slack_s + (pace.took_s if pace else self._peers[number].path.rtt_s)
         for number in self._watch.look(awaited, now_s):
             if number in self._watch.silent:
                 self._pass_over(number, now_s)

@@ -18,7 +18,7 @@ LOOK_S: Final = 0.05
 """The shortest interval between looks."""
 
 QUIET_S: Final = 0.15
-"""An awaited peer is pinged once no message or part of a block has come for this much longer than a block takes."""
+"""An awaited peer is pinged once no message or part of a block has come for this much longer than a block may take."""
 
 GRACE_S: Final = 0.25
 """The time for an answer besides the path's delay. Linux repeats a lost packet after 0.2 s."""
@@ -48,12 +48,14 @@ class SilenceWatch:
         self._reading_since_s = -math.inf
 
     def look(self, awaited: Mapping[int, float], now_s: float) -> list[int]:
-        """Return the connections that have entered or left `silent`. `awaited` has the time that a block takes."""
+        """Return the connections that have entered or left `silent`. `awaited` has the time that a block may take."""
         if now_s > self.due_s - LOOK_S + _OWN_STALL_S:
             self.not_reading(now_s)
         self.due_s, changed = now_s + LOOK_S, []
         for number, pinged_s in list(self._pinged_s.items()):
-            if (heard_s := self._heard_s(number)) > pinged_s:
+            # Parts of blocks are reported up to a second late, so only a message ends a silence.
+            heard_s = self._peers[number].heard_at_s if number in self.silent else self._heard_s(number)
+            if heard_s > pinged_s:
                 del self._pinged_s[number]
                 if number in self.silent:
                     self._lag_s[number] = max(self._lag_s.get(number, 0.0), heard_s - pinged_s)

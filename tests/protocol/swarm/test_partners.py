@@ -89,6 +89,18 @@ def test_a_partner_whose_bytes_arrive_is_not_pinged(joiner):
     assert not joiner.asked(Ping)
 
 
+@pytest.mark.parametrize(("gained", "is_prompt"), [(100, False), (COUNT - 100, True)])
+def test_pings_and_news_wait_longer_while_much_of_the_copy_is_left(joiner, gained, is_prompt):
+    joiner.trade.gained(range(gained), 0.0)
+    joiner.wait(1.0)
+    joiner.peers[0].heard_at_s = joiner.now_s
+    joiner.hears(0, claims=ALL)
+    joiner.trade.gained([gained], joiner.now_s)
+    joiner.sent.clear()
+    joiner.wait(0.5)
+    assert (bool(joiner.asked(Ping)), bool(joiner.asked(BlockHave))) == (is_prompt, is_prompt)
+
+
 def test_a_partner_that_has_answered_late_gets_more_time(joiner):
     joiner.hears(0, ranges=((7, 7),))
     joiner.wait(5.0, answers_in_s=1.0)
@@ -99,6 +111,8 @@ def test_a_silent_partner_that_returns_can_still_stall(joiner):
     joiner.hears(0, ranges=((7, 7),))
     joiner.wait(1.0)
     joiner.blocks.note_progress(0, joiner.now_s)
+    joiner.wait(0.1)
+    assert joiner.trade.is_passed_over(0), "these bytes may be from before"
     joiner.wait(STALL_S + 0.5, answers_in_s=0.0)
     assert not joiner.trade.is_passed_over(0)
     joiner.blocks.tick(joiner.now_s)
