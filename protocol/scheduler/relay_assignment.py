@@ -92,15 +92,15 @@ def relays_of(
 def newcomers(nodes: Mapping[bytes, NodeRecord], stream: str, origin: bytes) -> frozenset[bytes]:
     """Return the nodes that advertise no version of `stream`, which should not be made relays.
 
-    They download the whole model first, which would delay their share of a patch. If half of the nodes or more have no
-    version, the stream itself is new and the result is empty.
+    They download the whole model first, which would delay their share of a patch. If only the origin has a version,
+    nobody waits for them and the result is empty.
     """
     found = frozenset(
         node
         for node, record in nodes.items()
         if node != origin and all(head.stream != stream for head in record.all_heads)
     )
-    return found if 2 * len(found) < len(nodes) else frozenset()
+    return found if nodes.keys() - found - {origin} else frozenset()
 
 
 def assign_relays(

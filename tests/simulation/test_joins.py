@@ -71,3 +71,11 @@ def test_the_share_of_a_snapshot_that_a_silent_joiner_had_passes_on_within_a_sec
     world.run()
     assert world.longest_s < 3.5, "the head needs 2.1 s for one copy"
     assert world.uploaded < 1.5
+
+
+@pytest.mark.extended
+def test_a_step_does_not_wait_for_joiners_that_outnumber_the_serving_hosts():
+    map_ = map_of_sites((1, 8, 8), wan=50 * MBIT, access=10 * GBIT, seed=1)
+    world = SnapshotWorld(map_, 256, 1, serving={1, 2, 9, 10}, step_bytes=1 << 20, after_s=3.0)
+    world.run()
+    assert world.longest_s < 3.0

@@ -371,7 +371,7 @@ class Peers:
     def _updates(self, recipient: bytes, name: bytes) -> list[PatchState]:
         """Return the patches with this chunk, except those of the streams that its recipient has yet to join.
 
-        A joining host is a relay if most hosts are joining. The others then wait for what it gets of a step.
+        A joining host may be a relay if all were joining, or the head is older. Others then wait for its chunks.
         """
         record = self._swarm.gossip.nodes.get(recipient)
         held = {*(head.stream for head in record.all_heads), *record.seeding} if record else set()

@@ -49,10 +49,12 @@ def holding(nodes, count, stream="qwen"):
     return nodes | {node: msgspec.structs.replace(record, heads=(head,)) for node, record in held.items()}
 
 
-def test_newcomers_are_no_relays_unless_most_nodes_are_new():
+def test_newcomers_are_no_relays_unless_all_nodes_are_new():
     nodes, first, last = holding(nodes_of(a=2, b=2, c=1), 3), node_of(0), node_of(4)
     assert newcomers(nodes, "qwen", first) == {node_of(3), last}
     assert newcomers(nodes, "qwen", last) == {node_of(3)}, "the origin is never a newcomer"
+    assert len(newcomers(holding(nodes_of(a=9), 2), "qwen", first)) == 7
+    assert newcomers(holding(nodes_of(a=9), 1), "qwen", first) == frozenset()
     assert newcomers(nodes, "other", first) == frozenset()
     roster = assign_relays(nodes, first, without=newcomers(nodes, "qwen", first))
     assert {entry.site: entry.borders for entry in roster} == {"a": (node_of(1),), "b": (node_of(2),)}
