@@ -16,8 +16,9 @@ An unlabeled node adopts the smallest label among itself and the unlabeled peers
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final
 
@@ -47,6 +48,10 @@ Sites = Mapping[str, Mapping[bytes, NodeRecord]]
 NEAR_S: Final = 0.005
 PREFIX: Final = "~"
 
+_SURVEY_S: Final = 2.0
+_KEEP_S: Final = 30.0
+"""How long a group of serving hosts is kept. Each host that finishes its join would otherwise shift their links."""
+
 
 class Topology:
     """One node's neighbors, recomputed when nodes appear, move, stop or first publish, and when streams do."""
@@ -57,17 +62,25 @@ class Topology:
         self._moves = -1
         self._publishers: set[bytes] = set()
         self._streams: dict[str, bool] = {}  # whether a patch of each is known
-        self._serving: dict[str, frozenset[bytes]] = {}  # by stream, if they form a graph of their own
+        self._serving: set[frozenset[bytes]] = set()  # the groups of outnumbered hosts that this node is in
+        self._survey_due_s = -math.inf
         self._wanted: set[bytes] = set()
         self._routers: set[bytes] = set()
+
+    def survey(self, now_s: float) -> None:
+        """Find out whether joiners outnumber this host and the others that have a version. Call it regularly."""
+        if now_s >= self._survey_due_s:
+            serving = {ids for ids in _outnumbered(self._gossip) if self._me in ids}
+            self._survey_due_s = now_s + (_KEEP_S if serving else _SURVEY_S)
+            if serving != self._serving:
+                self._serving, self._moves = serving, -1
 
     def wanted(self, *, is_lonely: bool = False) -> AbstractSet[bytes]:
         """Return the IDs of the nodes that this one should be connected to."""
         publishers = self._gossip.publishers()
         streams = {stream: bool(self._gossip.routes(stream)) for stream in self._gossip.streams}
-        state = self._gossip.moves, publishers, streams, _outnumbered(self._gossip, streams)
-        if (self._moves, self._publishers, self._streams, self._serving) != state:
-            self._moves, self._publishers, self._streams, self._serving = state
+        if (self._moves, self._publishers, self._streams) != (self._gossip.moves, publishers, streams):
+            self._moves, self._publishers, self._streams = self._gossip.moves, publishers, streams
             nodes = self._gossip.nodes
             self._wanted = self._links(self._gossip.running())
             if len(nodes) <= FULL_MESH or (self._me in nodes and not nodes[self._me].addresses):
@@ -86,7 +99,7 @@ class Topology:
         if len(nodes) <= FULL_MESH:
             return wanted
         groups = {(frozenset(ids), self._streams[stream]) for stream, ids in _followers(nodes, self._streams).items()}
-        groups |= {(frozenset(nodes.keys() & (ids | self._publishers)), True) for ids in self._serving.values()}
+        groups |= {(frozenset(nodes.keys() & (ids | self._publishers)), True) for ids in self._serving}
         for ids, has_patch in groups:
             if me not in ids or len(ids) == len(nodes):
                 continue
@@ -113,22 +126,20 @@ def _followers(nodes: Mapping[bytes, NodeRecord], streams: Collection[str]) -> d
     return found
 
 
-def _outnumbered(gossip: Gossip, streams: Collection[str]) -> dict[str, frozenset[bytes]]:
-    """Return the nodes that have a version of each stream, if at one of their sites at least as many have none."""
+def _outnumbered(gossip: Gossip) -> Iterator[frozenset[bytes]]:
+    """Yield the nodes that have a version of each stream, if at one of their sites at least as many are joining."""
     if len(nodes := gossip.running()) <= FULL_MESH:
-        return {}
+        return
     holders: defaultdict[str, set[bytes]] = defaultdict(set)
     for node, record in nodes.items():
         for head in record.all_heads:
             holders[head.stream].add(node)
-    found = {}
-    for stream, ids in _followers(nodes, streams).items():
+    for stream, ids in _followers(nodes, gossip.streams).items():
         serving = frozenset(holders[stream].intersection(ids))
-        joining = Counter(nodes[node].site for node in set(ids) - serving)
+        joining = Counter(nodes[node].site for node in set(ids) - serving if stream not in nodes[node].seeding)
         counts = Counter(nodes[node].site for node in serving) if joining else {}
         if any(count <= joining[site] for site, count in counts.items()):
-            found[stream] = serving
-    return found
+            yield serving
 
 
 def wanted_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: AbstractSet[bytes]) -> set[bytes]:

@@ -15,7 +15,7 @@ from math import gcd, lcm
 from typing import Final
 
 from ..ids import digest
-from ..wire.manifest import NodeRecord, RosterSite
+from ..wire.manifest import TRADING_REVISION, NodeRecord, RosterSite
 
 MAX_SITES: Final = 128
 
@@ -122,6 +122,8 @@ def assign_relays(
     at_origin = nodes[origin].site if origin in nodes else ""
     settled = {node: record for node, record in others.items() if node not in without and record.can_store(stream)}
     members = Counter(record.site for record in settled.values())
+    joining = Counter(each.site for node, each in others.items() if node in without and stream not in each.seeding)
+    older = {each.site for each in settled.values() if each.revision < TRADING_REVISION}
     sites = sorted(members)[:MAX_SITES]
     enough = LARGE_SITE_RELAYS
     if chunks is not None:
@@ -133,7 +135,8 @@ def assign_relays(
         most = most if is_at_origin else min(most, enough)
         connected = [node for node in relays_of(others, site, most, at_origin=is_at_origin) if node in settled]
         relays = connected[: relay_count(len(connected), most, at_origin=is_at_origin)]
-        if not relays:  # all of the site's usual relays are newcomers
+        # Hosts that joiners outnumber connect among themselves, unless they are of an earlier release.
+        if not relays or (members[site] <= joining[site] and site not in older):
             relays = relays_of(settled, site, most, at_origin=is_at_origin)
         dialable = any(others[node].addresses for node in relays)
         roster.append(RosterSite(site, FULL_WEIGHT if dialable and not is_at_origin else 0, tuple(relays)))

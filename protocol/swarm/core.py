@@ -513,6 +513,7 @@ class Swarm:
         """Dial the peers that the topology wants, and close the outgoing connections that it no longer needs."""
         nodes = self.gossip.nodes
         connected = {peer.node for peer in self.connected()}
+        self._topology.survey(now_s)
         wanted = self._topology.wanted(is_lonely=len(connected) < ENOUGH)
         for address in self.dialer.due(nodes, self.node, wanted, connected, now_s):
             self._effects.append(Dial(address))

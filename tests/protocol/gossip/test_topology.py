@@ -189,13 +189,29 @@ def test_hosts_that_serve_reach_each_other_directly_only_while_joiners_outnumber
     topologies = {node: Topology(gossip, node) for node in nodes[:10]}
     usual = {node: set(each.wanted()) for node, each in topologies.items()}
 
-    def serve(count):
+    def serve(count, now_s):
         for node in nodes[:count]:
             gossip.nodes[node] = replace(gossip.nodes[node], heads=(Head("s", 1, 1, bytes(32)),))
+        for each in topologies.values():
+            each.survey(now_s)
         return {node: each.wanted() for node, each in topologies.items()}
 
-    assert serve(10) == {node: usual[node] | topologies.keys() - {node} for node in topologies}
-    assert serve(51) == usual
+    linked = {node: usual[node] | topologies.keys() - {node} for node in topologies}
+    assert serve(10, 0) == linked
+    assert serve(40, 29) == linked, "the hosts that finish do not shift the links at once"
+    assert serve(51, 30) == usual
+
+
+def test_trainer_nodes_do_not_count_as_joiners():
+    gossip = Gossip(bytes(32))
+    gossip.streams, gossip.nodes = {"s": None}, fleet([100])
+    for number, (node, record) in enumerate(gossip.nodes.items()):
+        has = {"heads": (Head("s", 1, 1, bytes(32)),)} if number < 10 else {"seeding": ("s",)}
+        gossip.nodes[node] = replace(record, **has)
+    topology = Topology(gossip, next(iter(gossip.nodes)))
+    usual = set(topology.wanted())
+    topology.survey(0)
+    assert topology.wanted() == usual
 
 
 def test_every_site_and_every_lonely_host_dials_a_router_even_while_it_is_stopped():

@@ -20,7 +20,7 @@ from patchswarm.protocol.scheduler.relay_assignment import (
     relays_of,
     smooth_round_robin,
 )
-from patchswarm.protocol.wire.manifest import Head, NodeRecord, RosterSite
+from patchswarm.protocol.wire.manifest import TRADING_REVISION, Head, NodeRecord, RosterSite
 from patchswarm.protocol.wire.signatures import sign
 
 
@@ -47,6 +47,14 @@ def holding(nodes, count, stream="qwen"):
     head = Head(stream, 1, 1, bytes(32))
     held = dict(list(nodes.items())[:count])
     return nodes | {node: msgspec.structs.replace(record, heads=(head,)) for node, record in held.items()}
+
+
+@pytest.mark.parametrize("serving", [10, 20, 30, 40])
+def test_hosts_that_joiners_outnumber_have_as_many_relays_as_without_them(serving):
+    nodes, origin = holding(nodes_of(a=1, b=100), 1 + serving), node_of(0)
+    nodes = {node: msgspec.structs.replace(record, revision=TRADING_REVISION) for node, record in nodes.items()}
+    alone = {node: record for node, record in nodes.items() if record.heads}
+    assert assign_relays(nodes, origin, without=newcomers(nodes, "qwen", origin)) == assign_relays(alone, origin)
 
 
 def test_newcomers_are_no_relays_unless_all_nodes_are_new():
