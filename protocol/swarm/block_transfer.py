@@ -44,6 +44,9 @@ _RATE_S: Final = 0.5
 _LEAST_TRADED: Final = 8
 """The blocks requested from all partners at a time, until their rate calls for more."""
 
+_QUIET_S: Final = 0.5
+"""The most that slow blocks add to the time before a quiet partner is pinged."""
+
 _BURSTS: Final = 4
 """Partners are asked again once this part of the window is free, so that one choice serves several blocks."""
 
@@ -222,7 +225,7 @@ class BlockTransfer:
 
         During a trade, call it at least ten times a second, which is how silent partners are noticed.
         """
-        if self._trades and now_s >= self._watch.due_s:
+        if (self._trades or self._watch.silent) and now_s >= self._watch.due_s:
             self._watch_partners(now_s)
         for wanted in self._wanted.values() if now_s >= self._idle_until_s else ():
             if wanted.trade is not None and wanted.key is wanted.trade:
@@ -248,7 +251,7 @@ class BlockTransfer:
             for number, partner in trade.partners.items():
                 if (partner.claims or self._load.get(number)) and number not in self._stalled:
                     pace = self._paces.get(number)
-                    awaited[number] = slack_s + (pace.took_s if pace else self._peers[number].path.rtt_s)
+                    awaited[number] = slack_s + min(pace.took_s if pace else self._peers[number].path.rtt_s, _QUIET_S)
         for number in self._watch.look(awaited, now_s):
             if number in self._watch.silent:
                 self._pass_over(number, now_s)
@@ -419,6 +422,11 @@ class BlockTransfer:
         """Return the key of the download that a pending request belongs to, or None."""
         pending = self._requests.get((number, request))
         return None if pending is None else pending.wanted.key
+
+    def count_coming(self, number: int, request: int) -> int:
+        """Return how many blocks are requested and have not arrived, for the download of a pending request."""
+        wanted = self._requests[number, request].wanted
+        return sum(each.wanted is wanted and not each.is_whole for each in self._requests.values())
 
     def note_progress(self, number: int, now_s: float) -> None:
         """Extend the deadlines of all requests on a connection, because part of a block has arrived on it."""

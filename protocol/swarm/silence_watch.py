@@ -58,7 +58,8 @@ class SilenceWatch:
             if heard_s > pinged_s:
                 del self._pinged_s[number]
                 if number in self.silent:
-                    self._lag_s[number] = max(self._lag_s.get(number, 0.0), heard_s - pinged_s)
+                    if pinged_s >= self._reading_since_s:  # or this may be a much later message than the answer
+                        self._lag_s[number] = max(self._lag_s.get(number, 0.0), heard_s - pinged_s)
                     changed.append(number)
             elif number not in self.silent and now_s - max(pinged_s, self._reading_since_s) > self._answer_s(number):
                 changed.append(number)

@@ -67,8 +67,7 @@ class _Job:
     batch: list[_Arrival] = field(default_factory=list)
     """The blocks that no thread has yet."""
     batch_due: asyncio.TimerHandle | None = None
-    checking: dict[asyncio.Future[list[bool | None]], int] = field(default_factory=dict)
-    """The batches that threads have, with their sizes."""
+    checking: set[asyncio.Future[list[bool | None]]] = field(default_factory=set)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when it may have ended."""
     error: BaseException | None = None
@@ -82,11 +81,6 @@ class _Job:
         if is_good := self.digests.startswith(digest(data), DIGEST_BYTES * arrival.block):
             self.store(arrival.block, data)
         return is_good
-
-    @property
-    def has_all(self) -> bool:
-        """Whether every block that is left has arrived."""
-        return 0 < len(self.left) <= len(self.batch) + sum(self.checking.values())
 
     def take_batch(self) -> list[_Arrival]:
         """Return the blocks that have collected, and begin a new batch."""
@@ -255,8 +249,7 @@ class BlockTransferDriver:
         self._swarm.blocks.note_progress(number, self._now())
         if job := self._add_to_batch(number, asked, sealed, connection):
             # A batch waits only while more blocks are on their way than it has, so the connections stay busy.
-            awaited = sum(len(each.keys) for each in self._suppliers.values())
-            if job.has_all or len(job.batch) >= min(BATCH_BLOCKS, awaited):
+            if len(job.batch) >= min(BATCH_BLOCKS, self._swarm.blocks.count_coming(number, asked.request)):
                 self._check_batch(job)
             elif job.batch_due is None:
                 job.batch_due = asyncio.get_running_loop().call_later(BATCH_S, self._check_batch, job)
@@ -301,12 +294,12 @@ class BlockTransferDriver:
         batch = job.take_batch()
         buffers = [self._chunk_io.buffers.take(len(each.body)) if each.asked.key else None for each in batch]
         checking = asyncio.get_running_loop().run_in_executor(None, list, map(job.keep, batch, buffers))
-        job.checking[checking] = len(batch)
+        job.checking.add(checking)
         checking.add_done_callback(partial(self._checked, job, batch))
         return checking
 
     def _checked(self, job: _Job, batch: list[_Arrival], checking: asyncio.Future[list[bool | None]]) -> None:
-        del job.checking[checking]
+        job.checking.discard(checking)
         if checking.cancelled():
             return
         if (error := checking.exception()) is not None:

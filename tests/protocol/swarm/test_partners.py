@@ -153,3 +153,15 @@ def test_a_fast_download_sends_its_requests_in_bursts(joiner):
         joiner.blocks.arrived(*pending.pop(0), block / 3000, good=True)
     assert joiner.trade.is_done
     assert bursts < COUNT / 6
+
+
+def test_a_partner_that_is_silent_when_the_trade_ends_is_used_again_once_it_is_heard():
+    joiner = Joiner()
+    joiner.hears(0, ranges=((7, 7),))
+    joiner.wait(0.7)
+    assert joiner.trade.is_passed_over(0)
+    joiner.blocks.end_trade("s", joiner.now_s)
+    joiner.peers[0].heard_at_s = joiner.now_s + 300
+    joiner.blocks.tick(joiner.now_s + 300)
+    assert not joiner.trade.is_passed_over(0)
+    assert joiner.blocks._watch._lag_s == {}, "it may have answered long before this look"

@@ -59,9 +59,6 @@ class BlockKeys:
     def __init__(self) -> None:
         self._awaited: dict[bytes, Awaited] = {}
 
-    def __len__(self) -> int:
-        return len(self._awaited)
-
     def issue(self, request: int) -> bytes:
         """Return a new key for a request."""
         key = secrets.token_bytes(KEY_BYTES)

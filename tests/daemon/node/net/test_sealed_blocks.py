@@ -71,10 +71,8 @@ async def test_blocks_are_checked_in_batches_each_for_itself_and_the_last_does_n
 
     monkeypatch.setattr(block_transfer, "BATCH_S", 2 * PATIENCE_S)
     async with fetching(read) as (blocks, sizes):
-        for request in range(8):  # as if other downloads awaited blocks
-            blocks._suppliers.setdefault(-1, block_transfer._Supplier()).keys.issue(request)
         got = await blocks.fetch(bytes(32), [1, 2, 3], DIGESTS)
-    assert (got, sizes) == ({number: BLOCKS[number] for number in (1, 2, 3) if number != wrong}, [3])
+    assert (got, sizes) == ({number: BLOCKS[number] for number in (1, 2, 3) if number != wrong}, [2, 1])
 
 
 async def test_a_block_is_stored_although_those_behind_it_are_late():
