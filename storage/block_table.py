@@ -13,7 +13,7 @@ from ..protocol.wire.layout import BLOCK_BYTES, Layout
 Run = tuple[slice, tuple[int, int, int]]
 """Consecutive blocks of one file: their numbers, and their file, offset and size."""
 
-RUN_BLOCKS: Final = 8
+COPIED_BLOCKS: Final = 8
 """The most blocks that are copied in one call. No thread can map memory while their pages are being faulted in."""
 
 
@@ -23,13 +23,13 @@ def block_table(layout: Layout) -> NDArray[np.int64]:
 
 
 def block_runs(layout: Layout, blocks: Iterable[int]) -> list[Run]:
-    """Group blocks into runs of at most RUN_BLOCKS, in rising order."""
+    """Group blocks into runs of at most COPIED_BLOCKS, in rising order."""
     table = block_table(layout)
     runs: list[Run] = []
     first, start = 0, 0
     for block in sorted(blocks):
         file, offset, size = table[block].tolist()
-        if runs and offset and block == runs[-1][0].stop and block - first < RUN_BLOCKS:
+        if runs and offset and block == runs[-1][0].stop and block - first < COPIED_BLOCKS:
             runs.pop()
         else:
             first, start = block, offset

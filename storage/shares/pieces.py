@@ -83,9 +83,12 @@ class ShareReader:
         self._batch = lru_cache(_CACHED_BATCHES)(partial(read_batch, folder, checksums))
 
     def pieces(self, position: int, size: int) -> list[tuple[int, memoryview]]:
-        """Return views of the intact parts of a range in rising order, each with its offset in the range."""
+        """Return the intact parts of a range in rising order, each with its offset in the range.
+
+        A small part is a copy, because a view would keep its whole batch in memory.
+        """
         return [
-            (offset, memoryview(batch)[at : at + length])
+            (offset, memoryview((batch if 4 * length < len(batch) else memoryview(batch))[at : at + length]))
             for offset, length, key, at in self._index.within(position, size)
             if (batch := self._batch(key)) is not None
         ]

@@ -78,7 +78,9 @@ class PatchSupply:
             return len(later) + sum(1 + state.missing_bytes() for state in self._states(ahead))
 
         try:
-            await self._until_none(left, "patches", ahead)
+            while later:
+                await self._until_none(left, "patches", ahead)
+                later.extend(filter(is_lacking, patches))  # a rescan may have found a chunk missing meanwhile
         finally:
             if added:
                 self._driver.want_patches(self._stream, (), added)

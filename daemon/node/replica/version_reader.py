@@ -61,6 +61,9 @@ _MOST_BLOCKS: Final = 128
 """The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory,
 and one more for the chunks of its steps."""
 
+_LEAST_RUN: Final = 4
+"""Fewer blocks than this are not worth another thread."""
+
 _JOIN_WINDOWS: Final = 4
 _LEAST_BLOCKS: Final = 8
 
@@ -288,7 +291,7 @@ class Reading:
             sink(run := right_blocks(run, self.digests) if given.must_check else run)
             return list(run)
 
-        count = min(-(-len(numbers) // _THREAD_BLOCKS), self._reader.threads)
+        count = min(-(-len(numbers) // _LEAST_RUN), self._reader.threads)
         runs = [numbers[len(numbers) * n // count : len(numbers) * (n + 1) // count] for n in range(count)]
         return set[int]().union(*await finish(asyncio.to_thread(in_threads, hand_out, runs, count)))
 

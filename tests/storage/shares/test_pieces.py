@@ -49,6 +49,12 @@ def test_pieces_are_views_of_their_batch_and_a_whole_range_is_a_copy(tmp_path):
     assert (bytes(reader.read(2, 4)), reader.read(6, 4), len(reader.read(0, 0))) == (b"ghab", None, 0)
 
 
+def test_a_small_piece_does_not_keep_its_batch_in_memory(tmp_path):
+    (tmp_path / "a").write_bytes(data := b"ab" + bytes(4096))
+    reader = ShareReader(tmp_path, {"a": checksum(data)}, ExtentIndex(["a"], np.array([(0, 2, 0, 0)])))
+    assert [piece.obj for _, piece in reader.pieces(0, 2)] == [b"ab"]
+
+
 @pytest.mark.parametrize("fault", ["gap", "flip"])
 @pytest.mark.parametrize("at", [0, 5000, BLOCK_BYTES - 1, BLOCK_BYTES, 2 * BLOCK_BYTES + 99])
 def test_joined_hashes_name_the_block_with_a_wrong_or_missing_byte(fault, at):

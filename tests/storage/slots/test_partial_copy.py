@@ -93,7 +93,7 @@ def test_consecutive_blocks_of_a_file_are_written_in_one_call(tmp_path, monkeypa
     blocks = [bytes([number + 1]) * size for number, (_, _, size) in enumerate(layout.blocks())]
     copy, calls = PartialCopy(tmp_path, 1), []
     monkeypatch.setattr(partial_copy, "prefault", lambda _, size: calls.append(size))
-    monkeypatch.setattr(block_table, "RUN_BLOCKS", 2)
+    monkeypatch.setattr(block_table, "COPIED_BLOCKS", 2)
     copy.open(manifest_of(1), layout, b"".join(map(digest, blocks)))
     copy.write_all({number: blocks[number] for number in (5, 0, 2, 3, 4)})
     assert (calls, copy.missing(9)) == ([BLOCK_BYTES, BLOCK_BYTES + 5, BLOCK_BYTES + 1], [1])

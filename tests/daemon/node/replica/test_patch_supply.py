@@ -1,6 +1,7 @@
 """A download outside the planned chain ends soon if nothing can bring what it lacks."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -42,4 +43,24 @@ async def test_a_long_chain_is_fetched_without_looking_at_all_of_it_again_and_ag
     driver = SimpleNamespace(view=view, want_patches=lambda _, wanted, __: stored.update(wanted))
     await patch_supply.PatchSupply("policy", driver, None, 1).fetch([*states.values()])
     assert stored == states.keys()
-    assert len(looks) <= 2 * len(states)
+    assert len(looks) <= 3 * len(states)
+
+
+@pytest.mark.virtual_clock
+async def test_a_patch_that_is_lost_while_later_ones_download_is_fetched_again():
+    def want(_stream, wanted, _unwanted):
+        stored.update(wanted)
+        stored.difference_update({0} if 1 in wanted else ())
+
+    stored = {0}
+    states = {
+        number: SimpleNamespace(attempt=number, complete=partial(stored.__contains__, number), missing_bytes=lambda: 1)
+        for number in range(2)
+    }
+    view = SimpleNamespace(
+        patches=states, plan=lambda _: SimpleNamespace(restore=set()), mirrored=lambda _: (), connected=list
+    )
+    await patch_supply.PatchSupply("policy", SimpleNamespace(view=view, want_patches=want), None, 1).fetch(
+        [*states.values()]
+    )
+    assert stored == {0, 1}
