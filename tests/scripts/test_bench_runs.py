@@ -271,6 +271,7 @@ def test_step(run, monkeypatch, rank_server, rows):
 
 JOIN_SOURCES = {
     "snapshot": {"snapshot": ["a snapshot"]},
+    "snapshot-steps": {"snapshot-steps": ["a snapshot"]},
     "neighbor": {"neighbor": ["blocks"]},
     "eight": {"eight": ["blocks"] * 2},
     "100-steps": {"100-steps": ["blocks"]},

@@ -37,10 +37,12 @@ _QUIET_STEPS = 3
 _MOST_STEPS = 100
 
 
-def snapshot(title: str, swarm: Swarm) -> Iterator[Result]:
-    """Measure a host that joins the first version."""
+def snapshot(title: str, swarm: Swarm, steps: int) -> Iterator[Result]:
+    """Measure a host that joins an empty site from the first version's snapshot, with so many steps after it."""
     swarm.start_trainers()
     swarm.publish()
+    for _ in range(steps):
+        swarm.step()
     yield _together(title, swarm, swarm.hosts([SITE]))
 
 
@@ -278,7 +280,8 @@ def _timed_step(swarm: Swarm, host: Node) -> float:
 
 
 CASES: dict[str, Callable[[str, Swarm], Iterator[Result]]] = {
-    "snapshot": snapshot,
+    "snapshot": partial(snapshot, steps=0),
+    "snapshot-steps": lambda title, swarm: snapshot(title, swarm, STEPS),
     "neighbor": lambda title, swarm: beside_neighbor(title, swarm, STEPS, 1),
     "eight": lambda title, swarm: beside_neighbor(title, swarm, STEPS, CROWD),
     "100-steps": lambda title, swarm: beside_neighbor(title, swarm, MANY_STEPS, 1),

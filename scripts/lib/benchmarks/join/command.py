@@ -5,6 +5,7 @@ start is not counted: each is running and idle when a measurement begins. The jo
 
 cases:
   snapshot            a host joins the first version
+  snapshot-steps      a host joins an empty site from the snapshot and the 20 steps after it
   neighbor            a host joins beside one that is 20 steps ahead of its files
   eight               eight hosts do so at once
   100-steps           a host joins beside one that is 100 steps ahead of its files
