@@ -27,6 +27,7 @@ from ..slots.partial_copy import first_blocks
 from ..slots.writer import SlotWriter
 from ..verify import ByteSource
 from .replay import Extent, Read, Replay
+from .snapshot_source import SnapshotSource
 
 _PIECE_BLOCKS: Final = 8
 """The unit of comparing and journaling. The journal takes a whole piece once its changes would be as large."""
@@ -35,7 +36,7 @@ _RUN_BLOCKS: Final = 24
 """Both runs decode a record that lies across their border, and a record covers up to 4 blocks."""
 
 _BYTES_PER_RUN_BYTE: Final = 3
-"""A thread also needs memory for the differences and for decoding."""
+"""A thread also needs memory for the differences or a snapshot's bytes, and for decoding."""
 
 
 class _Buffers(NamedTuple):
@@ -53,13 +54,15 @@ def rewrite(
     """Write every block, in about `memory_bytes`, and hash each `window_bytes` while they are in the page cache.
 
     The replay must have no bands. It starts from `origin` if the writer's files are blank, and otherwise from those.
-    Raises BaseMismatchError if the hops leave some bytes undefined, and what `Replay.make` and `SlotWriter.replay` do.
+    Raises BaseMismatchError if the hops leave some bytes undefined, and what `Replay.make`, `SlotWriter.replay` and
+    `SnapshotSource.load` do.
     """
     blocks = max(min(memory_bytes // _BYTES_PER_RUN_BYTE, window_bytes) // BLOCK_BYTES, 1)
     threads = max(min(threads, blocks // _PIECE_BLOCKS), 1)
     run_blocks = min(blocks // threads, _RUN_BLOCKS)
     runs, done = list(_runs(writer, replay, run_blocks)), 0
-    count = max(window_bytes // (threads * run_blocks * BLOCK_BYTES), 1) * threads
+    snapshot = origin if isinstance(origin, SnapshotSource) else None  # its window takes memory too
+    count = threads if snapshot else max(window_bytes // (threads * run_blocks * BLOCK_BYTES), 1) * threads
     most_bytes = max(sum(size for *_, size in pieces) for pieces, _ in runs)
     spare = [_Buffers(*(np.empty(most_bytes, np.uint8) for _ in _Buffers._fields)) for _ in range(threads)]
 
@@ -69,7 +72,10 @@ def rewrite(
         spare.append(buffers)
 
     for at in range(0, len(runs), count):
-        for_each(write, some := runs[at : at + count], threads)
+        some = runs[at : at + count]
+        if snapshot:
+            snapshot.load(replay.needs([piece for pieces, _ in some for piece in pieces]))
+        for_each(write, some, threads)
         writer.hash_finished(np.arange(done, some[-1][1]))
         done = some[-1][1]
 

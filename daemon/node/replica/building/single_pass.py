@@ -6,7 +6,10 @@ A `Walk` over the blocks cuts the files into *windows* that fit the memory. A wi
 The files have the last patch's layout from the start, so no byte moves twice, however many layouts lie between.
 
 A walk costs Python work for each chunk. If nobody keeps the changes and the result is hashed, many steps with one
-band therefore go through a `Replay` instead, which takes those of all patches at once.
+band therefore go through a `Replay` instead, which takes those of all patches at once. So does any number of such steps
+after a snapshot.
+
+On both ways, a `SnapshotSource` fills each window of new files, so a snapshot's chunks are not read to plan them.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from .....protocol.codec.kernels.memory import address_of
 from .....protocol.errors import BaseMismatchError
 from .....protocol.wire.layout import BLOCK_BYTES, Layout
 from .....protocol.wire.manifest import Transition
+from .....storage.checkpoint.mapped_files import Bytes, RegionTable
 from .....storage.chunk_store import ChunkStore
 from .....storage.files import Files
 from .....storage.memory_map import prefault
@@ -31,7 +35,8 @@ from .....storage.parallel import for_each
 from .....storage.patch.renumbering import Dropped, Lineage, Renumbered
 from .....storage.patch.replay import Hop, Replay, Walk
 from .....storage.patch.rewrite import rewrite
-from .....storage.patch.spans import Numbers, Spans, members, spans_of
+from .....storage.patch.snapshot_source import SnapshotSource
+from .....storage.patch.spans import Numbers, Spans, members, overlaps, spans_of
 from .....storage.slots.change_log import ChangeRecorder, budget_bytes
 from .....storage.slots.direct import region_rows
 from .....storage.slots.disk.relayout import matching_pieces
@@ -46,6 +51,9 @@ from .patch_reader import chunk_readers
 _THREAD_BYTES: Final = 256 << 20
 _MEMORY_SHARE: Final = 8
 _MIN_BUFFER_BYTES: Final = 128 << 20
+
+_AHEAD_SHARE: Final = 4
+"""Chunks of a snapshot that are read before their window take this share of the memory beside that window."""
 
 _LONG_CHAIN: Final = 9
 """Fewer patches are walked, which costs little more and checks each record."""
@@ -87,6 +95,44 @@ class Pass:
         return len(self.lineage.layouts) > len(self.patches)
 
 
+class _Filler:
+    """Puts the regions of a lineage's snapshot where the last layout has them. Their IDs are their numbers."""
+
+    def __init__(self, source: SnapshotSource, buffer: WriteBuffer, dropped: Dropped) -> None:
+        self._source, self._buffer, self._dropped = source, buffer, dropped
+        sizes = source.layout.derived(RegionTable).size
+        starts, places = np.cumsum(sizes) - sizes, dropped.places[: len(sizes)]
+        rows, is_kept = np.column_stack((places, starts, sizes))[sizes > 0], places[sizes > 0] >= 0
+        self._unfilled = {place: (start, size) for place, start, size in rows[~is_kept].tolist()}
+        places, starts, sizes = rows[is_kept][rows[is_kept, 0].argsort()].T
+        self._file_starts = np.array(first_blocks(buffer.layout), np.int64) * BLOCK_BYTES
+        files = buffer.table.file[places]
+        targets = spans_of(self._file_starts[files] + buffer.table.offset[places], sizes)
+        # A run of regions that have moved together gets one array, so that a chunk takes one kernel call.
+        is_first = np.diff(np.column_stack((files, starts - targets[:, 0])), axis=0, prepend=-1).any(axis=1)
+        is_first[1:] |= targets[1:, 0] != targets[:-1, 1]
+        self._runs = np.column_stack((targets[is_first, 0], targets[np.roll(is_first, -1), 1]))
+        self._files, self._shifts = files[is_first], (starts - targets[:, 0])[is_first]
+
+    @property
+    def has_dropped(self) -> bool:
+        """Whether any dropped region still lacks its bytes."""
+        return bool(self._unfilled)
+
+    def fill(self, blocks: range, dropped: Numbers) -> None:
+        """Hold and fill some blocks, and the dropped regions with these negative numbers unless that was done."""
+        self._buffer.hold(np.arange(blocks.start, blocks.stop))
+        _, runs, common = overlaps(np.array([(blocks.start, blocks.stop)]) * BLOCK_BYTES, self._runs)
+        files, targets = self._files[runs], dict[int, Bytes]()
+        rows = np.column_stack((common[:, 0] + self._shifts[runs], files, common - self._file_starts[files, None]))
+        for address, file, start, end in rows.tolist():
+            targets[address] = self._buffer.writable(file)[start:end]
+        for place in self._unfilled.keys() & dropped.tolist():
+            address, size = self._unfilled.pop(place)
+            targets[address] = self._dropped.resolve(~place, 0, size)
+        self._source.fill(targets)
+
+
 class SinglePass:
     """Applies a pass in windows of about `window_bytes`, which shrink to fit any `buffer_bytes`. Raises NoSpaceError.
 
@@ -115,9 +161,12 @@ class SinglePass:
         if 0 < buffer_bytes < wanted_buffer_bytes(window_bytes, writer.layout):
             window_bytes = min(window_bytes, buffer_bytes // 2)
         is_blank = origin is not None or not (chain.lineage.layouts[0].files or writer.keep_old)
-        self._buffer = WriteBuffer(writer.mapped, buffer_bytes, threads, is_blank=is_blank)
+        self._fills_snapshot = is_blank and origin is None and not self._patches[0].source
+        spare_bytes = max(buffer_bytes - window_bytes, 0) if self._fills_snapshot else 0
+        self._ahead_bytes = spare_bytes // (_AHEAD_SHARE * BLOCK_BYTES) * BLOCK_BYTES
+        self._buffer = WriteBuffer(writer.mapped, buffer_bytes - self._ahead_bytes, threads, is_blank=is_blank)
         self._firsts = np.array(first_blocks(writer.layout), np.int64)
-        window_blocks = max(window_bytes // BLOCK_BYTES, 1)
+        self._window_blocks = window_blocks = max(window_bytes // BLOCK_BYTES, 1)
         self._walk = Walk(int(self._firsts[-1]), window_blocks, threads)
         self._copies = self._plan_copies(window_blocks)
         self._log_bytes_left = budget_bytes(writer.layout)
@@ -132,6 +181,7 @@ class SinglePass:
             return
         kept, plans = self._writer.recorder, list[_Planned]()
         earlier = [log for log in kept.finish() if log.target]
+        filler = None
         try:
             for patch, layout, ids in zip(self._patches, self._lineage.layouts[1:], self._lineage.ids[1:], strict=True):
                 memory = Renumbered(self._buffer, ids, self._dropped)
@@ -139,10 +189,16 @@ class SinglePass:
                 regions = None if patch.source else self._rows_of(ids.whole())
                 plans.append(_Planned(patch, memory, recorder, regions))
                 chunks = chunk_readers(self._store, patch)
-                self._walk.add(chunks, partial(self._blocks_of, memory), partial(self._apply, plans[-1]))
+                if self._fills_snapshot and filler is None:
+                    source = SnapshotSource(layout, list(chunks), self._threads, self._ahead_bytes)
+                    filler = _Filler(source, self._buffer, self._dropped)
+                else:
+                    self._walk.add(chunks, partial(self._blocks_of, memory), partial(self._apply, plans[-1]))
                 recorder.begin_patch(layout)
                 recorder.end_patch(patch)
             for window in self._walk.windows:
+                if filler:
+                    self._fill(filler, window)
                 self._finish_window(window, hashing=hashing)
         finally:
             self._buffer.close()
@@ -155,23 +211,37 @@ class SinglePass:
 
     def _rewrite(self) -> bool:
         """Apply the patches through a replay, or return False if they need a walk."""
-        if len(self._patches) < _LONG_CHAIN or not self._buffer_bytes or not self._lineage.layouts[0].files:
+        is_long = len(self._patches) >= _LONG_CHAIN and self._lineage.layouts[0].files
+        if not (self._buffer_bytes and (is_long or self._fills_snapshot)):
             return False
         hops = [
             Hop(*layouts, list(chunk_readers(self._store, patch)))
             for patch, layouts in zip(self._patches, pairwise(self._lineage.layouts), strict=True)
         ]
-        cache_bytes = self._buffer_bytes // 4
+        origin, cache_bytes = self._origin, self._buffer_bytes // 4
+        memory_bytes = self._buffer_bytes - cache_bytes
+        if self._fills_snapshot:
+            snapshot = hops.pop(0)
+            origin = SnapshotSource(snapshot.after, snapshot.chunks, self._threads, memory_bytes // _AHEAD_SHARE)
         # The writer's files already have the last layout. Every region that lasts through the chain has kept its bytes.
-        replay = Replay((self._origin or self._writer).layout, hops, self._threads, cache_bytes)
+        replay = Replay((origin or self._writer).layout, hops, self._threads, cache_bytes)
         if replay.has_bands():
             return False
-        memory_bytes = self._buffer_bytes - cache_bytes
         try:
-            rewrite(self._writer, replay, self._origin, self._window_bytes, memory_bytes, self._threads)
+            rewrite(self._writer, replay, origin, self._window_bytes, memory_bytes, self._threads)
         except BaseMismatchError as error:
             raise WrongBytesError(str(error), self._patches[-1]) from None
         return True
+
+    def _fill(self, filler: _Filler, window: int) -> None:
+        """Write the snapshot's bytes of a window, and of the dropped regions that its records need."""
+        first = window * self._window_blocks
+        blocks = range(first, min(first + self._window_blocks, int(self._firsts[-1])))
+        dropped = members(self._walk.reach(window).clip(max=0)) if filler.has_dropped else np.empty(0, np.int64)
+        try:
+            filler.fill(blocks, dropped)
+        except BaseMismatchError as error:
+            raise WrongBytesError(str(error), self._patches[0]) from None
 
     def _finish_window(self, window: int, *, hashing: bool) -> None:
         if self._origin is not None:
