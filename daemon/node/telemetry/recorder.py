@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict, deque
 from typing import Final
 
 from ....protocol.swarm.effects import HeadMoved, RouteReady
+from ....protocol.swarm.patch_state import PatchState
 from ....protocol.wire.manifest import Manifest
 from ..net.data.receiver import ChunkStored
 from ..net.driver import LocalEffect, SwarmDriver
@@ -15,6 +16,9 @@ from .timeline import TimelineEvent, Timelines
 _KEPT: Final = 256
 """How many publish IDs are remembered as having received their first chunk."""
 
+_RECENT: Final = 4
+"""A step's first chunk is recorded unless its version is older than this many of the last announced ones."""
+
 
 class TimelineRecorder:
     """Feeds `Timelines`. Used on the event loop."""
@@ -23,6 +27,7 @@ class TimelineRecorder:
         self._view = driver.view
         self._lives = lives
         self._begun: OrderedDict[bytes, None] = OrderedDict()
+        self._announced: defaultdict[str, deque[tuple[int, int]]] = defaultdict(lambda: deque(maxlen=_RECENT))
 
     def saw(self, effect: LocalEffect) -> None:
         """Record the timeline event that a swarm effect implies, if any."""
@@ -32,10 +37,12 @@ class TimelineRecorder:
                 # All versions can share a metadata chunk, which then counts only for the newest one.
                 patches = (patch for patch, _ in self._view.places(name))
                 newest = max(patches, key=lambda patch: patch.version, default=None)
-                if newest is not None and newest.attempt not in self._begun:
+                if newest is not None and newest.attempt not in self._begun and not self._is_old_step(newest):
                     self._begin(newest.attempt)
-            case HeadMoved(stream):
-                self._note(gossip.head(stream), TimelineEvent.ANNOUNCED)
+            case HeadMoved(stream) if (head := gossip.head(stream)) is not None:
+                if (head.epoch, head.version) not in self._announced[stream]:
+                    self._announced[stream].append((head.epoch, head.version))
+                self._note(head, TimelineEvent.ANNOUNCED)
             case RouteReady(_, route) if route:
                 self._note(gossip.manifests.get(route[-1].target), TimelineEvent.COMPLETE)
             case _:
@@ -53,6 +60,10 @@ class TimelineRecorder:
                 if current.proven:
                     self._note(manifests.get(current.manifest), TimelineEvent.VERIFIED)
             await changed.wait()
+
+    def _is_old_step(self, patch: PatchState) -> bool:
+        """Whether a host only passes through a patch's version to catch up. Its timeline would displace a real one."""
+        return bool(patch.source) and patch.version < min(self._announced[patch.stream], default=patch.version)
 
     def _begin(self, attempt: bytes) -> None:
         """Record a patch's first chunk. A snapshot or cumulative patch counts for its target version's timeline."""
