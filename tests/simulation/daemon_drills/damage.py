@@ -73,9 +73,10 @@ def hashing_on_read_and_the_scrubber_find_silent_damage(s):
     s.expect(lazy, 2)
     s.lose(lazy)
     s.isolate(scrubbed)
-    s.damage(scrubbed, [*slot_files(scrubbed), max(scrubbed.home.glob("chunks/??/*"), key=os.path.getsize)])
+    s.damage(scrubbed, [max(scrubbed.home.glob("chunks/??/*"), key=os.path.getsize)])
+    s.until(lambda: s.counts["log: damaged chunks removed"], 10)  # a slot's repair could find the chunk first
+    s.damage(scrubbed, slot_files(scrubbed))
     s.sleep(40)
-    assert s.counts["log: damaged chunks removed"]
     assert slot_files(scrubbed), "it has dropped its only copy while it could ask nobody"
     assert not s.read(scrubbed, 1)
     s.isolate()
