@@ -123,6 +123,7 @@ def assign_relays(
     settled = {node: record for node, record in others.items() if node not in without and record.can_store(stream)}
     members = Counter(record.site for record in settled.values())
     joining = Counter(each.site for node, each in others.items() if node in without and stream not in each.seeding)
+    serving = Counter(each.site for node, each in nodes.items() if node not in without)
     older = {each.site for each in settled.values() if each.revision < TRADING_REVISION}
     sites = sorted(members)[:MAX_SITES]
     enough = LARGE_SITE_RELAYS
@@ -136,7 +137,7 @@ def assign_relays(
         connected = [node for node in relays_of(others, site, most, at_origin=is_at_origin) if node in settled]
         relays = connected[: relay_count(len(connected), most, at_origin=is_at_origin)]
         # Hosts that joiners outnumber connect among themselves, unless they are of an earlier release.
-        if not relays or (members[site] <= joining[site] and site not in older):
+        if not relays or (serving[site] <= joining[site] and site not in older):
             relays = relays_of(settled, site, most, at_origin=is_at_origin)
         dialable = any(others[node].addresses for node in relays)
         roster.append(RosterSite(site, FULL_WEIGHT if dialable and not is_at_origin else 0, tuple(relays)))

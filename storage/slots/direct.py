@@ -103,4 +103,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     """Return each kernel with its argument types, for compiling ahead of time."""
     table, row = np.empty((0, 0), np.int64), np.empty(0, np.int64)
     arguments = np.frombuffer(b"", np.uint8), table, row, row, table, table, 0, np.empty(0, np.uint8), 0
-    return [(write_chunk, tuple(map(write_chunk.typeof_pyval, arguments)))]
+    values = arguments[0], table, table, row, *arguments[-2:]  # `SnapshotSource` calls it from Python
+    return [
+        (each, tuple(map(each.typeof_pyval, own))) for each, own in ((write_chunk, arguments), (write_values, values))
+    ]

@@ -10,6 +10,7 @@ band therefore go through a `Replay` instead, which takes those of all patches a
 after a snapshot.
 
 On both ways, a `SnapshotSource` fills each window of new files, so a snapshot's chunks are not read to plan them.
+A snapshot with several parts is walked instead, because its chunks have many segments and are not in the files' order.
 """
 
 from __future__ import annotations
@@ -161,7 +162,8 @@ class SinglePass:
         if 0 < buffer_bytes < wanted_buffer_bytes(window_bytes, writer.layout):
             window_bytes = min(window_bytes, buffer_bytes // 2)
         is_blank = origin is not None or not (chain.lineage.layouts[0].files or writer.keep_old)
-        self._fills_snapshot = is_blank and origin is None and not self._patches[0].source
+        first = self._patches[0]
+        self._fills_snapshot = is_blank and origin is None and not first.source and len(first.parts) == 1
         spare_bytes = max(buffer_bytes - window_bytes, 0) if self._fills_snapshot else 0
         self._ahead_bytes = spare_bytes // (_AHEAD_SHARE * BLOCK_BYTES) * BLOCK_BYTES
         self._buffer = WriteBuffer(writer.mapped, buffer_bytes - self._ahead_bytes, threads, is_blank=is_blank)
