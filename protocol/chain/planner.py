@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from ..gossip.state import Gossip
 from ..ids import digest
 from ..swarm.effects import Effect, RouteReady
-from ..swarm.patch_state import PatchState
+from ..swarm.patch_state import PatchState, RecordedPatches
 from ..swarm.peer import PeerState, offered_by
 from ..wire.manifest import NodeRecord, Route, Subject, Transition
 from .shortest_path import plan_route
@@ -64,7 +64,8 @@ class FollowedStream:
     newest: bytes = b""  # the latest manifest at the last plan
     aim: bytes = b""  # the version in the chain that is built as soon as its patches are stored
     announced: tuple[bytes, ...] | None = None  # the publish IDs of the last RouteReady
-    asked_room: tuple[bytes, ...] | None = None  # the publish IDs that space was last requested for
+    asked_room: frozenset[bytes] | None = None  # the publish IDs that space was last requested for
+    asks_again_at: float = 0  # the reservation is renewed once at most this many patches are left
     has_room: bool = True  # the answer to that request
     partial: bytes = b""  # the version of a copy being fetched by blocks, where the chain starts
     relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
@@ -76,7 +77,7 @@ class FollowedStream:
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
     settles: bool = False  # a new host could not join at the latest version, so an earlier one will do
     passed_over: tuple[Transition, ...] = ()  # the last patches to the latest version, while an older chain stalls
-    stored: int = 0  # how many patches at the start of the chain were complete at the last plan
+    stored: int = 0  # how many patches at the start of the chain are known to be complete
     first_build: bytes = b""  # the latest version when a new host could first have built an earlier one
     awaited_bytes: float = math.inf  # the fewest bytes that were missing of the steps to `first_build`
     awaited_tick: int = 0  # when that number last fell
@@ -103,6 +104,8 @@ class ChainPlanner:
         called before the first request and after each plan, and with (stream, 0, 0) to release the space."""
         self.unfinished = patches
         """A part of `patches` that includes all without a record."""
+        self.records = RecordedPatches()
+        """The inventory's index of `patches`."""
         self.mirrored: dict[str, frozenset[bytes]] = {}
         """By stream, the publish IDs of the patches that the mirror holds completely."""
         self.seeding: set[str] = set()
@@ -396,12 +399,14 @@ class ChainPlanner:
             return
         if following.window:
             return  # the next plan looks
-        ready = following.route[: self._count_stored(following.route, following.stored)]
+        following.stored = self._count_stored(following.route, following.stored)
+        ready = following.route[: following.stored]
         if ready != following.route and following.aim not in {patch.target for patch in ready}:
             return
         attempts = _attempts(ready)
         if attempts != following.announced and not self._awaits_rest(following, following.route, len(ready)):
             following.announced = attempts
+            following.asks_again_at = math.inf  # the build may need the space that its patches no longer do
             self._emit(RouteReady(stream, ready))
 
     def _awaits_rest(self, following: FollowedStream, route: tuple[Transition, ...], stored: int) -> bool:
@@ -541,18 +546,23 @@ class ChainPlanner:
                 continue
             found = [state for state in following.window if state.attempt in self._patches and not state.complete()]
             if len(found) <= _AHEAD // 2:
-                found, following.window = self._wanted_of(following), []
+                found, following.window = self._wanted_of(following, _AHEAD), []
                 if not self._finds_room(following, found):
                     continue
-                if len(found) > _AHEAD and len(following.route or ()) > _AHEAD:
-                    found = following.window = _first_of_chain(found, following.route or ())
+                if len(found) >= _AHEAD and len(following.route or ()) - following.stored > _AHEAD:
+                    following.window = found
             wanted += found
         return wanted
 
-    def _wanted_of(self, following: FollowedStream) -> list[PatchState]:
+    def _wanted_of(self, following: FollowedStream, ahead: int | None = None) -> list[PatchState]:
+        """Return a stream's incomplete patches.
+
+        Of the chain, these are the first `ahead` and its last, which neighbors may expect from this node.
+        """
+        following.stored = self._count_stored(following.route or (), following.stored)
         route = () if following.is_withheld else following.route or ()
-        states = (self._patches.get(patch.attempt) for patch in route[following.stored :])
-        wanted = [state for state in states if state is not None and not state.complete()]
+        first = self._incomplete(route[at] for at in range(following.stored, len(route) - 1))
+        wanted = [*itertools.islice(first, ahead), *self._incomplete(route[max(following.stored, len(route) - 1) :])]
         if following.restore:
             following.restore = {each for each in following.restore if not self._is_whole(each)}
             wanted += [
@@ -570,16 +580,28 @@ class ChainPlanner:
             wanted += sorted((self._patches[each] for each in following.relayed), key=lambda state: state.version)
         return wanted
 
-    def _finds_room(self, following: FollowedStream, wanted: list[PatchState]) -> bool:
-        """Whether the host has space for a stream's wanted patches. Asks only once for the same patches."""
-        attempts = tuple([state.attempt for state in wanted])
-        if attempts != following.asked_room and (attempts or following.asked_room is not None):
-            following.asked_room = attempts
+    def _incomplete(self, patches: Iterable[Transition]) -> Iterator[PatchState]:
+        states = (self._patches.get(patch.attempt) for patch in patches)
+        return (state for state in states if state is not None and not state.complete())
+
+    def _finds_room(self, following: FollowedStream, found: list[PatchState]) -> bool:
+        """Whether the host has space for all of a stream's wanted patches, of which `found` are fetched next.
+
+        A reservation covers every patch until it is complete. Between plans, it is therefore renewed only for another
+        patch, or to give back space once half of them are stored.
+        """
+        asked = following.asked_room
+        left = len(found) and max(len(found), len(following.route or ()) - following.stored)
+        is_new = any(asked is None or state.attempt not in asked for state in found)
+        if is_new or (asked and left <= following.asks_again_at):
+            wanted = self._wanted_of(following)
+            following.asked_room = frozenset(state.attempt for state in wanted)
             wanted = [state for state in wanted if not self._is_encoded_here(state)]
             size = sum(self._bytes_to_come(state) for state in wanted)
             needs_no_slot = following.partial or following.stream in self.seeding
             version_bytes = 0 if needs_no_slot else max(map(self._version_bytes, wanted), default=0)
             following.has_room = self.room(following.stream, size, version_bytes)
+            following.asks_again_at = left // 2 if following.has_room else left - 1
             if not (following.has_room or following.is_cramped):
                 following.is_cramped = True
                 self.plan_soon(following.stream, 0.0)
@@ -622,19 +644,14 @@ class ChainPlanner:
         unread = [state for stream in self.seeding for state in self._unread[stream]]
         passed_over = (patch.attempt for each in self.following.values() for patch in each.passed_over)
         unread += [self._patches[attempt] for attempt in passed_over if attempt in self._patches]
-        return [state for state in unread if state.missing_meta() and self._patches.get(state.attempt) is state] + [
-            state
-            for following in self.following.values()
-            if following.metadata_first or following.metadata_of or following.partial
-            for state in self._patches.values()
-            if state.stream == following.stream
-            and state.transition is not None
-            and (
-                state.transition.target in following.metadata_of
-                or state.transition.target == following.partial
-                or (following.metadata_first and state.transition.kind in (Route.FULL, Route.BASE))
-            )
-        ]
+        wanted = [state for state in unread if state.missing_meta() and self._patches.get(state.attempt) is state]
+        for following in self.following.values():
+            if following.metadata_first or following.metadata_of or following.partial:
+                states = dict(self.records.starts) if following.metadata_first else {}
+                for manifest in (following.partial, *sorted(following.metadata_of)):
+                    states |= self.records.to(manifest)
+                wanted += [state for state in states.values() if state.stream == following.stream]
+        return wanted
 
     def _without_metadata(self, stream: str) -> list[PatchState]:
         """Return the next multi-part patches whose metadata a seeding node fetches: the newest that are on offer.
@@ -689,12 +706,6 @@ class ChainPlanner:
         """Fetch the metadata of the patches to these versions, even if they are not in the planned chain."""
         if stream in self.following:
             self.following[stream].metadata_of = manifests
-
-
-def _first_of_chain(wanted: list[PatchState], route: tuple[Transition, ...]) -> list[PatchState]:
-    """Leave out the later patches of the chain, except its last, which neighbors may expect from this node."""
-    later = set(_attempts(route[:-1]))
-    return wanted[:_AHEAD] + [state for state in wanted[_AHEAD:] if state.attempt not in later]
 
 
 def _attempts(route: tuple[Transition, ...]) -> tuple[bytes, ...]:

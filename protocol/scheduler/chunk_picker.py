@@ -72,7 +72,7 @@ class Requester:
     def request_all(self, now_s: float) -> bool:
         """Send all possible requests, to the nearest peers first. Returns whether anything is still wanted."""
         metadata, wanted = self._planner.wanted_metadata(), self._planner.wanted()
-        lacking = [(patch, unasked) for patch in (*metadata, *wanted) if (unasked := patch.unasked())]
+        lacking = [(patch, patch.unasked()) for patch in (*metadata, *wanted) if patch.has_unasked()]
         if lacking:
             site = self._site()
             useful = [peer for peer in self._peers.values() if any(self._can_give(peer, *each) for each in lacking)]
@@ -136,7 +136,8 @@ class Requester:
         for patch in metadata:
             self._request_patch(peer, patch, now_s, data=False)
         for patch in wanted:
-            self._request_patch(peer, patch, now_s, data=True)
+            if patch.has_unasked():
+                self._request_patch(peer, patch, now_s, data=True)
 
     def _is_full(self) -> bool:
         """Whether the bytes requested from all peers have reached the memory limit."""

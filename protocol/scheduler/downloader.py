@@ -77,6 +77,7 @@ class Downloader:
         self.inventory = ChunkInventory(gossip, peers, emit, has, fanout, self._local_site)
         self.planner = ChainPlanner(gossip, peers, self.inventory.patches, emit, self._local_site)
         self.planner.unfinished = self.inventory.unfinished
+        self.planner.records = self.inventory.records
         self.planner.own_record = lambda: gossip.nodes.get(node)
         self.mirror_fallback = MirrorFallback(self.planner, self.inventory.patches, peers, rng)
         self.duplicate_bytes = 0
@@ -201,7 +202,8 @@ class Downloader:
         patch = self.inventory.patches.get(attempt)
         if patch is not None:
             yield from self.inventory.load_patch_index(patch, part, data, now_s)
-            self.planner.plan_soon(patch.stream, now_s)
+            if patch.have.data:  # otherwise the index changes no cost
+                self.planner.plan_soon(patch.stream, now_s)
 
     def stored(self, name: bytes, now_s: float) -> None:
         """Record a verified chunk in the store, offer it to peers, and check whether it completes a chain."""
@@ -212,7 +214,8 @@ class Downloader:
         for patch, ordinal in self.inventory.stored(name, now_s):
             if ordinal in patch.asked or ordinal in patch.given_up:  # another peer may still be sending it
                 self._rebalancer.cancel_duplicates(patch, name)
-            self.planner.check_ready(patch.stream)
+            if patch.complete():
+                self.planner.check_ready(patch.stream)
 
     def rescan(self, stream: str, now_s: float) -> None:
         """Recount a stream's chunks and plan again, because the store may have lost some."""

@@ -18,7 +18,7 @@ from .chunk_map import ChunkMap
 from .effects import Dropped, Effect, IndexHere, Send
 from .have_fanout import HaveFanout
 from .index_relay import EarlyPages, IndexRelay
-from .patch_state import ChunkSet, PatchState, meta_blobs
+from .patch_state import ChunkSet, PatchState, RecordedPatches, meta_blobs
 from .peer import PeerState
 
 HAVE_DELAY_S: Final = 0.02
@@ -55,6 +55,7 @@ class ChunkInventory:
         self.patches: dict[bytes, PatchState] = {}
         self.unfinished: dict[bytes, PatchState] = {}
         """The patches that have no record yet."""
+        self.records = RecordedPatches()
         self._chunk_map = ChunkMap()
         self._unsent: dict[bytes, ChunkSet] = {}  # chunks for the next immediate HAVEs, by publish ID
         self._have_due_s = math.inf
@@ -75,6 +76,7 @@ class ChunkInventory:
         patch.describe(of)
         if patch.transition is not None:
             self.unfinished.pop(of.attempt, None)
+            self.records.add(patch)
         self._index_new_chunks(patch, now_s)
         for signed, sender in self._early.take(patch.attempt):
             with contextlib.suppress(
@@ -219,6 +221,7 @@ class ChunkInventory:
         if patch is None:
             return None
         self.unfinished.pop(attempt, None)
+        self.records.remove(patch)
         self.index_relay.forget_patch(patch)
         self._unsent.pop(attempt, None)
         self._unsent_later.pop(attempt, None)

@@ -14,7 +14,7 @@ from ..bitmap import bits_of, bits_of_ranges, iterate, mask, to_ranges
 from ..errors import MessageError
 from ..ids import digest, short
 from ..wire.encryption import INDEX_ENTRY, index_entries
-from ..wire.manifest import BlobRef, IndexPage, Opening, Transition
+from ..wire.manifest import BlobRef, IndexPage, Opening, Route, Transition
 from ..wire.messages import META_ORDINAL
 
 MAX_CHUNKS: Final = 2**20
@@ -250,6 +250,11 @@ class PatchState:
         """Return the chunks that are neither stored nor requested."""
         return ChunkSet(self.missing_data() & ~self.asked.data, self.missing_meta() & ~self.asked.meta)
 
+    def has_unasked(self) -> bool:
+        """Whether any named chunk is neither stored nor requested."""
+        have, asked = self.have, self.asked
+        return bool(self.named & ~(have.data | asked.data) or ((1 << len(self.meta)) - 1) & ~(have.meta | asked.meta))
+
     def lacks(self, offered: ChunkSet) -> bool:
         """Whether any of the `offered` chunks is neither stored nor requested."""
         return bool(
@@ -278,6 +283,34 @@ class PatchState:
     def signed_pages(self) -> Iterator[bytes]:
         """Pages received so far, for a peer that joins in mid-publish."""
         return iter(self.pages.values())
+
+
+class RecordedPatches:
+    """An index of the patches that have a record, so that no lookup walks a whole chain."""
+
+    def __init__(self) -> None:
+        self._by_target: dict[bytes, dict[bytes, PatchState]] = {}
+        self.starts: dict[bytes, PatchState] = {}
+        """By publish ID, the snapshots and the patches that name a local base."""
+
+    def add(self, patch: PatchState) -> None:
+        """Add a patch whose record has arrived."""
+        assert patch.transition is not None
+        self._by_target.setdefault(patch.transition.target, {})[patch.attempt] = patch
+        if patch.transition.kind in (Route.FULL, Route.BASE):
+            self.starts[patch.attempt] = patch
+
+    def remove(self, patch: PatchState) -> None:
+        """Remove a patch, if it was added."""
+        self.starts.pop(patch.attempt, None)
+        if patch.transition is not None and (same := self._by_target.get(patch.transition.target)):
+            same.pop(patch.attempt, None)
+            if not same:
+                del self._by_target[patch.transition.target]
+
+    def to(self, manifest: bytes) -> Mapping[bytes, PatchState]:
+        """Return the patches that lead to a version, by publish ID."""
+        return self._by_target.get(manifest, {})
 
 
 def _all_of(transition: Transition) -> int:

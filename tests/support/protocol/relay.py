@@ -52,6 +52,7 @@ class Harness:
             missing_data=lambda: self.patch.missing,
             missing_meta=lambda: 0,
             unasked=lambda: ChunkSet(self.patch.missing & ~self.patch.asked.data),
+            has_unasked=lambda: bool(self.patch.unasked()),
             is_ending=lambda: not self.patch.missing & ~self.patch.asked.data,
             entry=lambda ordinal: (b"%032d" % ordinal, SIZE),
         )
