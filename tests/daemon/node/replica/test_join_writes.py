@@ -88,6 +88,8 @@ async def test_a_join_reads_each_chunk_of_the_snapshot_once(pair, monkeypatch, h
             yield read if patch.source else lambda number=number, read=read: reads.update([number]) or read()
 
     monkeypatch.setattr(single_pass, "chunk_readers", counting)
+    # The publisher's threads shuffle the chunks, and so small a model's buffer has no room for the early ones.
+    monkeypatch.setattr(single_pass, "SnapshotSource", lambda *given: SnapshotSource(*given[:-1], 1 << 30))
     monkeypatch.setattr(replay.Replay, "has_bands", lambda _: has_bands)
     if not has_bands:
         monkeypatch.setattr(replay.Walk, "add", None)
