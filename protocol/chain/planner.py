@@ -64,8 +64,8 @@ class FollowedStream:
     newest: bytes = b""  # the latest manifest at the last plan
     aim: bytes = b""  # the version in the chain that is built as soon as its patches are stored
     announced: tuple[bytes, ...] | None = None  # the publish IDs of the last RouteReady
-    asked_room: frozenset[bytes] | None = None  # the publish IDs that space was last requested for
-    asks_again_at: float = 0  # the reservation is renewed once at most this many patches are left
+    asked_room: frozenset[bytes] = frozenset()  # the publish IDs that space was last requested for
+    renewal_patches: float = 0  # the reservation is renewed once at most so many patches are left
     has_room: bool = True  # the answer to that request
     partial: bytes = b""  # the version of a copy being fetched by blocks, where the chain starts
     relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
@@ -104,8 +104,8 @@ class ChainPlanner:
         called before the first request and after each plan, and with (stream, 0, 0) to release the space."""
         self.unfinished = patches
         """A part of `patches` that includes all without a record."""
-        self.records = RecordedPatches()
-        """The inventory's index of `patches`."""
+        self.records: RecordedPatches | None = None
+        """An index of `patches`, if their owner keeps one."""
         self.mirrored: dict[str, frozenset[bytes]] = {}
         """By stream, the publish IDs of the patches that the mirror holds completely."""
         self.seeding: set[str] = set()
@@ -135,8 +135,8 @@ class ChainPlanner:
 
     def discard_plan(self, stream: str) -> None:
         """Forget the planned chain of a stream whose versions were deleted."""
-        if stream in self.following:
-            self.following[stream] = FollowedStream(stream, self.following[stream].held)
+        if old := self.following.get(stream):
+            self.following[stream] = FollowedStream(stream, old.held, asked_room=old.asked_room)
             self.plan(stream)
 
     def unfollow(self, stream: str) -> None:
@@ -237,8 +237,7 @@ class ChainPlanner:
         announced = following.announced or ()
         if following.route is None or _attempts(following.route)[: len(announced)] != announced:
             following.announced = None  # the reported chain is obsolete; report it again if it returns
-        if following.asked_room:
-            following.asked_room = None  # the remaining size may have changed
+        following.renewal_patches = math.inf  # the remaining size may have changed
         self.check_ready(stream)
 
     def _route(self, following: FollowedStream, target: bytes) -> tuple[Transition, ...] | None:
@@ -406,7 +405,7 @@ class ChainPlanner:
         attempts = _attempts(ready)
         if attempts != following.announced and not self._awaits_rest(following, following.route, len(ready)):
             following.announced = attempts
-            following.asks_again_at = math.inf  # the build may need the space that its patches no longer do
+            following.renewal_patches = math.inf  # the build may need the space that its patches no longer do
             self._emit(RouteReady(stream, ready))
 
     def _awaits_rest(self, following: FollowedStream, route: tuple[Transition, ...], stored: int) -> bool:
@@ -557,7 +556,7 @@ class ChainPlanner:
     def _wanted_of(self, following: FollowedStream, ahead: int | None = None) -> list[PatchState]:
         """Return a stream's incomplete patches.
 
-        Of the chain, these are the first `ahead` and its last, which neighbors may expect from this node.
+        With `ahead`, only so many of the chain are returned, and its last, which neighbors may expect from this node.
         """
         following.stored = self._count_stored(following.route or (), following.stored)
         route = () if following.is_withheld else following.route or ()
@@ -587,13 +586,13 @@ class ChainPlanner:
     def _finds_room(self, following: FollowedStream, found: list[PatchState]) -> bool:
         """Whether the host has space for all of a stream's wanted patches, of which `found` are fetched next.
 
-        A reservation covers every patch until it is complete. Between plans, it is therefore renewed only for another
-        patch, or to give back space once half of them are stored.
+        A reservation covers every patch until it is complete. It is renewed after a plan, for a patch that it lacks,
+        when a build may start, and once half of the patches are stored. After a refusal, one stored patch is enough.
         """
         asked = following.asked_room
         left = len(found) and max(len(found), len(following.route or ()) - following.stored)
-        is_new = any(asked is None or state.attempt not in asked for state in found)
-        if is_new or (asked and left <= following.asks_again_at):
+        is_new = any(state.attempt not in asked for state in found)
+        if is_new or (asked and left <= following.renewal_patches):
             wanted = self._wanted_of(following)
             following.asked_room = frozenset(state.attempt for state in wanted)
             wanted = [state for state in wanted if not self._is_encoded_here(state)]
@@ -601,7 +600,7 @@ class ChainPlanner:
             needs_no_slot = following.partial or following.stream in self.seeding
             version_bytes = 0 if needs_no_slot else max(map(self._version_bytes, wanted), default=0)
             following.has_room = self.room(following.stream, size, version_bytes)
-            following.asks_again_at = left // 2 if following.has_room else left - 1
+            following.renewal_patches = left // 2 if following.has_room else left - 1
             if not (following.has_room or following.is_cramped):
                 following.is_cramped = True
                 self.plan_soon(following.stream, 0.0)
@@ -647,9 +646,10 @@ class ChainPlanner:
         wanted = [state for state in unread if state.missing_meta() and self._patches.get(state.attempt) is state]
         for following in self.following.values():
             if following.metadata_first or following.metadata_of or following.partial:
-                states = dict(self.records.starts) if following.metadata_first else {}
+                records = self.records or RecordedPatches(self._patches.values())
+                states = dict(records.starts) if following.metadata_first else {}
                 for manifest in (following.partial, *sorted(following.metadata_of)):
-                    states |= self.records.to(manifest)
+                    states |= records.to(manifest)
                 wanted += [state for state in states.values() if state.stream == following.stream]
         return wanted
 

@@ -6,7 +6,7 @@ META_ORDINAL in HAVE messages.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -288,10 +288,13 @@ class PatchState:
 class RecordedPatches:
     """An index of the patches that have a record, so that no lookup walks a whole chain."""
 
-    def __init__(self) -> None:
+    def __init__(self, patches: Iterable[PatchState] = ()) -> None:
         self._by_target: dict[bytes, dict[bytes, PatchState]] = {}
         self.starts: dict[bytes, PatchState] = {}
         """By publish ID, the snapshots and the patches that name a local base."""
+        for patch in patches:
+            if patch.transition is not None:
+                self.add(patch)
 
     def add(self, patch: PatchState) -> None:
         """Add a patch whose record has arrived."""

@@ -8,7 +8,6 @@ import secrets
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
-from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Final
@@ -174,7 +173,6 @@ class SwarmDriver:
         self._wakes_s = 0.0  # the core's next scheduled tick
         self._tasks = asyncio.TaskGroup()
         self._leaving = False
-        self._indexes = _IndexReader(store)
         self._slicing = asyncio.Lock()
 
     # -- lifecycle ------------------------------------------------------------------------------------------
@@ -633,7 +631,7 @@ class SwarmDriver:
             return
         for number, part in enumerate(patch.transition.parts):
             try:
-                data = await self._indexes.read(part.index)
+                data = await asyncio.to_thread(self._read_index, part.index)
                 await self._in_slices(self.swarm.downloader.load_index(attempt, number, data, self._now()))
             except (ChunkMissingError, ChunkCorruptError) as error:
                 _log.warning("chunk index is missing from the store", stream=patch.stream, reason=str(error))
@@ -645,6 +643,9 @@ class SwarmDriver:
                 return
         self.swarm.downloader.request(self._now())
         self._run_effects()
+
+    def _read_index(self, index: BlobRef) -> bytes:
+        return open_blob(index, [self._store.get(name) for name, _ in index.chunks])
 
     async def _in_slices(self, slices: Iterator[None]) -> None:
         """Run at most one slice per turn of the event loop, however many indexes load at once after a restart."""
@@ -692,37 +693,6 @@ class SwarmDriver:
     @staticmethod
     def _now() -> float:
         return time.monotonic()
-
-
-class _IndexReader:
-    """Reads index blobs in a thread. All that are asked for during one job share the next, as those of a chain do."""
-
-    def __init__(self, store: ChunkStore) -> None:
-        self._store = store
-        self._waiting: list[tuple[BlobRef, Future[bytes]]] = []
-        self._reading = asyncio.Lock()
-
-    async def read(self, index: BlobRef) -> bytes:
-        """Return a decrypted blob. Raises StorageError, ProtocolError or OSError."""
-        data = Future[bytes]()
-        self._waiting.append((index, data))
-        async with self._reading:
-            if not data.done():
-                batch = self._waiting[:]
-                outcomes = await asyncio.to_thread(lambda: [self._open(blob) for blob, _ in batch])
-                del self._waiting[: len(batch)]  # only now, so that the others are still read if this is cancelled
-                for (_, each), outcome in zip(batch, outcomes, strict=True):
-                    if isinstance(outcome, bytes):
-                        each.set_result(outcome)
-                    else:
-                        each.set_exception(outcome)
-        return data.result()
-
-    def _open(self, index: BlobRef) -> bytes | Exception:
-        try:
-            return open_blob(index, [self._store.get(name) for name, _ in index.chunks])
-        except Exception as error:  # its own reader raises it
-            return error
 
 
 async def _guarded(work: Coroutine[object, object, None]) -> None:

@@ -17,7 +17,7 @@ _KEPT: Final = 256
 """How many publish IDs are remembered as having received their first chunk."""
 
 _RECENT: Final = 4
-"""A step's first chunk is recorded unless its version is older than this many of the last announced ones."""
+"""How many announced versions are remembered. A step that is older than all of them gets no timeline."""
 
 
 class TimelineRecorder:
@@ -62,7 +62,7 @@ class TimelineRecorder:
             await changed.wait()
 
     def _is_old_step(self, patch: PatchState) -> bool:
-        """Whether a host only passes through a patch's version to catch up. Its timeline would displace a real one."""
+        """Whether a host only passes through a patch's version. Its timeline would displace that of a recent one."""
         return bool(patch.source) and patch.version < min(self._announced[patch.stream], default=patch.version)
 
     def _begin(self, attempt: bytes) -> None:

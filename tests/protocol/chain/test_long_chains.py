@@ -91,3 +91,18 @@ def test_the_reservation_always_covers_the_rest_of_the_chain(world, steps):
     join.run()
     assert len(is_covered) >= steps
     assert all(is_covered)
+
+
+def test_the_space_is_given_back_when_a_plan_leaves_nothing_to_fetch(world):
+    join = Join(world, 10)
+    assert join.planner.wanted()
+    assert join.reserved > 0
+    join.planner.following["qwen"].held = frozenset({join.steps[-1].digest})
+    join.planner.follow_partial("qwen", b"")
+    assert (join.planner.wanted(), join.reserved) == ([], 0)
+
+
+def test_a_planner_without_an_index_wants_the_same_metadata(world):
+    join = Join(world, 10)
+    join.planner.records = None
+    assert [state.attempt for state in join.planner.wanted_metadata()] == [join.first.attempt]

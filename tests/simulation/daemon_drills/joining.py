@@ -4,6 +4,8 @@ from daemon_simulator.machine import Machine
 
 from patchswarm.daemon.node.replica.upkeep import maintenance
 from patchswarm.protocol.chain.planner import ChainPlanner
+from patchswarm.storage.patch import rewrite
+from patchswarm.storage.patch.replay import Replay
 from patchswarm.storage.slots.write_buffer import WriteBuffer
 
 from .stage import drill
@@ -11,15 +13,15 @@ from .stage import drill
 # Each drill has a process of its own, so replaced methods need not be put back.
 
 
-def note_flushes(s):
-    """Make a file operation of each block that leaves a buffer. The disk cannot see a store through a mapping."""
+def note_flushes(s, owner=WriteBuffer, name="_store"):
+    """Make a file operation of each run that leaves a buffer. The disk cannot see a store through a mapping."""
 
-    def store(buffer, block, real=WriteBuffer._store):
-        real(buffer, block)
+    def store(*arguments, real=getattr(owner, name)):  # noqa: B008
+        real(*arguments)
         (machine,) = (each for each in s.fleet.machines if each.host is s.world.scheduler.process.host)
         machine.disk.begin("flush")
 
-    WriteBuffer._store = store
+    setattr(owner, name, store)
 
 
 def join_until_it_waits(s):
@@ -51,14 +53,20 @@ def a_new_host_stops_waiting_for_steps_that_do_not_come(s, head_dies):
     s.expect(host, s.history.latest)
 
 
-@drill("power_cut", True)
-@drill("kill", False, tier="extended")
-def a_new_host_fails_inside_its_first_pass(s, cuts_power):
+@drill("power_cut", True, False)
+@drill("kill", False, False, tier="extended")
+@drill("power_cut_in_a_walk", True, True, tier="extended")
+@drill("kill_in_a_walk", False, True, tier="extended")
+def a_new_host_fails_inside_its_first_pass(s, cuts_power, has_bands):
     def finish():
         host.start()
         s.until(lambda: not host.is_up or s.history.observe(host), 30)
 
-    note_flushes(s)
+    if has_bands:
+        Replay.has_bands = lambda _: True
+        note_flushes(s)
+    else:
+        note_flushes(s, rewrite, "_write_run")
     host, resume = join_until_it_waits(s)
     resume()
     list(s.sweep(host, finish, s.cut_power if cuts_power else Machine.kill, stride=2, kinds=("flush",)))
