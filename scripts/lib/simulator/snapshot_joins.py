@@ -6,7 +6,7 @@ Uploads to joiners do not yield to the step here, as they do in the daemon.
 from __future__ import annotations
 
 import math
-from collections.abc import Container
+from collections.abc import Collection
 from typing import Final
 
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays, newcomers
@@ -58,7 +58,7 @@ class SnapshotWorld(World):
         chunks: int,
         seed: int,
         *,
-        serving: Container[int] = (),
+        serving: Collection[int] = (),
         step_bytes: int = 1 << 16,
         after_s: float = 0.0,
     ) -> None:
