@@ -136,7 +136,8 @@ class ChainPlanner:
     def discard_plan(self, stream: str) -> None:
         """Forget the planned chain of a stream whose versions were deleted."""
         if old := self.following.get(stream):
-            self.following[stream] = FollowedStream(stream, old.held, asked_room=old.asked_room)
+            new = self.following[stream] = FollowedStream(stream, old.held, renewal_patches=math.inf)
+            new.asked_room, new.has_room = old.asked_room, old.has_room
             self.plan(stream)
 
     def unfollow(self, stream: str) -> None:
@@ -583,12 +584,18 @@ class ChainPlanner:
         states = (self._patches.get(patch.attempt) for patch in patches)
         return (state for state in states if state is not None and not state.complete())
 
+    def _lacks_version(self, following: FollowedStream) -> bool:
+        is_followed = following.stream not in self.seeding and self._gossip.head(following.stream) is not None
+        return is_followed and (following.route != () or bool(following.partial))
+
     def _finds_room(self, following: FollowedStream, found: list[PatchState]) -> bool:
         """Whether the host has space for all of a stream's wanted patches, of which `found` are fetched next.
 
         A reservation covers every patch until it is complete. It is renewed after a plan, for a patch that it lacks,
         when a build may start, and once half of the patches are stored. After a refusal, one stored patch is enough.
         """
+        if not (found or following.has_room) and self._lacks_version(following):
+            return False  # the refusal stands while a record is on its way, or a copy is tried instead
         asked = following.asked_room
         left = len(found) and max(len(found), len(following.route or ()) - following.stored)
         is_new = any(state.attempt not in asked for state in found)

@@ -106,3 +106,14 @@ def test_a_planner_without_an_index_wants_the_same_metadata(world):
     join = Join(world, 10)
     join.planner.records = None
     assert [state.attempt for state in join.planner.wanted_metadata()] == [join.first.attempt]
+
+
+def test_a_refusal_stands_while_a_copy_is_tried_and_ends_once_the_host_has_the_version(world):
+    join = Join(world, 10)
+    join.planner.room, following = lambda _stream, size_bytes, _: not size_bytes, join.planner.following["qwen"]
+    assert (join.planner.wanted(), following.has_room) == ([], False)
+    join.planner.follow_partial("qwen", join.steps[-1].digest)
+    assert (join.planner.wanted(), following.has_room) == ([], False)
+    following.held = frozenset({join.steps[-1].digest})
+    join.planner.follow_partial("qwen", b"")
+    assert (join.planner.wanted(), following.has_room) == ([], True)
