@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -64,8 +64,7 @@ class FollowedStream:
     newest: bytes = b""  # the latest manifest at the last plan
     aim: bytes = b""  # the version in the chain that is built as soon as its patches are stored
     announced: tuple[bytes, ...] | None = None  # the publish IDs of the last RouteReady
-    asked_room: frozenset[bytes] = frozenset()  # the publish IDs that space was last requested for
-    renewal_patches: float = 0  # the reservation is renewed once at most so many patches are left
+    asked_room: Collection[bytes] | None = None  # the publish IDs that space was last requested for
     has_room: bool = True  # the answer to that request
     partial: bytes = b""  # the version of a copy being fetched by blocks, where the chain starts
     relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
@@ -81,6 +80,7 @@ class FollowedStream:
     first_build: bytes = b""  # the latest version when a new host could first have built an earlier one
     awaited_bytes: float = math.inf  # the fewest bytes that were missing of the steps to `first_build`
     awaited_tick: int = 0  # when that number last fell
+    renewal_patches: float = 0  # the reservation is renewed once at most so many patches are left
 
 
 class ChainPlanner:
@@ -596,7 +596,7 @@ class ChainPlanner:
         """
         if not (found or following.has_room) and self._lacks_version(following):
             return False  # the refusal stands while a record is on its way, or a copy is tried instead
-        asked = following.asked_room
+        asked = following.asked_room or ()
         left = len(found) and max(len(found), len(following.route or ()) - following.stored)
         is_new = any(state.attempt not in asked for state in found)
         if is_new or (asked and left <= following.renewal_patches):
