@@ -353,15 +353,15 @@ async def test_the_thread_that_reads_a_block_takes_the_next_header_and_a_false_o
     for name in "_THREAD_WAIT_MS", "_NEXT_WAIT_MS":
         monkeypatch.setattr(module, name, PATIENCE_S * 1000)
     ends, data, asked = await Ends(threads := LazyWorkers(2, "sockets")).open(), sealed(1), []
-    ends.far._expected_block, get_buffer = lambda *_: True, DataConnection.get_buffer
-    monkeypatch.setattr(DataConnection, "get_buffer", lambda *call: asked.append(1) or get_buffer(*call))
+    ends.far._expected_block, get_buffer = lambda *_: True, ends.far.get_buffer
+    ends.far.get_buffer = lambda hint: asked.append(len(buffer := get_buffer(hint))) or buffer
     frames = [ends.near._codec.header(digest(data), SIZE) + data for _ in range(3)]
     await asyncio.get_running_loop().sock_sendall(ends.near._out, b"".join(frames) + bytes(HEADER_BYTES))
     await until(ends.far.gone.is_set)
-    assert [ends.came.get_nowait() for _ in frames] == 3 * [(digest(data), data)]
-    assert asked == [1], "the event loop has read only the first header"
     await ends.close()
     threads.join()
+    assert [ends.came.get_nowait() for _ in frames] == 3 * [(digest(data), data)]
+    assert asked.count(HEADER_BYTES) == 1, "the event loop has begun only the first header"
 
 
 async def test_large_frames_pass_while_every_thread_is_taken():
