@@ -39,8 +39,7 @@ LOOK_S: Final = 0.5
 
 BATCH_BLOCKS: Final = 4
 BATCH_S: Final = 0.025
-"""Up to so many blocks collect for up to this long, and are then checked in one job. A pass over a block empties the
-CPU's caches, so Python code costs several times as much for a single block as for each one of a batch."""
+"""Up to so many blocks collect for up to this long, and are then checked in one job, which saves wake-ups."""
 
 Body = bytes | bytearray | memoryview
 Store = Callable[[int, Body], object]
