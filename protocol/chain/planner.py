@@ -81,6 +81,7 @@ class FollowedStream:
     awaited_bytes: float = math.inf  # the fewest bytes that were missing of the steps to `first_build`
     awaited_tick: int = 0  # when that number last fell
     renewal_patches: float = 0  # the reservation is renewed once at most so many patches are left
+    asked_bytes: tuple[int, int] = (0, 0)  # the sizes of the download and the version in the last request for space
 
 
 class ChainPlanner:
@@ -137,7 +138,7 @@ class ChainPlanner:
         """Forget the planned chain of a stream whose versions were deleted."""
         if old := self.following.get(stream):
             new = self.following[stream] = FollowedStream(stream, old.held, renewal_patches=math.inf)
-            new.asked_room, new.has_room = old.asked_room, old.has_room
+            new.asked_room, new.asked_bytes, new.has_room = old.asked_room, old.asked_bytes, old.has_room
             self.plan(stream)
 
     def unfollow(self, stream: str) -> None:
@@ -595,23 +596,30 @@ class ChainPlanner:
         when a build may start, and once half of the patches are stored. After a refusal, one stored patch is enough.
         """
         if not (found or following.has_room) and self._lacks_version(following):
-            return False  # the refusal stands while a record is on its way, or a copy is tried instead
+            # While a record is on its way or a copy is tried instead, the refusal stands until its sizes fit.
+            is_due = following.renewal_patches >= 0
+            if not (is_due and self._reserve(following, *following.asked_bytes)):
+                following.renewal_patches = -1  # until the next plan
+                return False
         asked = following.asked_room or ()
         left = len(found) and max(len(found), len(following.route or ()) - following.stored)
         is_new = any(state.attempt not in asked for state in found)
-        if is_new or (asked and left <= following.renewal_patches):
+        if is_new or ((asked or not following.has_room) and left <= following.renewal_patches):
             wanted = self._wanted_of(following)
             following.asked_room = frozenset(state.attempt for state in wanted)
             wanted = [state for state in wanted if not self._is_encoded_here(state)]
             size = sum(self._bytes_to_come(state) for state in wanted)
-            needs_no_slot = following.partial or following.stream in self.seeding
-            version_bytes = 0 if needs_no_slot else max(map(self._version_bytes, wanted), default=0)
-            following.has_room = self.room(following.stream, size, version_bytes)
+            following.asked_bytes = size, max(map(self._version_bytes, wanted), default=0)
+            following.has_room = self._reserve(following, *following.asked_bytes)
             following.renewal_patches = left // 2 if following.has_room else left - 1
             if not (following.has_room or following.is_cramped):
                 following.is_cramped = True
                 self.plan_soon(following.stream, 0.0)
         return following.has_room
+
+    def _reserve(self, following: FollowedStream, size_bytes: int, version_bytes: int) -> bool:
+        needs_no_slot = following.partial or following.stream in self.seeding
+        return self.room(following.stream, size_bytes, 0 if needs_no_slot else version_bytes)
 
     def _is_encoded_here(self, state: PatchState) -> bool:
         own, opening = self.own_record(), None if state.transition else state.opening

@@ -117,3 +117,44 @@ def test_a_refusal_stands_while_a_copy_is_tried_and_ends_once_the_host_has_the_v
     following.held = frozenset({join.steps[-1].digest})
     join.planner.follow_partial("qwen", b"")
     assert (join.planner.wanted(), following.has_room) == ([], True)
+
+
+@pytest.mark.parametrize("awaits", ["copy", "record", "record after a deletion"])
+def test_a_refusal_ends_once_the_disk_has_room_although_nothing_can_be_fetched(world, monkeypatch, awaits):
+    join = Join(world, 10)
+    planner = join.planner
+    planner.room = room = Mock(side_effect=lambda _stream, size_bytes, _: not size_bytes)
+    planner.follow_partial("qwen", b"")
+    assert planner.wanted() == []
+    _, size_bytes, version_bytes = room.call_args.args
+    assert min(size_bytes, version_bytes) > 0
+    if awaits == "copy":
+        planner.follow_partial("qwen", join.steps[-1].digest)
+        version_bytes = 0  # the copy has its slot
+    else:
+        monkeypatch.setattr(planner, "_route", lambda *_: None)
+        if awaits != "record":
+            planner.discard_plan("qwen")
+
+    def after_a_plan():
+        room.reset_mock()
+        planner.plan("qwen")
+        assert planner.wanted() == planner.wanted() == []
+        return planner.following["qwen"].has_room, [call.args[1:] for call in room.call_args_list]
+
+    full = after_a_plan()
+    room.side_effect = lambda *_: True
+    assert after_a_plan() == (True, [(size_bytes, version_bytes), (0, 0)])
+    assert full == (False, [(size_bytes, version_bytes)])
+    assert after_a_plan() == (True, [])
+
+
+def test_a_release_that_failed_is_repeated(world):
+    join = Join(world, 10)
+    following = join.planner.following["qwen"]
+    assert join.planner.wanted()
+    following.held = frozenset({join.steps[-1].digest})
+    for works in (False, True):
+        join.planner.room = Mock(return_value=works)
+        join.planner.follow_partial("qwen", b"")
+        assert (join.planner.wanted(), following.has_room) == ([], works)
