@@ -35,6 +35,11 @@ _STREAM_NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z"
 StreamName = Annotated[str, msgspec.Meta(pattern=_STREAM_NAME)]
 """A stream's name; also a folder name on every host, so its alphabet is narrow."""
 
+FORMAT_NAME: Final = r"^[a-z][a-z0-9_-]{0,15}\Z"
+
+FormatName = Annotated[str, msgspec.Meta(pattern=FORMAT_NAME)]
+"""What a trainer calls one of the formats in which it publishes, such as fp8."""
+
 MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024 + 64 * 1024
 """The largest encrypted chunk: 4 MiB of contents, plus the overhead of a record of incompressible bytes."""
 

@@ -10,6 +10,7 @@ from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED, SettingsReport, UpdateCall
 from .public_paths import by_field_names, use_public_paths
+from .schemas import StreamFormat
 
 Until = Literal["committed", "serving"]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -87,6 +88,8 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     """The same in the other direction."""
     failure: str = ""
     """Why it cannot get or load the version that it should serve, in more words than `problem` has room for."""
+    format: str = ""
+    """The format that it serves or stores, if the stream has formats."""
 
     __reduce__ = by_field_names
 
@@ -100,6 +103,10 @@ class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
     hosts: list[FleetHost]
     warnings: list[str] = []
     """The engines' `settings_note`s in a few lines, with the hosts that have each."""
+    formats: list[StreamFormat] = []
+    """If the stream has formats, `hosts` has the hosts of all of them, and `latest` is the newest version of any."""
+
+    __reduce__ = by_field_names
 
 
 class BarrierResult(msgspec.Struct, frozen=True, kw_only=True):

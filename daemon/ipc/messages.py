@@ -33,7 +33,7 @@ import msgspec
 
 from ...protocol.ids import Counter, Digest, Ordinal
 from ...protocol.sharding.records import Batch, Mode, Numbering, SignedPart, Stage, View
-from ...protocol.wire.manifest import Declared, Label
+from ...protocol.wire.manifest import Declared, Format, Label
 from ...protocol.wire.serialization import pack
 from .schemas import Problem, PublishProgress, PublishResult, TensorSums
 
@@ -166,6 +166,7 @@ class Publish(Message, frozen=True, omit_defaults=True):
     version: Counter | None
     base: bool
     engine_settings: Declared | None = None
+    format: Format | None = None
 
 
 class Read(Message, frozen=True):
@@ -208,6 +209,7 @@ class Begin(Message, frozen=True, omit_defaults=True):
     nodes: list[Digest]
     version: Counter | None = None
     engine_settings: Declared | None = None
+    format: Format | None = None
 
 
 class Granted(Message, frozen=True, omit_defaults=True):

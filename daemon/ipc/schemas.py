@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from ...protocol.wire.manifest import Format
 from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported from here too
 from .public_paths import by_field_names, use_public_paths
 
@@ -134,6 +135,17 @@ class ClusterStream(msgspec.Struct, frozen=True, kw_only=True):
     """The newest (epoch, version) that the mirror alone gives, as far as this node has read it."""
 
 
+class StreamFormat(msgspec.Struct, frozen=True, kw_only=True):
+    """One of the formats in which a stream is published."""
+
+    name: str
+    stream: str
+    """The stream that has its versions."""
+    version: int
+    dropped: bool = False
+    """The newest step was published without it."""
+
+
 class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
     """Answer of GET /v1/cluster/streams."""
 
@@ -144,6 +156,8 @@ class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
     """The epoch of each stream's last deletion, even if its name is in use again."""
     catching_up: bool = False
     """This node was restored from a backup, and no peer has yet told it what happened since."""
+    formats: dict[str, list[StreamFormat]] | None = None
+    """The formats of each stream that has any, with its own first. Null up to 0.5.0."""
 
 
 class VersionLife(msgspec.Struct, frozen=True, kw_only=True):
@@ -388,6 +402,8 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """On a node with a publish token, the training job. The default is the header Patchswarm-Job."""
     engine_settings: Annotated[str, msgspec.Meta(max_length=2048)] | None = None
     """An encoded `Declaration`. Null keeps that of the latest version, and "" withdraws it."""
+    format: Format | None = None
+    """Set by a `Publisher` with `formats`."""
 
 
 class PublishProgress(msgspec.Struct, frozen=True, kw_only=True):

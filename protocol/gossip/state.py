@@ -435,7 +435,7 @@ class Gossip(NodeTable):
         if header is None or name in self._bodies:
             return None
         body: Body = peek(data, struct)
-        own = Header(subject, body.stream, body.epoch, body.version, name)
+        own = Header.of(subject, body, name)
         if own != header and own not in self._rivals.get(name, ()):
             if header.stream == body.stream and self._is_current(header) and header.epoch >= body.epoch:
                 raise MessageError(f"header and body of {short(name)} do not agree")

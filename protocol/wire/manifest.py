@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar, Final
 
 import msgspec
 
-from ..ids import Attempt, ChunkSize, Counter, Digest, Key, MaybeDigest, Ordinal, StreamName
+from ..ids import Attempt, ChunkSize, Counter, Digest, FormatName, Key, MaybeDigest, Ordinal, StreamName
 
 MAX_ROUTING: Final = 32
 MAX_CONTROLLERS: Final = 256
@@ -24,6 +24,9 @@ MAX_RELEASE: Final = 32
 MAX_MIRROR_URL: Final = 512
 MAX_SURVIVED: Final = 8
 MAX_UNSTORED: Final = 32
+MAX_FORMATS: Final = 8
+FORMAT_TAG_BYTES: Final = 4
+STEP_BYTES: Final = 8
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
@@ -329,6 +332,18 @@ class ManifestPart(msgspec.Struct, frozen=True, array_like=True):
     digests: Digest
 
 
+class Format(msgspec.Struct, frozen=True, array_like=True):
+    """Says which format of which training step a version is. It has to fit into a `Header`."""
+
+    name: FormatName
+    is_further: bool
+    """The version's stream is `STREAM.NAME`, a further format of `STREAM`. Otherwise it is the main stream."""
+    step: Annotated[bytes, msgspec.Meta(min_length=STEP_BYTES, max_length=STEP_BYTES)]
+    """A random ID that all formats of these weights share."""
+    tags: Annotated[bytes, msgspec.Meta(max_length=MAX_FORMATS * FORMAT_TAG_BYTES)]
+    """A short digest of the name of each format in which the step is published."""
+
+
 class Manifest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A version's content, without the patches that lead to it. Its digest is the version's identity."""
 
@@ -343,6 +358,8 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     parts: Annotated[tuple[ManifestPart, ...], msgspec.Meta(min_length=1, max_length=64)]
     engine_settings: Declared = ""
     """The trainer's declaration as JSON, or empty. Releases up to 0.4.0 relay it without reading it."""
+    format: Format | None = None
+    """Releases up to 0.5.0 relay it without reading it."""
 
 
 class Route(IntEnum):
@@ -442,7 +459,7 @@ class Subject(IntEnum):
     TRANSITION = 2
 
 
-class Header(msgspec.Struct, frozen=True, array_like=True):
+class Header(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Announces one object by its digest: at most 256 bytes signed, pushed on receipt; the body is pulled once."""
 
     domain: ClassVar[bytes] = b"patchswarm header 1\0"
@@ -451,3 +468,11 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     epoch: Counter
     version: Counter
     digest: Digest
+    format: Format | None = None
+    """A manifest's, for the nodes that do not follow the stream."""
+
+    @classmethod
+    def of(cls, subject: Subject, body: Opening | Manifest | Transition, name: bytes) -> Header:
+        """Return the header of the body with digest `name`."""
+        own = body.format if isinstance(body, Manifest) else None
+        return cls(subject, body.stream, body.epoch, body.version, name, own)

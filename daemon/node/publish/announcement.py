@@ -87,7 +87,7 @@ class Announcer:
         for record in records:
             kind, subject = _KINDS[type(record)]
             bodies.append(signed(kind, record, self._key))
-            header = Header(subject, record.stream, record.epoch, record.version, bodies[-1][1])
+            header = Header.of(subject, record, bodies[-1][1])
             headers.append(signed(ObjectKind.HEADER, header, self._key))
         return headers + bodies
 

@@ -7,11 +7,13 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from ....protocol.gossip.fleet_table import HostState, RouterState, Source
+from ....protocol.gossip.formats import Member
 from ....protocol.ids import short
 from ....protocol.text import shorten
 from ....protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role, TrafficReport
 from ...config.units import format_names
 from ...ipc.fleet import BarrierResult, FleetGateway, FleetHost, Until, printable
+from ...ipc.schemas import StreamFormat
 from .fleet_settings import FleetSettings, summary
 
 _NAMED: Final = 20
@@ -20,6 +22,14 @@ _NAMED: Final = 20
 def shortened(problem: str, limit: int = MAX_TEXT) -> str:
     """Fit a problem into a report. A long one keeps its end, which has the cause."""
     return shorten(problem.encode(errors="replace").decode(), limit)
+
+
+def stream_formats(members: Iterable[Member]) -> list[StreamFormat]:
+    """Describe a stream's formats."""
+    return [
+        StreamFormat(name=each.name, stream=each.stream, version=each.latest.version, dropped=each.is_dropped)
+        for each in members
+    ]
 
 
 def fleet_hosts(

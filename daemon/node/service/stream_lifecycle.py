@@ -13,6 +13,7 @@ import structlog
 
 from ....protocol.chain.durability import MIRROR
 from ....protocol.gossip.carriers import streams_to_carry
+from ....protocol.gossip.formats import formats_of
 from ....protocol.gossip.state import MAX_STREAMS
 from ....storage import lookup
 from ....storage.errors import StorageError
@@ -31,6 +32,7 @@ from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..replica.upkeep.retention import delete_chunks
 from . import served_streams
+from .fleet_views import stream_formats
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -160,8 +162,13 @@ class StreamLifecycle:
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
         catching_up = bool(self._view.unconfirmed())
+        formats = {name: stream_formats(own) for name in sorted(gossip.streams) if (own := formats_of(gossip, name))}
         return ClusterStreams(
-            streams=streams, outdated_nodes=outdated, deletions=dict(gossip.deleted), catching_up=catching_up
+            streams=streams,
+            outdated_nodes=outdated,
+            deletions=dict(gossip.deleted),
+            catching_up=catching_up,
+            formats=formats,
         )
 
     def _copies(self) -> Copies:

@@ -1,0 +1,87 @@
+"""Find the formats of a stream, and the number that a step takes in all of them.
+
+Each format is an ordinary stream. The first one that a trainer names is the stream itself, and each other one is the
+stream `STREAM.FORMAT`. Only a signed header makes a stream a format, never its name. All nodes have the headers.
+
+Invariant: a version number names one training step in all formats of a stream. A format may lack a number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from ..ids import digest
+from ..wire.manifest import FORMAT_TAG_BYTES, Format, Header
+from .records import Records
+
+SEPARATOR: Final = "."
+RUN_UP: Final = 2**62
+"""A version number that only a stolen key would reach. The next epoch's numbering ignores such versions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """One format of a stream."""
+
+    name: str
+    stream: str
+    """The stream that has its versions."""
+    latest: Header
+    is_dropped: bool
+    """Whether the newest step was published without it."""
+
+
+def format_stream(stream: str, name: str) -> str:
+    """Return the stream of a format that is not the first."""
+    return stream + SEPARATOR + name
+
+
+def tags_of(names: Iterable[str]) -> bytes:
+    """Return `Format.tags` for the formats in which a step is published."""
+    return b"".join(sorted(map(_tag, names)))
+
+
+def main_stream(records: Records, stream: str) -> str:
+    """Return the stream of which `stream` is a further format, or else `stream` itself."""
+    header = records.head_header(stream)
+    return owner(stream, header.format if header else None)
+
+
+def owner(stream: str, own: Format | None) -> str:
+    """Do as `main_stream`, given the format of one of the stream's versions."""
+    return stream.removesuffix(SEPARATOR + own.name) if own and own.is_further else stream
+
+
+def formats_of(records: Records, stream: str) -> list[Member]:
+    """Return the formats of a main stream, its own first. An ordinary stream has none, and so has a further format.
+
+    The own format's name is empty if an earlier release has published its latest version.
+    """
+    further = [each for each in records.streams if each.startswith(stream + SEPARATOR)]
+    streams = [stream, *sorted(each for each in further if main_stream(records, each) == stream)]
+    headers = [header for each in streams if each in records.streams and (header := records.head_header(each))]
+    if main_stream(records, stream) != stream or not any(each.format for each in headers):
+        return []
+    # A replaced key may have signed any number.
+    newest = max(headers, key=lambda each: (each.version < RUN_UP, each.version))
+    return [_member(each, newest) for each in headers]
+
+
+def first_free(step: bytes, used: Iterable[tuple[int, bytes]]) -> int:
+    """Return the lowest number that a format may give to `step`.
+
+    `used` has the highest numbers of the other formats, each with its step, or with b"" if that is not known.
+    """
+    return max((number + (other != step) for number, other in used if number < RUN_UP), default=0)
+
+
+def _member(own: Header, newest: Header) -> Member:
+    name, tags = own.format.name if own.format else "", newest.format.tags if newest.format else b""
+    listed = (tags[at : at + FORMAT_TAG_BYTES] for at in range(0, len(tags), FORMAT_TAG_BYTES))
+    return Member(name, own.stream, own, own is not newest and _tag(name) not in listed)
+
+
+def _tag(name: str) -> bytes:
+    return digest(name.encode())[:FORMAT_TAG_BYTES]
