@@ -68,10 +68,17 @@ class BarrierCall:
     """A barrier as a series of short polls, between which it logs what holds the hosts up."""
 
     def __init__(
-        self, stream: str, version: int | None, hosts: int | str, until: Until, timeout_s: float | None
+        self,
+        stream: str,
+        version: int | None,
+        hosts: int | str,
+        until: Until,
+        timeout_s: float | None,
+        *,
+        alone: bool = False,
     ) -> None:
         self._path = stream_path(stream, "barrier")
-        self._query = {"version": version, "hosts": hosts, "until": until}
+        self._query = {"version": version, "hosts": hosts, "until": until, "alone": "true" if alone else None}
         self._deadline_s = float("inf") if timeout_s is None else time.monotonic() + timeout_s
         self.log = FleetLog(stream).barrier()
         """Takes the timeout of each poll but the last."""

@@ -16,7 +16,7 @@ import msgspec
 
 from ..config.units import format_duration, format_names
 from ..ipc.errors import BarrierTimeoutError
-from ..ipc.fleet import FleetHost, failure_of, printable
+from ..ipc.fleet import FleetHost, failure_of, host_name, printable
 
 POLL_S: Final = 2.0
 """How often a wait looks at the hosts."""
@@ -42,14 +42,14 @@ class FleetLog:
         for host in hosts:
             is_relevant = host.role != "publisher" or bool(host.gateways)
             if is_relevant and (host.online or host.last_contact_s < _GONE_S) and (why := failure_of(host)):
-                causes.setdefault(_NUMBER.sub("", why), []).append(host)
+                causes.setdefault(host.format + _NUMBER.sub("", why), []).append(host)
         now_s = time.monotonic()
         told_s = {cause: at_s for cause, at_s in self._told_s.items() if now_s < at_s + _REMIND_S}
         news = sorted(causes.keys() - told_s.keys(), key=lambda cause: (-len(causes[cause]), cause))
         news = news[: min(_LINES, _REMEMBERED - len(told_s))]
         self._told_s = told_s | dict.fromkeys(news, now_s)
         for failing in map(causes.__getitem__, news):
-            names = format_names([f"{each.name} ({each.node[:10]})" for each in failing])
+            names = format_names(list(map(host_name, failing)))
             self._write(printable(f"stream {self._stream}: {names} cannot load a version: {failure_of(failing[0])}"))
 
     def barrier(self) -> Callable[[BarrierTimeoutError], None]:

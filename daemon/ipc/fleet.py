@@ -301,7 +301,12 @@ def failure_of(host: FleetHost) -> str:
 def unfit_hosts(result: BarrierResult) -> dict[str, str]:
     """Describe the stragglers that have a problem, by node."""
     unfit = (each for each in result.stragglers if each.problem)
-    return {each.node: printable(f"{each.name} ({each.node[:10]}, {each.failure or each.problem})") for each in unfit}
+    return {each.node: printable(host_name(each, each.failure or each.problem)) for each in unfit}
+
+
+def host_name(host: FleetHost, *facts: str) -> str:
+    """Name a host in a message, with its node, its format if it has one, and those of `facts` that are not empty."""
+    return f"{host.name} ({', '.join(filter(None, [host.node[:10], host.format and f'format {host.format}', *facts]))})"
 
 
 def printable(text: str) -> str:

@@ -24,7 +24,7 @@ def host_traffic(prefix: str, fleets: Sequence[FleetStatus]) -> Iterator[Metric]
     for kind, name, field, text in _METRICS:
         family = kind(f"{prefix}_{name}", text, labels=["stream", "host", "node", "site"])
         for fleet in fleets:
-            for host in fleet.hosts:
+            for host in {each.node: each for each in fleet.hosts}.values():  # one may serve several formats
                 if host.online and (value := getattr(host, field)) is not None:
                     family.add_metric([fleet.stream, host.name, host.node[:10], host.site], value)
         yield family

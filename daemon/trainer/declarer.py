@@ -66,14 +66,16 @@ class Declarer:
         status = self._patience.client.fleet(self._stream)
         self._fleet_log.failures(status.hosts)
         found: dict[tuple[str, str], dict[str, None]] = {}
-        for host in (each for each in status.hosts if each.online):
+        dropped = {each.name for each in status.formats if each.dropped}
+        for host in (each for each in status.hosts if each.online and each.format not in dropped):
+            name = (host.name or host.node[:8]) + (host.format and f" ({host.format})")
             findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
             if not host.gateways and host.warning:  # it is too old to send reports
                 findings.append(("unchecked", host.warning))
             if is_new and any(not verdict for verdict, _ in findings):  # a gateway has yet to judge the declaration
                 self._next_look_s = 0.0
             for finding in (each for each in findings if each[0] in _VERDICTS):
-                found.setdefault(finding, {})[host.name or host.node[:8]] = None
+                found.setdefault(finding, {})[name] = None
         for (verdict, note), names in list(found.items())[: _REMEMBERED // 2]:
             text = f"{_VERDICTS[verdict].format(format_names(list(names)))}: {note}"
             if verdict == "differs" and self.declaration and not self.declaration.binding:

@@ -141,13 +141,18 @@ class FleetMonitor:
             self._pending.clear()
         if awaited:
             oldest = min(_served(status, host, each) for host, each in awaited)
-            while self._pending and self._pending[0][0] <= oldest:
+            while self._pending and _listed(status, self._pending[0][0]) <= oldest:
                 (_, version), began_s = self._pending.popleft()
                 self._values |= {"served_version": version, "served_seconds": now_s - began_s}
 
 
 def _serves(engine: FleetGateway) -> bool:
     return engine.ready and engine.reachable is not False
+
+
+def _listed(status: FleetStatus, published: tuple[int, int]) -> tuple[int, int]:
+    """Return a published (epoch, version) as the list has it. Each format has its own epochs, which that hides."""
+    return (status.epoch or 0, published[1]) if status.formats else published
 
 
 def _served(status: FleetStatus, host: FleetHost, engine: FleetGateway) -> tuple[int, int]:

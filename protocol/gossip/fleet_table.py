@@ -53,6 +53,8 @@ class HostState:
     """As in `record`; None while that does not come from the daemon's latest start."""
     call: UpdateCall | None = None
     traffic: TrafficReport | None = None
+    format: str = ""
+    """Set in a fleet that spans formats."""
 
     def round_trip_s(self, routers: Sequence[RouterState]) -> float | None:
         """Return the longest of its known round trips to these routers; None if it is offline."""

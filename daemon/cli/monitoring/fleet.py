@@ -14,7 +14,8 @@ from .. import console, options
 from ..connect import client_of
 
 if TYPE_CHECKING:
-    from ...ipc.fleet import FleetHost, Until
+    from ...ipc.fleet import FleetHost, FleetStatus, Until
+    from ...ipc.schemas import StreamFormat
 
 _HEADERS = (
     *("HOST", "NODE", "SITE", "RELEASE", "COMMITTED", "SERVING", "GATEWAY"),
@@ -38,13 +39,33 @@ def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> Non
 
     RTT is the round trip between a host and the router. IN and OUT are the bytes of its rollouts since its daemon
     started. TUNNEL is what has crossed the link in its tunnels, in both directions and after compression.
+
+    A stream with formats also gets the column FORMAT, and a line for each format.
     """
     status = client_of(home, socket).fleet(stream)
     if as_json:
         console.print_json(status)
     else:
         shown = [host for host in status.hosts if host.role != "worker" or (host.online and host.problem)]
-        console.print_columns(_HEADERS, [_row(host) for host in shown])
+        rows = [list(_HEADERS), *map(_row, shown)]
+        if status.formats:
+            for row, name in zip(rows, ["FORMAT", *map(_format, shown)], strict=True):
+                row.insert(_HEADERS.index("COMMITTED"), name)
+        console.print_columns(rows[0], rows[1:])
+        for each in status.formats:
+            click.echo(_format_line(status, each))
+
+
+def _format(host: FleetHost) -> str:
+    return "-" if host.role == "publisher" and not host.gateways else host.format or "-"
+
+
+def _format_line(status: FleetStatus, own: StreamFormat) -> str:
+    online = (each for each in status.hosts if each.online and each.format == own.name)
+    hosts = sum(each.role == "rollout" or bool(each.gateways) for each in online)
+    state = "dropped" if own.dropped else f"lacks version {status.latest}" if own.version < (status.latest or 0) else ""
+    facts = f"version {own.version}", f"{hosts} {'host' if hosts == 1 else 'hosts'} online", state
+    return f"format {own.name or '-'}: {', '.join(filter(None, facts))}"
 
 
 def _row(host: FleetHost) -> list[str]:
@@ -128,7 +149,8 @@ def wait(
 ) -> None:
     """Wait until enough hosts have committed or serve a version.
 
-    Offline and held hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
+    The hosts of all formats count. Offline and held hosts do not, and an empty fleet never succeeds.
+    A timeout names the stragglers.
     """
     from ...ipc.errors import BarrierTimeoutError
     from ...ipc.fleet import unfit_hosts

@@ -12,10 +12,12 @@ from ...config.home import Home, read_token
 from ...errors import ConfigError, LocalError
 from .. import completers, console, options
 from ..connect import client_of
+from ..weights import formats
 from . import wording
 
 if TYPE_CHECKING:
     from ...client.client import Client
+    from ...ipc.fleet import FleetStatus
     from ...ipc.schemas import PeerStatus, StreamStatus, VersionInfo
 
 _DOUBTS_SHOWN_S = 24 * 3600
@@ -64,14 +66,16 @@ def _fleet_warnings(client: Client, streams: list[str]) -> list[str]:
     """Ask for several streams at a time, because the first query of each waits for the hosts."""
     from concurrent.futures import ThreadPoolExecutor
 
-    def ask(stream: str) -> list[str]:
+    def ask(stream: str) -> FleetStatus | None:
         try:
-            return [f"{stream}: {line}" for line in client.fleet(stream).warnings]
+            return client.fleet(stream)
         except LocalError:  # the stream has no version yet, or the daemon has no such route
-            return []
+            return None
 
     with ThreadPoolExecutor(32) as pool:
-        return [line for lines in pool.map(ask, streams) for line in lines]
+        fleets = list(filter(None, pool.map(ask, streams)))
+    spanned = {each.stream for fleet in fleets for each in fleet.formats if each.stream != fleet.stream}
+    return [f"{fleet.stream}: {line}" for fleet in fleets if fleet.stream not in spanned for line in fleet.warnings]
 
 
 @click.command("status-page")
@@ -121,13 +125,16 @@ def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
 
 @click.command()
 @options.stream
+@formats.option
 @click.option(
     "--label", metavar="LABEL", shell_complete=completers.labels, help="Only versions with exactly this label."
 )
 @options.json
 @options.home
 @options.socket
-def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socket: Path | None) -> None:
+def versions(
+    *, stream: str, format_name: str | None, label: str | None, as_json: bool, home: Home, socket: Path | None
+) -> None:
     """Show a stream's versions on this node, newest first.
 
     With --label, the exit code is 7 if no version has that label.
@@ -135,7 +142,8 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
     from ...config.units import format_size
     from ...ipc.errors import UnknownVersionError
 
-    known = client_of(home, socket).versions(stream)
+    client = client_of(home, socket)
+    known = client.versions(stream := formats.chosen_stream(client, stream, format_name))
     if label is not None:
         known = [version for version in known if version.label == label]
         if not known:

@@ -120,6 +120,9 @@ function showSummary(fleet, status, hosts) {
       : fact("Hosts serving it", NONE, "soft", "no gateway reports"),
     share("Committed on hosts", online, host => host.lag === 0, "need no further download"),
     fact("Lagging", lagging.length, problems ? "bad" : lagging.length ? "wait" : "", problems ? `${problems} with a problem` : ""),
+    ...(fleet.formats ?? []).map(each => fact(`Format ${each.name || NONE}`, version(each.version),
+      each.dropped ? "soft" : each.version < fleet.latest ? "wait" : "",
+      plural(engines.filter(host => host.format === each.name).length, "host") + (each.dropped ? ", dropped" : ""))),
     fact("Offline", hosts.length - online.length, "", "stopped or unreachable"),
     ...(status.durability ? [
       survivor("Survives one loss", status.durability.after_one_loss, "of any one machine"),
@@ -166,12 +169,14 @@ function showStages(fleet) {
 
 function showHosts() {
   const words = at("filter").value.toLowerCase().split(" ");
-  const text = host => [host.name, host.node.slice(0, 10), host.site, host.state, host.group, host.release].join(" ").toLowerCase();
+  const text = host => [host.name, host.node.slice(0, 10), host.site, host.state, host.group, host.release, host.format].join(" ").toLowerCase();
   const found = view.hosts.filter(host => words.every(word => text(host).includes(word)));
   found.sort((a, b) => a.rank - b.rank || b.behind - a.behind);
-  const columns = ["Host", "Site", "State", "#Serving", "#Committed", "#Download", "#Rebuild", "#Load", "#Last seen", "#Release", "Gateway"];
+  const named = view.hosts.some(host => host.format) ? ["Format"] : [];
+  const columns = ["Host", "Site", ...named, "State", "#Serving", "#Committed", "#Download", "#Rebuild", "#Load", "#Last seen", "#Release", "Gateway"];
   showTable("fleet", columns, (view.allRows ? found : found.slice(0, FIRST_ROWS)).map(host => [
-    make("span", { title: `node ${host.node.slice(0, 10)}` }, host.name), host.site || NONE, span(host.tone, host.state),
+    make("span", { title: `node ${host.node.slice(0, 10)}` }, host.name), host.site || NONE,
+    ...named.map(() => host.format || NONE), span(host.tone, host.state),
     version(host.serving), version(host.committed), ...["download", "rebuild", "load"].map(key => duration(host.seconds[key])),
     host.last_contact_s < 1 ? "now" : `${duration(host.last_contact_s)} ago`, host.release ?? NONE,
     host.gateways.map(each => each.url + (each.method && ` (${each.method})`)).join("\n") || NONE,
@@ -282,7 +287,7 @@ async function draw() {
     ]);
     if (request !== view.request) return node.problems;
     for (const [, namesakes] of groupBy(fleet.hosts, host => host.name)) {
-      if (namesakes.length > 1) for (const host of namesakes) host.name += ` (${host.node.slice(0, 6)})`;
+      if (new Set(namesakes.map(host => host.node)).size > 1) for (const host of namesakes) host.name += ` (${host.node.slice(0, 6)})`;
     }
     view.hosts = fleet.hosts.filter(host => host.role !== "publisher" || host.gateways.length).map(assess);
     showSummary(fleet, status, view.hosts);

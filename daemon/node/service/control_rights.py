@@ -2,6 +2,7 @@
 
 Everything comes from gossip. An issuer, such as the head, has the right and lists in its own record the nodes to which
 it grants it. A stream's head has the right for that stream, and so have the nodes that it lets publish.
+The right for a stream covers its formats.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 import re
 from typing import Final
 
+from ....protocol.gossip.formats import main_stream
 from ....protocol.gossip.records import Records
 from ....protocol.ids import digest
 from ....protocol.wire.control import RouterKey
@@ -40,6 +42,10 @@ def controllers(gossip: Records) -> dict[bytes, Controller]:
         patches = (each for each in gossip.routes(stream) if each.epoch == record.epoch)
         if latest := max(patches, key=lambda each: each.version, default=None):
             published.setdefault(latest.parts[0].node, []).append(stream)
+    for stream in gossip.streams:
+        if (main := main_stream(gossip, stream)) != stream:
+            for streams in (each for each in published.values() if main in each and stream not in each):
+                streams.append(stream)
     return {
         node: Controller(
             node=node.hex(),

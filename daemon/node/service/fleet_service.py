@@ -13,6 +13,8 @@ import msgspec
 from ....protocol.errors import MessageError
 from ....protocol.gossip.barrier import Arrivals, AwaitedRouters, Quorum, recheck_s, tally
 from ....protocol.gossip.fleet_table import HostState, RouterState, Source
+from ....protocol.gossip.formats import Member, main_stream
+from ....protocol.gossip.merged_fleet import GAP_S, Span
 from ....protocol.gossip.report_tree import LocalHost
 from ....protocol.ids import check_stream_name
 from ....protocol.wire.reports import (
@@ -32,6 +34,7 @@ from ...ipc.errors import BarrierTimeoutError, InvalidRequestError, SettingsRefu
 from ...ipc.fleet import (
     BarrierResult,
     Controllers,
+    FleetHost,
     FleetStatus,
     FleetTurns,
     Registration,
@@ -51,7 +54,7 @@ from ..telemetry.timeline import Timelines
 from ..tunnel.dialer import LocalGateway
 from .control_rights import ControlRights, controllers
 from .fleet_settings import REFUSED_S, FleetSettings, all_refuse, refusing, summary
-from .fleet_views import fleet_hosts, shortened, timeout_message
+from .fleet_views import fleet_hosts, shortened, stream_formats, timeout_message
 from .gateway_registry import GatewayRegistry
 from .routing import Routing
 from .served_streams import ServedStreams
@@ -98,8 +101,9 @@ class FleetService:
         self._updated = asyncio.Event()
         self._subscribed_s = 0.0
         self._refusals: dict[str, tuple[Order, float]] = {}  # stream -> a version that all hosts refuse, and since when
+        self._gaps_s: dict[str, dict[Member, float]] = {}  # stream -> since when a format lacks the newest step
         self._awaited_routers = AwaitedRouters()
-        self._arrivals: dict[tuple[str, Until], Arrivals] = {}
+        self._arrivals: dict[tuple[str, Until, bool], Arrivals] = {}
         self._rights = ControlRights(driver, identity)
         self._vouching = Vouching(driver, driver.catalog)
         self.routing = Routing(driver, config, self._tunneled if node.tunnel else dict, self.changed)
@@ -199,7 +203,7 @@ class FleetService:
         is_timed = {"complete", "committed"} <= moments.keys()
         rebuild_s = moments["committed"] - moments["complete"] if is_timed else 0.0
         problem = ""
-        if replica and committed != self._latest(stream):
+        if replica and committed != Span(self._gossip, stream, alone=True).latest:
             problem = failure.detail if (failure := replica.failures.last) else self._driver.peers.chunk_io.problem
             if not (problem or role is Role.PUBLISHER or self._driver.view.is_seeding(stream)):
                 problem = self._stalls.problem(replica, committed, rebuild_s)
@@ -255,26 +259,27 @@ class FleetService:
     # -- the fleet ------------------------------------------------------------------------------------------
 
     async def status(self, stream: str) -> FleetStatus:
-        """List a stream's hosts. Raises UnknownStreamError."""
+        """List the hosts of a stream and its formats. Raises UnknownStreamError."""
         known, own = self._streams(), self._driver.view.own_record
         # Before the first publish, a router already needs the gateways, for their other streams.
-        awaiting = self._observe(stream) if stream not in known and own and stream in own.routing else []
+        is_routed = own is not None and stream in own.routing
+        awaiting = self._observe(Span(self._gossip, stream)) if stream not in known and is_routed else []
         if stream not in known and not any(each.report.gateways for each in awaiting):
             raise UnknownStreamError(
                 f"the cluster has no stream {stream[:80]!r}; it has: {', '.join(known) or 'none yet'}",
                 remedy="check the name, or publish its first version",
             )
-        while self._is_first_round(hosts := self._observe(stream)):
+        while self._is_first_round(hosts := self._observe(span := Span(self._gossip, stream))):
             await self._next_update(len(hosts), _POLL_S)
-        return self._status(stream, hosts)
+        return self._status(span, hosts)
 
     async def barrier(
-        self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float
+        self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float, *, alone: bool = False
     ) -> BarrierResult:
         """Wait until a quorum has `version` or a later one, in the latest version's epoch.
 
-        None means the latest version. The stream need not exist yet. Raises BarrierTimeoutError, SettingsRefusedError
-        or InvalidRequestError.
+        None means the latest version. The stream need not exist yet. The hosts of its formats count too, unless it is
+        asked for `alone`. Raises BarrierTimeoutError, SettingsRefusedError or InvalidRequestError.
         """
         try:
             check_stream_name(stream)
@@ -282,21 +287,31 @@ class FleetService:
             raise InvalidRequestError(str(error), remedy="") from None
         deadline_s = time.monotonic() + timeout_s
         if version is None:
-            version = (self._latest(stream) or (0, 0))[1]
+            version = (Span(self._gossip, stream, alone=alone).latest or (0, 0))[1]
         while True:
-            hosts, latest = self._observe(stream), self._latest(stream)
-            epoch = latest[0] if latest else self._gossip.next_epoch(stream)
+            span = Span(self._gossip, stream, alone=alone)
+            hosts, target = span.counted(self._observe(span)), (span.epoch, version)
             routers = self._awaited_routers.of(stream, self._routers(stream), time.monotonic())
-            is_published = latest is not None and (epoch, version) <= latest
-            arrivals = self._arrivals_of(stream, until) if is_published else None
-            count = tally(hosts, (epoch, version), quorum, until, routers, arrivals=arrivals, now_s=time.monotonic())
+            is_published = span.latest is not None and target <= span.latest
+            arrivals = self._arrivals_of(span, until) if is_published else None
+            count = tally(hosts, target, quorum, until, routers, arrivals=arrivals, now_s=time.monotonic())
+            is_met = count.met and not (quorum.share == 1 and span.awaits_format(version))
             if until == "serving" and not count.met and is_published:
-                self._tree.await_version(stream, (epoch, version), time.monotonic())
+                for each, order in span.awaited(version):
+                    self._tree.await_version(each, order, time.monotonic())
             left_s = deadline_s - time.monotonic()
-            is_futile = until == "serving" and self._is_refused(stream, hosts, (epoch, version))
-            if count.met or is_futile or (left_s <= 0 and not self._is_first_round(hosts)):
+            is_futile = until == "serving" and self._is_refused(span, hosts, target)
+            if is_met or is_futile or (left_s <= 0 and not self._is_first_round(hosts)):
                 break
             await self._next_update(len(hosts), left_s if 0 < left_s < _POLL_S else _POLL_S)
+        gaps = {member.name: problem for member, problem in span.gaps(version).items()}
+
+        def explained(host: FleetHost) -> FleetHost:
+            why = count.left_out.get(bytes.fromhex(host.node), "")
+            if why or not is_met:
+                why = gaps.get(host.format, why)
+            return msgspec.structs.replace(host, problem=host.problem or why)
+
         result = BarrierResult(
             stream=stream,
             version=version,
@@ -304,34 +319,39 @@ class FleetService:
             required=count.required,
             reached=len(count.reached),
             total=len(count.reached) + len(count.stragglers),
-            stragglers=[
-                msgspec.structs.replace(each, problem=each.problem or count.left_out.get(bytes.fromhex(each.node), ""))
-                for each in fleet_hosts(count.stragglers, self._published(stream), routers)
-            ],
-            refused=fleet_hosts(refusing(hosts), self._published(stream)) if until == "serving" else [],
+            stragglers=list(map(explained, fleet_hosts(count.stragglers, span.lag, routers))),
+            refused=fleet_hosts(refusing(hosts), span.lag) if until == "serving" else [],
         )
-        if count.met:
+        if is_met:
             return result
         if is_futile:
             why = "; ".join([f"no host can serve version {version} of {stream}", *summary(result.refused)])
             raise SettingsRefusedError(why, **msgspec.to_builtins(result))
+        message = timeout_message(result, span.latest[1] if span.latest else None)
+        raise BarrierTimeoutError(message + self._hints(span, hosts, version), **msgspec.to_builtins(result))
+
+    def _hints(self, span: Span, hosts: list[HostState], version: int) -> str:
+        """Return what else may explain a barrier's timeout."""
         known = self._streams()
-        others = f"; the cluster has only {', '.join(known)}" if known and result.stream not in known else ""
+        text = f"; the cluster has only {', '.join(known)}" if known and span.stream not in known else ""
         if held := sum(each.online and each.held_at is not None for each in hosts):
-            others += f"; held hosts do not count, and there {'is' if held == 1 else 'are'} {held}"
-        raise BarrierTimeoutError(
-            timeout_message(result, latest[1] if latest else None) + others, **msgspec.to_builtins(result)
-        )
+            text += f"; held hosts do not count, and there {'is' if held == 1 else 'are'} {held}"
+        if dropped := [each.name for each in span.members if each.is_dropped and each.name]:
+            text += f"; the hosts of dropped formats do not count: {', '.join(dropped)}"
+        if span.awaits_format(version):
+            text += f"; the trainer has named a new format, in which version {version} is not published yet"
+        return text
 
-    def _arrivals_of(self, stream: str, until: Until) -> Arrivals:
-        if (stream, until) not in self._arrivals:
+    def _arrivals_of(self, span: Span, until: Until) -> Arrivals:
+        if (key := (span.stream, until, bool(span.members))) not in self._arrivals:
             known = self._streams()
-            self._arrivals = {key: each for key, each in self._arrivals.items() if key[0] in known}
-        return self._arrivals.setdefault((stream, until), Arrivals())
+            self._arrivals = {other: each for other, each in self._arrivals.items() if other[0] in known}
+        return self._arrivals.setdefault(key, Arrivals())
 
-    def _is_refused(self, stream: str, hosts: list[HostState], target: Order) -> bool:
+    def _is_refused(self, span: Span, hosts: list[HostState], target: Order) -> bool:
         """Return whether all hosts have refused the latest version for a while. A barrier comes as many short polls."""
-        before, latest = self._refusals.pop(stream, None), self._latest(stream)
+        stream, latest = span.stream, span.latest
+        before = self._refusals.pop(stream, None)
         if latest is None or not all_refuse(hosts, latest):
             return False
         _, since_s = self._refusals[stream] = before if before and before[0] == latest else (latest, time.monotonic())
@@ -354,38 +374,54 @@ class FleetService:
 
         Only the publisher exports fleet metrics: a scrape of every host must not make every host an observer.
         """
-        return [self._status(stream, self._observe(stream)) for stream in self._streams() if self._owns(stream)]
+        owned = [stream for stream in self._streams() if self._owns(stream)]
+        mains = (each for each in owned if (main := main_stream(self._gossip, each)) == each or main not in owned)
+        return [self._status(span := Span(self._gossip, each), self._observe(span)) for each in mains]
 
     def _streams(self) -> list[str]:
         return sorted(stream for stream in self._gossip.streams if not self._gossip.is_deleted(stream))
 
-    def _status(self, stream: str, hosts: list[HostState]) -> FleetStatus:
-        epoch, latest = self._latest(stream) or (None, None)
-        head = self._gossip.head(stream)  # only a node that follows the stream has the latest manifest
-        is_latest = head is not None and (head.epoch, head.version) == (epoch, latest)
-        settings = FleetSettings(hosts, self._driver.view.engine_settings(stream), is_latest=is_latest)
-        listed = fleet_hosts(hosts, self._published(stream), self._routers(stream), settings)
-        return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=listed, warnings=summary(listed))
+    def _status(self, span: Span, hosts: list[HostState]) -> FleetStatus:
+        epoch, latest = span.latest or (None, None)
+        listed = fleet_hosts(hosts, span.lag, self._routers(span.stream), self._settings(span, hosts))
+        formats, warnings = stream_formats(span.members), summary(listed)
+        return FleetStatus(
+            stream=span.stream, epoch=epoch, latest=latest, hosts=listed, warnings=warnings, formats=formats
+        )
+
+    def _settings(self, span: Span, hosts: list[HostState]) -> dict[str, FleetSettings]:
+        """Judge each format's engines by themselves. The formats of a step declare the same, so any manifest does."""
+        heads = list(filter(None, map(self._gossip.head, span.streams)))  # only those that this node follows
+        headers = {each.name: each.latest for each in span.members} or {"": self._gossip.head_header(span.stream)}
+        found = {}
+        for name, latest in headers.items():
+            same = [each for each in heads if latest and each.version == latest.version]
+            same = [each for each in same if span.members or each.epoch == span.epoch]
+            declared = next((each.engine_settings for each in (*same, *heads)), "")
+            found[name] = FleetSettings((each for each in hosts if each.format == name), declared, is_latest=bool(same))
+        return found
 
     def _routers(self, stream: str) -> list[RouterState]:
         """Return the routers that must reach a gateway: this node's, so that others cannot hold it up, or else all."""
         routers = self._tree.routers(stream, self._driver.view.online(), time.monotonic())
         return [each for each in routers if each.node == self._driver.node] or routers
 
-    def _latest(self, stream: str) -> Order | None:
-        header = self._gossip.head_header(stream)
-        return (header.epoch, header.version) if header else max(self._published(stream), default=None)
-
-    def _published(self, stream: str) -> list[Order]:
-        return list(self._gossip.published(stream))
-
-    def _observe(self, stream: str) -> list[HostState]:
-        now_s = time.monotonic()
-        if stream not in self._tree.observed:
-            self._subscribed_s = now_s
-        self._tree.observe(stream, now_s)
+    def _observe(self, span: Span) -> list[HostState]:
+        now_s, online = time.monotonic(), self._driver.view.online()
+        for stream in span.streams:
+            if stream not in self._tree.observed:
+                self._subscribed_s = now_s
+            self._tree.observe(stream, now_s)
         self._driver.flush()
-        return self._tree.hosts(stream, self._driver.view.online(), now_s)
+        hosts = {stream: self._tree.hosts(stream, online, now_s) for stream in span.streams}
+        return span.merge(hosts, self._lasting_gaps(span, now_s) if span.members else {})
+
+    def _lasting_gaps(self, span: Span, now_s: float) -> dict[Member, str]:
+        """Return those of `Span.gaps` for the newest step that an ordinary publish would have closed by now."""
+        before, gaps = self._gaps_s.pop(span.stream, {}), span.gaps(span.latest[1]) if span.latest else {}
+        if gaps:
+            self._gaps_s[span.stream] = {each: before.get(each, now_s) for each in gaps}
+        return {each: problem for each, problem in gaps.items() if now_s >= before.get(each, now_s) + GAP_S}
 
     def _is_first_round(self, hosts: list[HostState]) -> bool:
         is_new = time.monotonic() < self._subscribed_s + _FIRST_ROUND_S

@@ -27,7 +27,7 @@ _OLDER: Final = "its gateway or daemon does not report engine settings, as in 0.
 
 
 class FleetSettings:
-    """The settings of one stream's online engines. `is_latest` says that `declared` is the latest version's."""
+    """The settings of one format's online engines. `is_latest` says that `declared` is the latest version's."""
 
     def __init__(self, hosts: Iterable[HostState] = (), declared: str = "", *, is_latest: bool = False) -> None:
         self.is_declared = bool(declared)
@@ -74,7 +74,7 @@ def summary(hosts: Iterable[FleetHost]) -> list[str]:
     for host in (each for each in hosts if each.online):
         notes = [(each.settings == "refused", each.settings_note) for each in host.gateways] or [(False, host.warning)]
         for key in (each for each in notes if each[1]):
-            groups[key][host.node] = host.name
+            groups[key][host.node] = f"{host.name} ({host.format})" if host.format else host.name
     lines = []
     for is_refused, note in sorted(groups, key=lambda key: (not key[0], -len(groups[key]), key))[:_LINES]:
         who = format_names(list(groups[is_refused, note].values()))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from ....protocol.gossip.fleet_table import HostState, RouterState, Source
@@ -12,7 +12,7 @@ from ....protocol.ids import short
 from ....protocol.text import shorten
 from ....protocol.wire.reports import MAX_TEXT, RELOAD, RESTART, GatewayReport, Order, Role, TrafficReport
 from ...config.units import format_names
-from ...ipc.fleet import BarrierResult, FleetGateway, FleetHost, Until, printable
+from ...ipc.fleet import BarrierResult, FleetGateway, FleetHost, Until, host_name, printable
 from ...ipc.schemas import StreamFormat
 from .fleet_settings import FleetSettings, summary
 
@@ -34,21 +34,21 @@ def stream_formats(members: Iterable[Member]) -> list[StreamFormat]:
 
 def fleet_hosts(
     hosts: Iterable[HostState],
-    published: Sequence[Order],
+    lag: Callable[[Order], int],
     routers: Sequence[RouterState] = (),
-    settings: FleetSettings | None = None,
+    settings: Mapping[str, FleetSettings] | None = None,
 ) -> list[FleetHost]:
-    """Describe hosts, sorted by site and name. `published` lists the stream's versions in ascending order."""
-    settings = settings or FleetSettings()
-    described = (_host(each, published, routers, settings) for each in hosts)
+    """Describe hosts, sorted by site and name. `lag` counts the newer versions, and `settings` is by format."""
+    unjudged = FleetSettings()
+    described = (_host(each, lag, routers, settings[each.format] if settings else unjudged) for each in hosts)
     return sorted(described, key=lambda each: (each.site, each.name, each.node))
 
 
 def _host(
-    host: HostState, published: Sequence[Order], routers: Sequence[RouterState], settings: FleetSettings
+    host: HostState, newer: Callable[[Order], int], routers: Sequence[RouterState], settings: FleetSettings
 ) -> FleetHost:
     def lag(order: Order | None) -> int | None:
-        return None if order is None else len(published) - bisect_right(published, order)
+        return None if order is None else newer(order)
 
     def is_ready(gateway: GatewayReport) -> bool:
         return host.online and not gateway.problem and gateway.serving is not None
@@ -112,6 +112,7 @@ def _host(
         tunnel_received_bytes=tunnels[0],
         tunnel_sent_bytes=tunnels[1],
         failure=report.failure,
+        format=host.format,
     )
 
 
@@ -131,13 +132,15 @@ def timeout_message(result: BarrierResult, latest: int | None) -> str:
         text += "; nothing is published in this stream" if latest is None else f"; the latest version is {latest}"
     if not (result.total or result.refused):
         text += "; no rollout host that follows it is online"
+    if behind := Counter(each.format for each in result.stragglers if each.format):
+        text += "; behind by format: " + ", ".join(f"{count} in {name}" for name, count in sorted(behind.items()))
     if result.stragglers:
         text += "; stragglers: " + format_names([_straggler(each, result.until) for each in result.stragglers], _NAMED)
     return printable("; ".join([text, *summary(result.refused)]))
 
 
 def _straggler(host: FleetHost, until: Until) -> str:
-    facts = [host.node[:10], host.site, f"committed {'nothing' if host.committed is None else host.committed}"]
+    facts = [host.site, f"committed {'nothing' if host.committed is None else host.committed}"]
     if host.source == "pending":
         facts.append("no report yet")
     elif until == "serving":
@@ -147,4 +150,4 @@ def _straggler(host: FleetHost, until: Until) -> str:
             facts.append("no gateway")
         else:
             facts.append(f"serving {'nothing' if host.serving is None else host.serving}")
-    return f"{host.name} ({', '.join(filter(None, [*facts, host.failure or host.problem]))})"
+    return host_name(host, *facts, host.failure or host.problem)

@@ -1,4 +1,4 @@
-"""Keep a tunnel from this host to every node that routes a stream of one of its gateways."""
+"""Keep a tunnel from this host to every node that routes a stream of one of its gateways, or its main stream."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from typing import Final, NoReturn
 import structlog
 
 from ....protocol.backoff import doubled
+from ....protocol.gossip.formats import main_stream
 from ....protocol.ids import digest, short
 from ...ipc.router_answers import is_frozen
 from ...runtime.threads import cancellable, first
@@ -85,7 +86,7 @@ class TunnelDialer:
 
     def update(self, tasks: asyncio.TaskGroup) -> bool:
         """Dial new routers and leave former ones, once their requests have ended. Returns whether any is wanted."""
-        streams = {stream for each in self._gateways().values() for stream in each.streams}
+        streams = {stream for each in self._gateways().values() for stream in self._routed_as(each)}
         nodes = self._gossip.lively() if streams else {}
         routers = (node for node, record in nodes.items() if not streams.isdisjoint(record.routing))
         wanted = {node for node in routers if node != self._driver.node}
@@ -119,6 +120,10 @@ class TunnelDialer:
 
     def _gateways(self) -> Mapping[str, LocalGateway]:
         return {} if self.is_draining else self._registered()
+
+    def _routed_as(self, gateway: LocalGateway) -> frozenset[str]:
+        """Return the streams whose routers may reach a gateway."""
+        return gateway.streams | {main_stream(self._gossip, each) for each in gateway.streams}
 
     def _watch_unregistered(self, tasks: asyncio.TaskGroup) -> None:
         """Probe unregistered gateways that still have connections. Routers cannot check whether these have frozen."""
@@ -205,7 +210,7 @@ class TunnelDialer:
 
     def _locate(self, node: bytes, gateway: str) -> tuple[str, int] | None:
         local, record = self._gateways().get(gateway), self._gossip.nodes.get(node)
-        if local is None or record is None or local.streams.isdisjoint(record.routing):
+        if local is None or record is None or self._routed_as(local).isdisjoint(record.routing):
             return None
         self._addresses_of[gateway] = local.address
         if not self._has_right(node, local.streams):

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import shutil
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +20,7 @@ from patchswarm.daemon.gateway import registration
 from patchswarm.daemon.gateway.control import update_calls
 from patchswarm.daemon.ipc.fleet import Registration
 from patchswarm.daemon.trainer.watch.awaited import Awaited
+from patchswarm.protocol.gossip.merged_fleet import Span
 from patchswarm.protocol.wire.reports import UpdateCall
 
 
@@ -116,9 +118,9 @@ async def test_a_minority_another_runs_call_or_an_old_report_takes_nobody_back(c
         cluster.nodes[node].node.service.hosts.register(
             "g", Registration(streams={STREAM: None}, calls=calls, ttl_s=99)
         )
-        observe = cluster.head.node.service.hosts._observe
-        await until(lambda: sum(each.online for each in observe(STREAM)) == len(cluster.nodes))
-        await until(lambda: (node, calls[0]) in [(each.record.site, each.call) for each in observe(STREAM)])
+        observe = partial(cluster.head.node.service.hosts._observe, Span(cluster.head.driver.view.records, STREAM))
+        await until(lambda: sum(each.online for each in observe()) == len(cluster.nodes))
+        await until(lambda: (node, calls[0]) in [(each.record.site, each.call) for each in observe()])
         return "\n".join(each.text for each in await cluster.watch())
 
     assert await after_report(cluster.output / "step_1", latest=1) == ""

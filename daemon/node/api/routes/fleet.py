@@ -41,6 +41,8 @@ class BarrierQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     hosts: str = "all"
     until: Until = "serving"
     wait: Annotated[float, msgspec.Meta(ge=0, le=MAX_WAIT_S)] = 0.0
+    alone: bool = False
+    """Count the hosts of this stream only, and not those of its further formats."""
 
 
 class FleetBackend(Protocol):
@@ -51,7 +53,7 @@ class FleetBackend(Protocol):
         ...
 
     async def barrier(
-        self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float
+        self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float, *, alone: bool = False
     ) -> BarrierResult:
         """Wait until a quorum has a version. Raises BarrierTimeoutError."""
         ...
@@ -118,7 +120,7 @@ class FleetEndpoints(EndpointGroup):
         except ValueError as error:
             raise InvalidRequestError(f"hosts: {error}", remedy="") from None
         return await self._node.hosts.barrier(
-            call.stream, call.query.version, quorum, call.query.until, call.query.wait
+            call.stream, call.query.version, quorum, call.query.until, call.query.wait, alone=call.query.alone
         )
 
     @endpoint("GET", "/v1/streams/{stream}/turns")
