@@ -16,6 +16,7 @@ import aiohttp
 import msgspec
 import yarl
 
+from ...protocol.wire.manifest import Format
 from ..errors import BadInputError
 from ..ipc.engine_settings import Declarable
 from ..ipc.errors import (
@@ -405,6 +406,7 @@ class AsyncClient:
         allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
         engine_settings: Declarable | None = None,
+        format: Format | None = None,
     ) -> PublishResult:
         """Publish a checkpoint directory; being cancelled abandons it. Raises what `Client.publish` raises."""
         publishing = calls.PublishCall(
@@ -417,6 +419,7 @@ class AsyncClient:
             streamed=streamed,
             allow_incomplete=allow_incomplete,
             engine_settings=engine_settings,
+            format=format,
         )
         while publishing.is_due:
             with publishing.attempt():
@@ -509,9 +512,10 @@ class AsyncClient:
         hosts: int | str = "all",
         until: Until = "serving",
         timeout_s: float | None = 60.0,
+        alone: bool = False,
     ) -> BarrierResult:
         """Wait until enough hosts have a version, as `Client.wait_fleet`."""
-        barrier = BarrierCall(stream, version, hosts, until, timeout_s)
+        barrier = BarrierCall(stream, version, hosts, until, timeout_s, alone=alone)
         while True:
             try:
                 return await self._connection.ask(barrier.turn())

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from ...protocol.wire.manifest import Format
 from ..ipc.engine_settings import Declarable, confirmed, declaration_of
 from ..ipc.errors import (
     ConnectionLostError,
@@ -344,6 +345,7 @@ class PublishCall:
         streamed: bool,
         allow_incomplete: bool = False,
         engine_settings: Declarable | None = None,
+        format: Format | None = None,
     ) -> None:
         self._declared = None if engine_settings is None else declaration_of(engine_settings).encode()
         folder = os.path.abspath(directory)  # noqa: PTH100 -- touches no disk, keeps symlinks as given
@@ -354,6 +356,7 @@ class PublishCall:
             base=base,
             streamed=streamed,
             allow_incomplete=allow_incomplete,
+            format=format,
         )
         self._plain = ApiCall(
             "POST", stream_path(stream, "versions"), PublishLine, body=request, wait_s=None, is_publish=True

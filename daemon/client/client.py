@@ -18,6 +18,7 @@ from http.client import HTTPResponse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from ...protocol.wire.manifest import Format
 from ..ipc.engine_settings import Declarable
 from ..ipc.errors import BarrierTimeoutError, NotReadyError, UnknownVersionError, VersionNotReadyError
 from ..ipc.fleet import BarrierResult, Controllers, FleetStatus, Registration, Until
@@ -292,6 +293,7 @@ class Client:
         allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
         engine_settings: Declarable | None = None,
+        format: Format | None = None,
     ) -> PublishResult:
         """Publish a checkpoint directory, and return the new version with its patch size and warnings.
 
@@ -307,6 +309,7 @@ class Client:
             allow_incomplete: Publish even if shards or weights are missing.
             progress: Called as encoding advances.
             engine_settings: The settings that the hosts' engines must have. None keeps those of the latest version.
+            format: Set by a `Publisher` with `formats`.
 
         Raises:
             NotPublisherError: This node is not the stream's head.
@@ -324,6 +327,7 @@ class Client:
             streamed=streamed,
             allow_incomplete=allow_incomplete,
             engine_settings=engine_settings,
+            format=format,
         )
         while publishing.is_due:
             with publishing.attempt(), self._exchange(publishing.ask) as response:
@@ -351,15 +355,17 @@ class Client:
         hosts: int | str = "all",
         until: Until = "serving",
         timeout_s: float | None = 60.0,
+        alone: bool = False,
     ) -> BarrierResult:
         """Wait until enough online rollout hosts have `version` or a later one (None: the latest).
 
         `hosts` is "all", a share such as "90%", a count, or "most", which is 90% of the hosts that are not down, stuck
-        or overdue. `until` is "serving" or "committed". An empty fleet never succeeds.
+        or overdue. `until` is "serving" or "committed". An empty fleet never succeeds. The hosts of all formats count,
+        unless you ask for the stream `alone`, which a daemon up to 0.5.0 refuses with InvalidRequestError.
         Raises BarrierTimeoutError, which names the stragglers, after `timeout_s` (None: no limit). Meanwhile, it logs
         why hosts cannot load a version, to the logger "patchswarm".
         """
-        barrier = BarrierCall(stream, version, hosts, until, timeout_s)
+        barrier = BarrierCall(stream, version, hosts, until, timeout_s, alone=alone)
         while True:
             try:
                 return self._ask(barrier.turn())

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
-from functools import cached_property, wraps
+from functools import cache, cached_property, partial, wraps
 from math import inf, prod
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
@@ -21,9 +21,11 @@ from ..client.client import Client
 from ..errors import BadInputError
 from ..ipc.engine_settings import Declaration, EngineSettings
 from ..ipc.fleet import BarrierResult, FleetStatus, Until
+from ..ipc.formats import Recipe, read_formats
 from ..ipc.schemas import PublishProgress, PublishResult
 from . import collective, ranks
 from .declarer import Declarer
+from .errors import BadTensorError
 from .export.model_export import ModelExporter, unwrap
 from .export.precision import is_auto
 from .file_filter import DEFAULT_EXCLUDES
@@ -31,8 +33,10 @@ from .metrics import TrainerMetrics
 from .outage import Patience
 from .pipeline.dispatcher import Finish
 from .pipeline.distributed import counting
+from .pipeline.formats import Formats, Output, publish_all
 from .pipeline.planner import LiveModel, Name, Tensors
 from .pipeline.request import RANKS_TIMEOUT_S, Request, Target, require_label
+from .pipeline.sender import Mappings
 from .pipeline.stages import Stages
 from .tensors.arrays import PIECE_BYTES, Reader
 from .tensors.description import gathered, untied
@@ -79,9 +83,12 @@ class Publisher:
         retry_s: How long each call waits while the daemon or the head is down or busy. A retry never publishes twice.
             The default is $PATCHSWARM_RETRY_S. Without that it is 0, or 30 minutes once a hook uses this object.
         engine_settings: The settings that the hosts' engines must have; see `declare`.
+        formats: Publish each step in all of these, under one number. Each name has a checkpoint as for `quantize_like`,
+            a size as for `fp8_block`, or None for unquantized weights. Text such as "bf16,fp8=/models/fp8" works too.
 
     Attributes:
-        last: The result of the latest publish. Its warnings are also logged, to the logger "patchswarm".
+        last: The result of the latest publish. Its warnings are also logged, to the logger "patchswarm". With
+            `formats`, it has the sizes and warnings of all.
     """
 
     def __init__(
@@ -95,6 +102,7 @@ class Publisher:
         piece_bytes: int = PIECE_BYTES,
         retry_s: float | None = None,
         engine_settings: EngineSettings | Mapping[str, Any] | None = None,
+        formats: Mapping[str, Recipe] | str | None = None,
     ) -> None:
         self.stream = stream
         self.last: PublishResult | None = None
@@ -106,7 +114,11 @@ class Publisher:
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
         staging = None if staging is None else Path(staging)
-        self._publish_stages = Stages(self._exporter, self._reader, self._patience, self._declarer, staging)
+        shared = self._reader, self._patience, self._declarer, staging, Mappings()
+        self._publish_stages = Stages(self._exporter, *shared)
+        recipes = {} if formats is None else read_formats(formats, stream)
+        stages = {name: Stages(ModelExporter(self._side_files), *shared) for name in recipes}
+        self._formats = Formats(recipes, stages, self._patience)
         self._pending: Future[int] | None = None
         if engine_settings is not None:
             self.declare(engine_settings)
@@ -124,6 +136,16 @@ class Publisher:
     def metrics(self) -> TrainerMetrics:
         """What publishing has cost, and how well the fleet keeps up. Log `metrics.collect()` at each step."""
         return self._metrics
+
+    @cached_property
+    def formats(self) -> Mapping[str, Recipe]:
+        """The checked `formats`, which are empty if none were named."""
+        return self._formats.recipes
+
+    @cached_property
+    def results(self) -> Mapping[str, PublishResult]:
+        """The latest result of each format."""
+        return self._formats.results
 
     def declare(self, settings: EngineSettings | Mapping[str, Any], *, binding: bool = True) -> None:
         """Sign these engine settings with every later version. Empty ones withdraw the stream's. Raises BadInputError.
@@ -178,23 +200,19 @@ class Publisher:
             LocalError: The daemon refused or could not be reached; see `Client.publish`.
         """
         self.flush()
-        stages, target = self._publish_stages, self._current_target()
-        stages.planner.follow_stream(target, quantize_like, power_of_two=fp8_power_of_two)
         measure = self._metrics.recorder(base=base)
-        needs_latest = not isinstance(source, str | os.PathLike) or is_auto(dtype)
-        latest = stages.cache.latest(target) if needs_latest else None
         request = Request(
-            target,
+            self._current_target(),
             label,
-            latest,
+            None,
             dtype,
             layout_change=layout_change,
             allow_incomplete=allow_incomplete,
             progress=progress,
             base=base,
         )
-        plan = stages.planner.plan(source, request, exclude, keep, quantize_like)
-        return self._record(stages.dispatcher.publish(plan, request), measure)
+        outputs = self._outputs(request, quantize_like, None, fp8_power_of_two)
+        return self._record(self._begin_source(source, outputs, exclude, keep, background=False)(), measure)
 
     @naming_limits()
     @_timed
@@ -230,11 +248,10 @@ class Publisher:
         `fp8_power_of_two` makes such scales powers of two, which engines with DeepGEMM need for deltas. See `publish`
         for the rest, and for errors.
         """
-        live = LiveModel(model, tokenizer, keep, fp8_block, fp8_power_of_two, quantize_like)
         with counting(self.stream, model, label):
             _check_timeout(timeout_s)
             request = Request(
-                self._current_target(),
+                self._settled_target(),
                 label,
                 None,
                 dtype,
@@ -243,11 +260,8 @@ class Publisher:
                 progress=progress,
                 timeout_s=timeout_s,
             )
-            if collective.world_size() > 1:
-                return self._record(self._begin_distributed(live, request, gather=gather)())
-        stages, request = self._publish_stages, self._flushed(request)
-        plan = stages.planner.plan_model(live, request)
-        return self._record(stages.dispatcher.publish(plan, request))
+            outputs = self._outputs(request, quantize_like, fp8_block, fp8_power_of_two, with_ranks=True)
+            return self._record(self._begin_model(model, tokenizer, keep, outputs, gather=gather)())
 
     @naming_limits()
     @_timed
@@ -270,18 +284,10 @@ class Publisher:
         waits for this one and raises its error. See `publish` for the arguments.
         """
         self.flush()
-        stages, target = self._publish_stages, self._current_target()
-        stages.planner.follow_stream(target, quantize_like, power_of_two=fp8_power_of_two)
-        request = Request(
-            target,
-            label,
-            stages.cache.latest(target),
-            dtype,
-            layout_change=layout_change,
-            allow_incomplete=allow_incomplete,
-        )
-        plan = stages.planner.plan(source, request, exclude, keep, quantize_like)
-        return self._start(stages.dispatcher.snapshot(plan, request), label)
+        target = self._current_target()
+        request = Request(target, label, None, dtype, layout_change=layout_change, allow_incomplete=allow_incomplete)
+        outputs = self._outputs(request, quantize_like, None, fp8_power_of_two)
+        return self._start(self._begin_source(source, outputs, exclude, keep, background=True), label)
 
     @naming_limits()
     @_timed
@@ -305,11 +311,10 @@ class Publisher:
         Under torch.distributed every rank makes this call, and copies only its own shards. Rank 0 gets the future and
         the others get None, but `flush` works on all. Every rank must stay alive until the publish has finished.
         """
-        live = LiveModel(model, tokenizer, keep, fp8_block, fp8_power_of_two, quantize_like)
         with counting(self.stream, model, label):
             _check_timeout(timeout_s)
             request = Request(
-                self._current_target(),
+                self._settled_target(),
                 label,
                 None,
                 dtype,
@@ -317,12 +322,9 @@ class Publisher:
                 allow_incomplete=allow_incomplete,
                 timeout_s=timeout_s,
             )
-            if collective.world_size() > 1:
-                future = self._start(self._begin_distributed(live, request, background=True), label)
-                return None if collective.distributed().get_rank() else future
-        stages, request = self._publish_stages, self._flushed(request)
-        plan = stages.planner.plan_model(live, request)
-        return self._start(stages.dispatcher.snapshot(plan, request), label)
+            outputs = self._outputs(request, quantize_like, fp8_block, fp8_power_of_two, with_ranks=True)
+            future = self._start(self._begin_model(model, tokenizer, keep, outputs, background=True), label)
+            return None if collective.world_size() > 1 and collective.distributed().get_rank() else future
 
     def flush(self) -> int | None:
         """Wait for a background publish and raise its error. Return the last version that this object published."""
@@ -359,7 +361,8 @@ class Publisher:
 
     def use_base_of(self, model: Any) -> None:
         """Take `dtype="auto"` from the checkpoint that `model` was loaded from, for saved checkpoints too."""
-        self._exporter.base(unwrap(model))
+        for stages in (self._publish_stages, *self._formats.stages.values()):
+            stages.exporter.base(unwrap(model))
 
     @_timed
     def stage(
@@ -380,6 +383,7 @@ class Publisher:
         Raises BadTensorError or StagingError.
         """
         _check_rank(rank, world)
+        self._require_one_format()
         wait([self._pending] if self._pending else [])  # a background publish of shards uses the reader
         require_label(label)
         stages, target = self._publish_stages, self._current_target()
@@ -409,6 +413,7 @@ class Publisher:
         equally often. Raises RankMissingError and the errors of `publish`. The staged files are removed in any case.
         """
         require_label(label)
+        self._require_one_format()
         self.flush()
         stages, target = self._publish_stages, self._current_target()
         with ranks.committing(stages.cache.staging_root(target), self.stream, label, attempt) as folder:
@@ -424,24 +429,106 @@ class Publisher:
             staged = stages.stager.join(written, folder, request, was_auto=was_auto)
             return self._record(stages.sender.send_staged(staged, request))
 
+    def _require_one_format(self) -> None:
+        if self._formats.recipes:
+            raise BadInputError("stage and commit cannot publish formats", remedy="use publish_model on every rank")
+
     def _current_target(self) -> Target:
         return Target(self.stream, self.client, self._side_files, self._shard_bytes, self.last)
 
-    def _flushed(self, request: Request) -> Request:
-        """Call `flush`, and return the request for the stream as it is afterwards."""
-        self.flush()
-        target = self._current_target()
-        return replace(request, target=target, latest=self._publish_stages.cache.latest(target))
-
-    def _begin_distributed(
-        self, live: LiveModel, request: Request, *, background: bool = False, gather: bool = False
-    ) -> Finish:
-        if self._pending is not None:
+    def _settled_target(self) -> Target:
+        """Wait for a background publish, and return the stream as it is afterwards. Ranks raise its error together."""
+        if collective.world_size() == 1:
+            self.flush()
+        elif self._pending is not None:
             wait([self._pending])  # it talks to the other ranks until it is done
             if collective.distributed().get_rank():  # rank 0 has the same error, unless its caller has seen it
                 self._pending = None
-        request = replace(request, target=self._current_target())
-        return self._publish_stages.distributed.begin(live, request, self.flush, background=background, gather=gather)
+        return self._current_target()
+
+    def _outputs(
+        self,
+        request: Request,
+        quantize_like: Name | None,
+        fp8_block: int | None,
+        fp8_power_of_two: bool,
+        *,
+        with_ranks: bool = False,
+    ) -> list[Output]:
+        asked, formats = (
+            Output(self._publish_stages, request, quantize_like, fp8_block, fp8_power_of_two),
+            self._formats,
+        )
+        if not formats.recipes:
+            return [asked]
+        if self.stream not in formats.main:
+            find = partial(formats.find_main, self.stream)
+            formats.main[self.stream] = collective.on_head(self, find) if with_ranks else find()
+        return formats.outputs(asked)
+
+    def _begin_source(
+        self, source: Source, outputs: list[Output], exclude: Sequence[str], keep: Sequence[str], *, background: bool
+    ) -> Finish:
+        def begin(output: Output) -> Finish:
+            stages, request, own, like = output.stages, output.request, source, output.quantize_like
+            if output.fp8_block is not None:
+                raise BadInputError("a block size needs publish_model", remedy="name a quantized checkpoint instead")
+            if output.name and not isinstance(source, str | os.PathLike | Mapping) and isinstance(source, Iterable):
+                raise BadTensorError("formats cannot be made from the tensors of an iterator", remedy="pass a mapping")
+            if output.name and request.base and like is not None:  # the hosts of this format have that checkpoint
+                own, like = stages.exporter.reference(like).directory, None
+            stages.planner.follow_stream(request.target, like, power_of_two=output.fp8_power_of_two)
+            if background or not isinstance(own, str | os.PathLike) or is_auto(request.dtype):
+                request = replace(request, latest=stages.cache.latest(request.target))
+            plan = stages.planner.plan(own, request, exclude, keep, like)
+            return (stages.dispatcher.snapshot if background else stages.dispatcher.checked)(plan, request)
+
+        return self._begin(outputs, begin)
+
+    def _begin_model(
+        self,
+        model: Any,
+        tokenizer: Any,
+        keep: Sequence[str],
+        outputs: list[Output],
+        *,
+        background: bool = False,
+        gather: bool = False,
+    ) -> Finish:
+        quantizes = all(each.quantize_like is not None or each.fp8_block is not None for each in outputs)
+        read = cache(partial(self._exporter.read, model, quantizes=quantizes))
+
+        def begin(output: Output) -> Finish:
+            stages, request = output.stages, output.request
+            live = LiveModel(read, tokenizer, keep, output.fp8_block, output.fp8_power_of_two, output.quantize_like)
+            if collective.world_size() > 1:
+                return stages.distributed.begin(live, request, self.flush, background=background, gather=gather)
+            request = replace(request, latest=stages.cache.latest(request.target))
+            plan = stages.planner.plan_model(live, request)
+            return (stages.dispatcher.snapshot if background else stages.dispatcher.checked)(plan, request)
+
+        return self._begin(outputs, begin)
+
+    def _begin(self, outputs: list[Output], begin: Callable[[Output], Finish]) -> Finish:
+        """Do the first half of the publish in every format, and return the second half of all."""
+        sends = []
+        with outputs[0].request.held as held:
+            for output in outputs:
+                with output.named_in_errors():
+                    sends.append((output, begin(output)))
+            kept = held.pop_all()
+
+        def finish() -> PublishResult:
+            with kept:
+                return publish_all(sends, self._note)
+
+        return finish
+
+    def _note(self, output: Output, result: PublishResult) -> PublishResult:
+        output.stages.exporter.settle_scales()
+        if output.name:
+            self._formats.results[output.name] = result
+        return result
 
     def _start(self, publish: Finish, label: str) -> Future[int]:
         measure = self._metrics.recorder()
@@ -465,7 +552,6 @@ class Publisher:
             if self.last is None or warning not in self.last.warnings:
                 _log.warning("stream %s, version %d: %s", self.stream, result.version, warning)
         self.last = result
-        self._exporter.settle_scales()
         return result.version
 
 
@@ -493,7 +579,8 @@ def suits_background(publisher: Publisher) -> bool:
         return False
     machines = collective.from_all_ranks(machine := os.uname().nodename)
     is_plain = getattr(publisher.publish_model, "__func__", None) is Publisher.publish_model  # an override must run
-    dispatcher, target = publisher._publish_stages.dispatcher, publisher._current_target()  # noqa: SLF001
+    stages = next(iter(publisher._formats.stages.values()), publisher._publish_stages)  # noqa: SLF001
+    dispatcher, target = stages.dispatcher, publisher._current_target()  # noqa: SLF001
     suits = is_plain and dispatcher.has_room_for_copy(target, machines.count(machine), len(machines))
     return all(collective.from_all_ranks(suits))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Literal, TypeVar
 
 import msgspec
@@ -14,6 +15,7 @@ from ..ipc import messages
 from ..ipc.errors import (
     BarrierTimeoutError,
     ConnectionLostError,
+    InvalidRequestError,
     PublishBusyError,
     UnknownRouteError,
     UnknownStreamError,
@@ -57,6 +59,11 @@ def first_number(result: PublishResult) -> int:
     """
     earlier = (int(each.removeprefix(_REPEATED)) for each in result.warnings if each.startswith(_REPEATED))
     return min(earlier, default=result.version)
+
+
+def repeating(version: int) -> str:
+    """Return the warning from which `first_number` reads `version`."""
+    return f"{_REPEATED}{version}"
 
 
 class Attempts:
@@ -132,7 +139,7 @@ class Attempts:
                 return False
             if fate == "missing" and failures == patience.failures and missing_s >= _LOST_S:
                 _log.warning("%s was lost with the head: publishing again", name)
-                self.warnings.append(f"{_REPEATED}{result.version}")
+                self.warnings.append(repeating(result.version))
                 self._used, self._doubt, self._failures = (result.epoch, result.version), None, patience.failures
                 return True
             time.sleep(max(0.0, began_s + _POLL_S - time.monotonic()))
@@ -171,7 +178,7 @@ class Attempts:
         if is_missing:
             self._patience.require_caught_up()
         try:
-            self._client.wait_fleet(self._stream, version, hosts=1, until="committed", timeout_s=0)
+            self._await_host(version, 0)
         except UnknownRouteError:  # a daemon of the first release has no barrier
             return "settled"
         except BarrierTimeoutError as error:
@@ -197,10 +204,18 @@ class Attempts:
 
     def _reaches_a_host(self, version: int) -> bool:
         try:
-            self._client.wait_fleet(self._stream, version, hosts=1, until="committed", timeout_s=_POLL_S)
+            self._await_host(version, _POLL_S)
         except BarrierTimeoutError:
             return False
         return True
+
+    def _await_host(self, version: int, timeout_s: float) -> None:
+        """Wait until a host has committed a version. Another format of it is no copy. Raises BarrierTimeoutError."""
+        wait = partial(self._client.wait_fleet, self._stream, version, hosts=1, until="committed", timeout_s=timeout_s)
+        try:
+            wait(alone=True)
+        except InvalidRequestError:  # a daemon up to 0.5.0 knows no formats
+            wait()
 
     def _kept_here(self, result: PublishResult) -> messages.Kept:
         """Ask a node with a publish token. One that cannot tell counts as keeping the version."""

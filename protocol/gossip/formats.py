@@ -8,11 +8,12 @@ Invariant: a version number names one training step in all formats of a stream. 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from ..ids import digest
+from ..ids import FORMAT_NAME, digest
 from ..wire.manifest import FORMAT_TAG_BYTES, Format, Header
 from .records import Records
 
@@ -32,6 +33,10 @@ class Member:
     is_dropped: bool
     """Whether the newest step was published without it."""
 
+    def is_in(self, other: Format) -> bool:
+        """Return whether the step of a version with that format is published in this one too."""
+        return _is_listed(self.name, other)
+
 
 def format_stream(stream: str, name: str) -> str:
     """Return the stream of a format that is not the first."""
@@ -47,6 +52,23 @@ def main_stream(records: Records, stream: str) -> str:
     """Return the stream of which `stream` is a further format, or else `stream` itself."""
     header = records.head_header(stream)
     return owner(stream, header.format if header else None)
+
+
+def named_main(stream: str) -> str:
+    """Return the stream of which `stream` could be a further format by its name, or else `stream` itself."""
+    main, _, name = stream.rpartition(SEPARATOR)
+    return main if main and re.match(FORMAT_NAME, name) else stream
+
+
+def possible_main(records: Records, stream: str) -> str:
+    """Do as `main_stream`, but go by the name until the stream has a version."""
+    return main_stream(records, stream) if records.head_header(stream) else named_main(stream)
+
+
+def likely_main(records: Records, stream: str) -> str:
+    """Do as `possible_main`, but go by the name only beside a stream that has formats."""
+    main = possible_main(records, stream)
+    return main if main == stream or records.head_header(stream) or formats_of(records, main) else stream
 
 
 def owner(stream: str, own: Format | None) -> str:
@@ -78,9 +100,12 @@ def first_free(step: bytes, used: Iterable[tuple[int, bytes]]) -> int:
 
 
 def _member(own: Header, newest: Header) -> Member:
-    name, tags = own.format.name if own.format else "", newest.format.tags if newest.format else b""
-    listed = (tags[at : at + FORMAT_TAG_BYTES] for at in range(0, len(tags), FORMAT_TAG_BYTES))
-    return Member(name, own.stream, own, own is not newest and _tag(name) not in listed)
+    name = own.format.name if own.format else ""
+    return Member(name, own.stream, own, not (own is newest or (newest.format and _is_listed(name, newest.format))))
+
+
+def _is_listed(name: str, step: Format) -> bool:
+    return _tag(name) in (step.tags[at : at + FORMAT_TAG_BYTES] for at in range(0, len(step.tags), FORMAT_TAG_BYTES))
 
 
 def _tag(name: str) -> bytes:

@@ -3,23 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import shutil
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import structlog
 
+from ....protocol.gossip.formats import formats_of, main_stream, tags_of
 from ....protocol.gossip.records import Records
-from ....storage.errors import NotRetainedError
+from ....protocol.wire.manifest import STEP_BYTES, Format
+from ....storage.errors import NotRetainedError, StorageError
 from ....storage.files import Files, remove_tree
 from ....storage.pins import Checkout, PinStore, VersionId
-from ...errors import ConflictError, RefusedError
+from ...errors import ConflictError, DaemonError, RefusedError
 from ...errors.bucket import BucketError
-from ...ipc.errors import NotPublisherError, PublishBusyError, UnavailableError, UnknownVersionError, require_published
+from ...ipc.errors import (
+    NotPublisherError,
+    PublishBusyError,
+    UnavailableError,
+    UnknownStreamError,
+    UnknownVersionError,
+    VersionNotReadyError,
+    require_published,
+)
 from ...ipc.schemas import PublishRequest, PublishResult, VersionInfo
 from ...runtime.threads import Reserved, finish, owned
 from ..api.backend import LocalService
@@ -93,34 +105,63 @@ class History:
             yield checkout
 
     async def rollback(self, stream: str, version: int, label: str) -> PublishResult:
-        """Publish a retained version's files as the next version."""
+        """Publish a retained version's files as the next version, in each of the stream's formats that has it."""
         if self._catch_up is not None:
             await self._catch_up()
+        stream = main_stream(self._gossip, stream)
         if not self._service.status(stream).publisher:
             raise NotPublisherError(f"this node does not publish {stream}", remedy="run the rollback on its head")
         async with self._changing:
-            wanted, pinned = await self.find(stream, version)
-            label, replica = label or f"rollback to {version}", self._replicas[stream]
-            await replica.apply_pending("a rollback")
-            if result := await self._step_back(
-                wanted, label, await local_copies(replica, await self._pinned_files(stream))
-            ):
-                return result
-            async with self._checkout(wanted, pinned) as checkout:
-                copy = Copy.of_files(wanted.manifest, checkout.files, checkout.layout)
-                request = PublishRequest(directory=str(checkout.files), label=label, allow_incomplete=True)
-                return await self._step_back(wanted, label, [copy]) or await self._service.publish(
-                    stream, request, lambda _: None
-                )
+            label, results, failures = label or f"rollback to {version}", [], []
+            for each, own in (await self._formats_with(stream, version) or {stream: None}).items():
+                try:
+                    results.append(await self._roll_back(each, version, label, own))
+                except (DaemonError, StorageError) as error:
+                    failures.append((each, error))
+        if failures and results:
+            done = ", ".join(each.stream for each in results)
+            raise UnavailableError(
+                f"{done} went back to version {version}, but {failures[0][0]} did not: {failures[0][1]}",
+                remedy="roll back again, or publish without that format",
+            ) from failures[0][1]
+        if failures:
+            raise failures[0][1]
+        return msgspec.structs.replace(results[0], warnings=[text for each in results for text in each.warnings])
 
-    async def _step_back(self, wanted: VersionId, label: str, copies: Sequence[Copy]) -> PublishResult | None:
+    async def _formats_with(self, stream: str, version: int) -> dict[str, Format | None]:
+        """Return the formats of a rollback, by their streams. Dropped ones return only if no other has the version."""
+        having = []
+        for member in formats_of(self._gossip, stream):
+            with suppress(UnknownVersionError, UnknownStreamError, VersionNotReadyError):
+                await self.find(member.stream, version)
+                having += [member] if member.name else []
+        chosen = [each for each in having if not each.is_dropped] or having
+        step, tags = secrets.token_bytes(STEP_BYTES), tags_of(each.name for each in chosen)
+        return {each.stream: Format(each.name, each.stream != stream, step, tags) for each in chosen}
+
+    async def _roll_back(self, stream: str, version: int, label: str, own: Format | None) -> PublishResult:
+        (wanted, pinned), replica = await self.find(stream, version), self._replicas[stream]
+        await replica.apply_pending("a rollback")
+        copies = await local_copies(replica, await self._pinned_files(stream))
+        if result := await self._step_back(wanted, label, copies, own):
+            return result
+        async with self._checkout(wanted, pinned) as checkout:
+            copy = Copy.of_files(wanted.manifest, checkout.files, checkout.layout)
+            request = PublishRequest(directory=str(checkout.files), label=label, allow_incomplete=True, format=own)
+            return await self._step_back(wanted, label, [copy], own) or await self._service.publish(
+                stream, request, lambda _: None
+            )
+
+    async def _step_back(
+        self, wanted: VersionId, label: str, copies: Sequence[Copy], own: Format | None
+    ) -> PublishResult | None:
         """Roll back without files. Returns None if a slot has the latest version, or a version cannot be read."""
         replica = self._replicas[wanted.stream]
         if self._publishing is None or replica.slots.find(self._gossip.head_digest(wanted.stream) or b""):
             return None
         context, publisher = self._publishing
         try:
-            async with publisher.reserve(wanted.stream) as reserved:
+            async with publisher.reserve(wanted.stream, format=own) as reserved:
                 step = RollbackStep(context, reserved, replica.reader, wanted.manifest, copies)
                 return await step.publish(label)
         except NotRetainedError as error:
@@ -132,7 +173,36 @@ class History:
             raise PublishBusyError(str(error), remedy="") from None
 
     async def pin(self, stream: str, version: int | None) -> VersionInfo:
-        """Keep a copy of a retained version until it is unpinned. An existing pin is verified."""
+        """Keep a copy of a retained version until it is unpinned, in each format that this node has of it.
+
+        An existing pin is verified. The result describes the first format. A dropped format is pinned if it can be.
+        """
+        dropped = {each.stream for each in formats_of(self._gossip, stream) if each.is_dropped}
+        pins, lost = list[VersionInfo](), list[UnknownVersionError]()
+        for wanted, _ in await self._in_formats(stream, version):
+            try:
+                pins.append(await self._pin(wanted.stream, wanted.version))
+            except UnknownVersionError as error:
+                if wanted.stream not in dropped:
+                    raise
+                lost.append(error)
+        if not pins:
+            raise lost[0]
+        return pins[0]
+
+    async def _in_formats(self, stream: str, version: int | None) -> list[tuple[VersionId, bool]]:
+        """Do as `find` in each of a stream's formats that this node follows and that has the version."""
+        followed = [each.stream for each in formats_of(self._gossip, stream) if each.stream in self._replicas]
+        if version is None:
+            here = (self._service.status(each).current for each in followed)
+            version = max((each.version for each in here if each), default=None)
+        found = []
+        for each in followed:
+            with suppress(UnknownVersionError):
+                found.append(await self.find(each, version))
+        return found or [await self.find(followed[0] if followed else stream, version)]
+
+    async def _pin(self, stream: str, version: int) -> VersionInfo:
         async with self._changing:
             wanted, pinned = await self.find(stream, version)
             async with self._checkout(wanted, pinned) as checkout:
@@ -143,18 +213,19 @@ class History:
         return _pinned(wanted)
 
     async def unpin(self, stream: str, version: int | None) -> None:
-        """Delete a pinned copy."""
+        """Delete a version's pinned copies, in all formats."""
         async with self._mirror.barrier.changing() if self._mirror else nullcontext(), self._changing:
-            wanted, pinned = await self.find(stream, version)
-            name = f"version {wanted.version} of {stream}"
-            if not pinned:
+            found = await self._in_formats(stream, version)
+            name = f"version {found[0][0].version} of {stream}"
+            if not (pins := [wanted for wanted, pinned in found if pinned]):
                 raise UnknownVersionError(f"{name} is not pinned on this node")
-            if wanted in self._readers:
-                raise UnavailableError(f"{name} is being read", remedy="try again when the pull has ended")
-            if self._pins.has(wanted):
-                await finish(asyncio.to_thread(self._pins.remove, wanted))
-            if self._mirror is not None:
-                await self._mirror.remove(wanted)
+            for wanted in pins:
+                if wanted in self._readers:
+                    raise UnavailableError(f"{name} is being read", remedy="try again when the pull has ended")
+                if self._pins.has(wanted):
+                    await finish(asyncio.to_thread(self._pins.remove, wanted))
+                if self._mirror is not None:
+                    await self._mirror.remove(wanted)
 
     async def find(self, stream: str, version: int | None) -> tuple[VersionId, bool]:
         """Return the version with this number in the newest epoch that has one, and whether it is pinned."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ....protocol.codec.chunk import CodecOptions
+from ....protocol.gossip.formats import likely_main
 from ....protocol.scheduler.relay_assignment import chunks_for
 from ....protocol.wire.encryption import seal_blob
 from ....protocol.wire.manifest import BlobRef
@@ -52,9 +53,13 @@ class PublishContext:
     disk: DiskProbe = field(default_factory=DiskProbe)
     mount: Mounts = field(default_factory=Mounts)
 
+    def options(self, stream: str) -> Stream:
+        """Return a stream's settings, which a format may have from its main stream. Call it on the event loop."""
+        return self.config().of_stream(stream, likely_main(self.driver.view.records, stream))
+
     def codec_for(self, stream: str, model_bytes: int, patch_share: float) -> CodecOptions:
         """Return the options for a patch of about `patch_share` of the model. Call it on the event loop."""
-        bands = self.config().stream.get(stream, Stream()).bands
+        bands = self.options(stream).bands
         if bands == "auto":
             is_needed = needs_one_band(self.driver.view, stream)
             bands = 1 if is_needed or self._is_cpu_bound(stream, model_bytes, patch_share) else self.codec.bands

@@ -13,9 +13,10 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ....protocol.gossip.formats import RUN_UP, owner
 from ....protocol.gossip.state import MAX_STREAMS
 from ....protocol.ids import check_stream_name
-from ....protocol.wire.manifest import StreamRecord
+from ....protocol.wire.manifest import Format, StreamRecord
 from ....protocol.wire.messages import ObjectKind
 from ....storage import lookup
 from ....storage.checkpoint.reader import Source, scan
@@ -29,6 +30,7 @@ from ..pki.identity import Identity
 from ..replica.replica import Replica
 from .bases import remember_base
 from .context import PublishContext, signed
+from .formats import HeadFormats
 from .restore_guard import Backup, surviving_parent, wait_for_metadata, wait_for_peers
 from .snapshots import Snapshots
 from .stalls import GiveWay, Holders, never
@@ -36,8 +38,6 @@ from .version_encoder import Draft, Published, RepairFirstError, VersionEncoder
 
 _FIRST_VERSION: Final = 1
 _LAST_VERSION: Final = 2**63 - 1
-_RUN_UP: Final = 2**62
-"""A version number that only a stolen key would reach. The next epoch's numbering ignores such versions."""
 
 _ROOM_TRIES: Final = 3
 """A publish may wait for a snapshot, delete old patches, and delete the chain."""
@@ -58,6 +58,8 @@ class Reservation:
     """Creates the stream if it is new, and returns its epoch."""
     engine_settings: str = ""
     """The declaration to sign with the version."""
+    format: Format | None = None
+    warnings: tuple[str, ...] = ()
 
 
 class Publisher:
@@ -86,6 +88,7 @@ class Publisher:
         self.opened: Callable[[str], Awaitable[None]] = lambda _stream: asyncio.sleep(0)
         """Waits while a stream's slots are being opened, which may raise its high-water mark."""
         self._busy = Holders[str]()
+        self._formats = HeadFormats(context)
         self._last: dict[str, tuple[bytes, bytes, bytes]] = {}
         """Per stream, the manifest digest, block checksums and element sums of the version that was published last."""
 
@@ -103,6 +106,7 @@ class Publisher:
         engine_settings: str | None = None,
         give_way: GiveWay = never,
         give_way_to_reader: GiveWay = never,
+        format: Format | None = None,
     ) -> Published:
         """Publish a directory or an open source, calling `progress(done_bytes, total_bytes)` along the way.
 
@@ -112,7 +116,7 @@ class Publisher:
         Raises RefusedError, ConflictError, MessageError for an invalid stream name, and StorageError for an invalid
         checkpoint or a full disk.
         """
-        async with self.reserve(stream, version, engine_settings, give_way) as reserved:
+        async with self.reserve(stream, version, engine_settings, give_way, format) as reserved:
             key, number = reserved.key, reserved.version
             source = directory if isinstance(directory, Source) else await asyncio.to_thread(self.scan, directory)
             with source:
@@ -148,6 +152,7 @@ class Publisher:
                             max_patch_bytes=await snapshots.baseline.patch_limit() if snapshots and parent else None,
                             replaces=snapshots.baseline.replaced() if snapshots and as_snapshot else None,
                             engine_settings=reserved.engine_settings,
+                            format=reserved.format,
                         )
                         making = VersionEncoder(
                             self._context, draft, replica, key, progress, partial(self._make_way, stream)
@@ -158,6 +163,7 @@ class Publisher:
 
                 with replica.failures.publishing(), replica.gate.publishing(give_way_to_reader):
                     made = await self._retrying(attempt, replica, source.layout.size)
+            made = replace(made, warnings=(*reserved.warnings, *made.warnings))
             if register_only and not isinstance(directory, Source):
                 # Cumulative patches from the base are made later, from these files.
                 base = made.slot.manifest, directory, made.slot.layout
@@ -199,7 +205,12 @@ class Publisher:
 
     @asynccontextmanager
     async def reserve(
-        self, stream: str, version: int | None = None, engine_settings: str | None = None, give_way: GiveWay = never
+        self,
+        stream: str,
+        version: int | None = None,
+        engine_settings: str | None = None,
+        give_way: GiveWay = never,
+        format: Format | None = None,
     ) -> AsyncIterator[Reservation]:
         """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError.
 
@@ -217,20 +228,23 @@ class Publisher:
                 "conflict: stop one, delete its home, and restart the other"
             )
         key = self._publisher_key(stream)
-        if not self._view.follows(stream):
+        main = owner(stream, format)
+        is_inherited = self._view.follows(main) and self._context.config().streams.follows(stream, main)
+        if not (self._view.follows(stream) or is_inherited):
             raise RefusedError(f"this node does not follow stream {stream}: add it to streams.follow in config.toml")
         if stream in self._busy:
             raise ConflictError(f"a publish to stream {stream} is in progress: wait for it to finish")
+        own = self._formats.checked(stream, format)
         if engine_settings is None:
-            engine_settings = self._view.engine_settings(stream)
-        with self._busy.holding(stream, give_way), self._admitting_leftovers():
-            yield Reservation(
-                stream,
-                self._next_version(stream, version),
-                key,
-                partial(self._begin_stream, stream, key),
-                engine_settings,
-            )
+            engine_settings = self._view.engine_settings(self._formats.newest(stream, own))
+        number, warnings = self._number(stream, version, own), self._formats.warnings(stream, own)
+        begin = partial(self._begin_stream, stream, key)
+        with (
+            self._busy.holding(stream, give_way),
+            self._formats.publishing(stream, number, own),
+            self._admitting_leftovers(),
+        ):
+            yield Reservation(stream, number, key, begin, engine_settings, own, warnings)
 
     @contextmanager
     def _admitting_leftovers(self) -> Iterator[None]:
@@ -341,6 +355,16 @@ class Publisher:
             )
         return key
 
+    def _number(self, stream: str, asked: int | None, own: Format | None) -> int:
+        """Return the stream's next number, unless that names another step in one of its formats."""
+        free = self._formats.first_free(stream, own)
+        if asked is not None and asked < free:
+            raise NotRisingError(
+                f"version {asked} of {stream} is not free in all of its formats: give {free} or higher, or none",
+                max(free, self._next_version(stream, None)) - 1,
+            )
+        return max(self._next_version(stream, asked), free)
+
     def _next_version(self, stream: str, asked: int | None) -> int:
         head = self._records.head(stream)
         mark = self._context.mark(stream)
@@ -381,8 +405,8 @@ class Publisher:
         """Return a new epoch's first version, which continues the numbering unless a stolen key exhausted it."""
         if asked is not None:
             return asked
-        before = (self._context.mark(stream), self._records.head(stream))
-        return max((each.version for each in before if each and each.version < _RUN_UP), default=_FIRST_VERSION - 1) + 1
+        before = (self._context.mark(stream), self._records.head_header(stream))
+        return max((each.version for each in before if each and each.version < RUN_UP), default=_FIRST_VERSION - 1) + 1
 
     async def _begin_stream(self, stream: str, key: Ed25519PrivateKey) -> int:
         """Have the CA bind a new stream's name to this node's key. Return the stream's epoch."""

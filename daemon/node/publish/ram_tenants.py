@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -40,9 +40,13 @@ class Tenant:
 
 
 class RamTenants:
-    """The tenants of one daemon. Call its methods on the event loop."""
+    """The tenants of one daemon. Call its methods on the event loop.
 
-    def __init__(self) -> None:
+    `other_formats` names the streams that are published in the same steps as a given one, and are never idle for it.
+    """
+
+    def __init__(self, other_formats: Callable[[str], Collection[str]] = lambda _stream: ()) -> None:
+        self._other_formats = other_formats
         self._tenants: dict[RamFolder, Tenant] = {}
 
     def add(self, tenant: Tenant) -> None:
@@ -72,7 +76,9 @@ class RamTenants:
             is_silent = each.used_s < max(before_s, now_s - _IDLE_S) and each.idle_at_s <= now_s
             return is_silent and each.folder in self._tenants and each.folder.is_in_ram and not each.lock.locked()
 
-        idle = sorted(filter(is_idle, self._tenants.values()), key=lambda each: each.used_s)
+        busy = self._other_formats(live.stream)
+        others = (each for each in self._tenants.values() if each.stream not in busy)
+        idle = sorted(filter(is_idle, others), key=lambda each: each.used_s)
         if (
             not idle
             or not 0 < (need := await asyncio.to_thread(folder.lacking_bytes, size_bytes, held_bytes)) < math.inf

@@ -93,6 +93,7 @@ class RollbackStep:
             ratio=opening.size / size_of(patch) if self._encoder.chunks else 0.0,
             chunks=len(self._encoder.chunks),
             seconds={"total": time.monotonic() - began_s},
+            warnings=list(self._reserved.warnings),
             engine_settings=self._reserved.engine_settings,
         )
 
@@ -112,9 +113,8 @@ class RollbackStep:
         table = await asyncio.to_thread(announcer.keep_blob, digests, sums)
         parts = (await asyncio.to_thread(announcer.part, own, self._encoder.chunks, table),)
         version, roots = (opening.stream, opening.epoch, opening.version), (ManifestPart(own.layout.root, table.root),)
-        manifest = Manifest(
-            *version, self._latest, opening.attempt, label, opening.size, roots, self._reserved.engine_settings
-        )
+        declared = self._reserved.engine_settings, self._reserved.format
+        manifest = Manifest(*version, self._latest, opening.attempt, label, opening.size, roots, *declared)
         ends = opening.source, announcer.digest(manifest)
         patch = Transition(*version, Route.STEP, *ends, opening.attempt, parts, leaf_sum=original.leaf_sum)
         persist = partial(context.commit_without_slot, patch.stream, Mark(patch.epoch, patch.version, patch.target))

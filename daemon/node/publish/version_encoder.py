@@ -24,6 +24,7 @@ from ....protocol.scheduler.relay_assignment import assign_relays, chunks_for, n
 from ....protocol.wire.encryption import ChunkSealer
 from ....protocol.wire.manifest import (
     BlobRef,
+    Format,
     Manifest,
     ManifestPart,
     Opening,
@@ -109,6 +110,7 @@ class Draft:
     replaces: Slot | None = None
     """The slot that a snapshot replaces once it is signed, because the disk has no room for two and the snapshot."""
     engine_settings: str = ""
+    format: Format | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -454,7 +456,8 @@ class VersionEncoder:
         part = self._announcer.part(own, [(made.name, made.size) for made in found.chunks], digests)
         roots = (ManifestPart(self._layout.root, digests.root),)
         version = draft.stream, draft.epoch, draft.version
-        manifest = Manifest(*version, self._head, draft.attempt, draft.label, self._size, roots, draft.engine_settings)
+        declared = draft.engine_settings, draft.format
+        manifest = Manifest(*version, self._head, draft.attempt, draft.label, self._size, roots, *declared)
         target = self._announcer.digest(manifest)
         if register_only:
             kind, source = Route.BASE, target

@@ -37,7 +37,6 @@ from ...ipc.schemas import (
     LONG_POLL_S,
     Backlog,
     Doubt,
-    HeadInfo,
     HoldRequest,
     LastError,
     LeaseInfo,
@@ -80,7 +79,16 @@ from .durability import durability
 from .holds import StreamHolds
 from .patch_info import PatchInspector
 from .readiness import readiness
-from .views import backlog_of, known_version, lease_info, peer_statuses, slot_check, stream_files, version_info
+from .views import (
+    backlog_of,
+    head_info,
+    known_version,
+    lease_info,
+    peer_statuses,
+    slot_check,
+    stream_files,
+    version_info,
+)
 
 _FILES_S: Final = 10.0
 """Even a shorter wait gives a head this long to rebuild the files of a version that it has published."""
@@ -174,9 +182,7 @@ class NodeService:
             state=self._state(replica, current),
             publisher=self._publisher.owns(stream),
             current=version_info(replica, current) if current else None,
-            head=HeadInfo(epoch=head.epoch, version=head.version, manifest=head.digest.hex(), engine_settings=declared)
-            if head
-            else None,
+            head=head_info(head, declared) if head else None,
             lag=lag.versions,
             lag_s=lag.seconds,
             proven=current.proven if current else False,
@@ -299,6 +305,7 @@ class NodeService:
                 streamed=request.streamed,
                 check=None if request.allow_incomplete else check,
                 engine_settings=request.engine_settings,
+                format=request.format,
             )
         except RefusedError as error:
             raise NotPublisherError(str(error), remedy="") from None

@@ -91,6 +91,7 @@ class Assembly:
         self._driver = context.driver
         self._gossip = context.driver.view.records
         self._reserved = reserved
+        self.warnings = reserved.warnings
         self._announcer = Announcer(context, reserved.key)
         self._label = label
         self._layout = layout
@@ -291,9 +292,8 @@ class Assembly:
         metadata, leaf_sum = list(zip(self._layout_blobs(), tables, strict=True)), hasher.leaf_sum(hashes)
         roots = tuple(ManifestPart(layout.root, digests.root) for layout, digests in metadata)
         version = grant.stream, grant.epoch, grant.version
-        manifest = Manifest(
-            *version, self._latest, kinds[0][0], self._label, self._layout.size, roots, self._reserved.engine_settings
-        )
+        declared = self._reserved.engine_settings, self._reserved.format
+        manifest = Manifest(*version, self._latest, kinds[0][0], self._label, self._layout.size, roots, *declared)
         target = self._announcer.digest(manifest)
         patches = []
         for number, (attempt, source) in enumerate(kinds):

@@ -151,7 +151,7 @@ class TensorServer:
             case messages.Keep() if head := self._sessions.remote_head(stream):
                 connection.send(await head.keep(request))
             case messages.HandOff() if head := self._sessions.remote_head(stream):
-                connection.send(await head.hand_off(lacks_outcome=self._sessions.trainer.lacks_outcome(stream)))
+                connection.send(await head.hand_off(self._sessions.trainer.lacks_outcome))
             case _:
                 raise MessageError(f"unexpected {type(request).__name__}")
 
@@ -180,7 +180,13 @@ class TensorServer:
             version, label, declared = request.version, request.label, request.engine_settings
             if self._sessions.remote_head(stream):
                 whole = PublishRequest(
-                    directory="", version=version, label=label, base=request.base, job=job, engine_settings=declared
+                    directory="",
+                    version=version,
+                    label=label,
+                    base=request.base,
+                    job=job,
+                    engine_settings=declared,
+                    format=request.format,
                 )
                 return await self._sessions.publish_whole(
                     stream, source, whole, lambda each: connection.send(messages.Progress(each)), connection.is_alive
@@ -193,6 +199,7 @@ class TensorServer:
                 label=label,
                 register_only=request.base,
                 engine_settings=declared,
+                format=request.format,
                 give_way=connection.give_way,
                 give_way_to_reader=partial(connection.give_way, 0 if RETRY_LIMIT_S.get() else _PAUSE_S),
             )

@@ -24,7 +24,7 @@ from ....storage.checkpoint.reader import Source
 from ....storage.errors import StorageError
 from ....storage.limits import exhaustion
 from ....storage.shares.batches import PlacedBatch
-from ...config.schema import Config, Stream
+from ...config.schema import Config
 from ...errors import ConflictError, NotRisingError
 from ...ipc import messages
 from ...ipc.errors import (
@@ -83,7 +83,7 @@ class ShardedSessions:
 
     def remote_head(self, stream: str) -> RemoteHead | None:
         """Return the head through which this node publishes, unless it signs the stream itself."""
-        return None if self.publisher.is_head_of(stream) else self.head
+        return None if self.head is None or self.publisher.is_head_of(stream) else self.head.of(stream)
 
     async def describe(self, stream: str, *, with_rule: bool = False, with_layout: bool = False) -> messages.Described:
         """Return the latest version's tensors. For its rule the head is asked first, because this node may lag."""
@@ -124,7 +124,7 @@ class ShardedSessions:
         with ThreadPoolExecutor(1, "rank") as thread:  # its own, because it waits for work in the loop's threads
             arguments = self.config.local.socket, stream, request.label, request.version, request.engine_settings
             context = contextvars.copy_context()  # it has the caller's retry_s
-            work = thread.submit(lambda: context.run(lambda: rank.publish(*arguments)))
+            work = thread.submit(lambda: context.run(lambda: rank.publish(*arguments, request.format)))
             result = asyncio.wrap_future(work)
             result.add_done_callback(lambda done: done.cancelled() or done.exception())  # an abort makes it fail
             try:
@@ -165,7 +165,7 @@ class ShardedSessions:
         """On the head, authorise a publish for as long as the context lasts."""
         view = self.context.driver.view
         async with (
-            self.publisher.reserve(stream, begin.version, begin.engine_settings, give_way) as reserved,
+            self.publisher.reserve(stream, begin.version, begin.engine_settings, give_way, begin.format) as reserved,
             contextlib.AsyncExitStack() as stack,
         ):
             layout = await self.trainer.layout(stream, begin.layout)
@@ -173,7 +173,7 @@ class ShardedSessions:
             assembly = await Assembly.begin(self.context, reserved, begin.label, layout, begin.nodes)
             stack.push_async_callback(assembly.close)
             records = [data for kind, data in view.records.words_for(stream, set()) if kind is ObjectKind.STREAM]
-            due = assembly.snapshot_due(self.config.stream.get(stream, Stream()).full_every)
+            due = assembly.snapshot_due(self.context.options(stream).full_every)
             yield assembly, messages.Granted(assembly.signed_grant, records, due, probes_disk=True)
 
     def done(self, assembly: Assembly, made: Assembled, began: float, committing: float) -> messages.Done:
@@ -181,7 +181,7 @@ class ShardedSessions:
         ended = time.perf_counter()
         self.published(made.manifest.stream, (made.manifest.epoch, made.manifest.version), ended - began)
         seconds = {"join": assembly.join_s, "commit": ended - committing, "total": ended - began}
-        return messages.Done(_result(made, seconds))
+        return messages.Done(replace(_result(made, seconds), warnings=list(assembly.warnings)))
 
     async def supply(
         self, connection: Connection, join: messages.Join, assembly: Assembly | RemoteAssembly | None = None

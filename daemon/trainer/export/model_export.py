@@ -73,6 +73,15 @@ class _Fp8Request:
     is_whole: bool
 
 
+@dataclass(frozen=True)
+class ReadModel:
+    """A model whose state dict has been read, which may have taken a gather. Several exports can share it."""
+
+    module: Any
+    """None for a mapping."""
+    state: Mapping[str, Any]
+
+
 class ModelExporter:
     """Plans a model's checkpoints. It reads the base checkpoint once, so a trainer may delete that later.
 
@@ -157,6 +166,14 @@ class ModelExporter:
         if self._reference is not None:
             self._reference[1].scaling.settle()
 
+    def read(self, model: Any, *, quantizes: bool) -> ReadModel:
+        """Read a model's state dict. Every rank of a sharded model must make this call. Raises BadInputError."""
+        if isinstance(model, MegatronModel) or chunks_of(model):
+            model = self._megatron_shards(model, quantizes=quantizes)
+        if isinstance(model, Mapping):
+            return ReadModel(None, with_shards(model))
+        return ReadModel(unwrap(model), _state_dict(model))
+
     def export(
         self,
         model: Any,
@@ -177,9 +194,9 @@ class ModelExporter:
         """
         if quantize_like is not None and fp8_block is not None:
             raise BadInputError("quantize_like and fp8_block both choose a format", remedy="leave fp8_block out")
-        if isinstance(model, MegatronModel) or chunks_of(model):
-            model = self._megatron_shards(model, quantizes=fp8_block is not None or quantize_like is not None)
-        model, state = (None, with_shards(model)) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
+        if not isinstance(model, ReadModel):
+            model = self.read(model, quantizes=fp8_block is not None or quantize_like is not None)
+        model, state = model.module, dict(model.state)
         base = self.base(model)
         adapter = adapters.active_adapter(model)
         pretrained = adapter is None and _is_pretrained(model)

@@ -25,7 +25,7 @@ from .sender import CheckpointSender
 from .stager import Stager
 
 Finish = Callable[[], PublishResult]
-"""The second half of a publish, which must be called."""
+"""The second half of a publish. It must be called, and may be called again until `Request.held` is closed."""
 
 
 class Dispatcher:
@@ -48,8 +48,15 @@ class Dispatcher:
         with self._stager.stage(plan, request, gathers) as staged:
             return self._sender.send_staged(staged, request)
 
+    def checked(self, plan: Plan, request: Request) -> Finish:
+        """Return the function that does `publish`. With formats, check first, so that a refusal publishes none."""
+        if request.target.format and isinstance(plan, Export):
+            self._checker.check(plan.specs, request, plan)
+            with_checked_basis(plan)
+        return partial(self.publish, plan, request)
+
     def snapshot(self, plan: Plan, request: Request) -> Finish:
-        """Copy the weights, to RAM if possible, and return the function that publishes and releases the copy."""
+        """Copy the weights, to RAM if possible, and return the function that publishes the copy."""
         if isinstance(plan, SavedCheckpoint):
             return self._snapshot_on_disk(plan.prepared(copy=True), request)
         if self._may_copy_to_ram(request.target):
@@ -79,14 +86,7 @@ class Dispatcher:
         return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
     def _snapshot_on_disk(self, snapshot: AbstractContextManager[Prepared], request: Request) -> Finish:
-        stack = contextlib.ExitStack()
-        staged = stack.enter_context(snapshot)
-
-        def publish() -> PublishResult:
-            with stack:
-                return self._sender.send_staged(staged, request)
-
-        return publish
+        return partial(self._sender.send_staged, request.held.enter_context(snapshot), request)
 
     def _snapshot_in_ram(self, plan: Export | Pairs, request: Request) -> Finish:
         copy = self._copy = self._copy if self._copy.owner == os.getpid() else HostCopy()
@@ -98,15 +98,14 @@ class Dispatcher:
             with copy.filling(size_bytes):
                 staged = folder.enter_context(self._stager.stage(plan, request, files=copy))
             checkpoint = CopiedCheckpoint(copy, staged.path, previous, allow_incomplete=request.allow_incomplete)
-            kept = stack.pop_all()
+            request.held.push(stack.pop_all())
 
         def publish() -> PublishResult:
-            with kept:
-                try:
-                    result = self._sender.send_copy(staged, request, copy, checkpoint)
-                except BaseException:  # the daemon may not have noticed yet, and must not read the next step's bytes
-                    copy.free()
-                    raise
+            try:
+                result = self._sender.send_copy(staged, request, copy, checkpoint)
+            except BaseException:  # the daemon may not have noticed yet, and must not read the next step's bytes
+                copy.free()
+                raise
             self._sent_layouts = {result.manifest: checkpoint.layout}
             return result
 

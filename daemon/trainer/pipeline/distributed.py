@@ -25,6 +25,7 @@ from .checker import Checker
 from .dispatcher import Dispatcher, Finish
 from .planner import LiveModel, Planner, with_side_files
 from .request import Request
+from .sender import Mappings
 
 
 def counting(stream: str, model: Any, label: str) -> AbstractContextManager[None]:
@@ -46,9 +47,10 @@ class DistributedPipeline:
         reader: Reader,
         patience: Patience,
         declarer: Declarer,
+        mappings: Mappings,
     ) -> None:
         self._planner, self._checker, self._dispatcher, self._cache = planner, checker, dispatcher, cache
-        self._reader, self._patience, self._declarer = reader, patience, declarer
+        self._reader, self._patience, self._declarer, self._mappings = reader, patience, declarer, mappings
         self._sharded: dict[str, ShardedPublisher] = {}  # by stream, because copies of a publisher share its stages
 
     def begin(
@@ -74,7 +76,7 @@ class DistributedPipeline:
         target = request.target
         if target.stream not in self._sharded:
             self._sharded[target.stream] = ShardedPublisher(
-                target.stream, target.client.socket, self._reader, target.shard_bytes, self._patience
+                target.stream, target.client.socket, self._reader, target.shard_bytes, self._patience, self._mappings
             )
         scale_rule = partial(self._planner.scale_rule, target, live.quantize_like, is_rank=True)
         job = Job(
@@ -91,5 +93,6 @@ class DistributedPipeline:
             scale_rule=None if live.quantize_like is None else scale_rule,
             last=target.last,
             engine_settings=self._declarer.encoded,
+            format=target.format,
         )
         return self._sharded[target.stream].begin(job)

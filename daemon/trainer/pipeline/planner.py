@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,7 @@ from typing import Any
 from ...errors import BadInputError
 from ...ipc.scale_rule import Found, Rule
 from ..errors import BadTensorError, StagingError
-from ..export.model_export import ModelExporter
+from ..export.model_export import ModelExporter, ReadModel
 from ..export.precision import choose_cast, is_auto, main_dtype, may_widen
 from ..export.side_files import CONFIG, narrowed_config
 from ..file_filter import is_delta, side_files_in
@@ -32,7 +32,8 @@ Tensors = Mapping[str, Any] | Iterable[tuple[str, Any]]
 class LiveModel:
     """A trainer's model, and the arguments of `Publisher.publish_model` that only the planner reads."""
 
-    model: Any
+    read: Callable[[], ReadModel]
+    """Reads the model at its first call, for all formats."""
     tokenizer: Any
     keep: Sequence[str]
     fp8_block: int | None
@@ -93,7 +94,7 @@ class Planner:
     def export(self, live: LiveModel, request: Request, rule: Found) -> Export:
         """Plan a model with a given rule for scales, such as the one that the ranks have agreed on."""
         return self._exporter.export(
-            live.model,
+            live.read(),
             tokenizer=live.tokenizer,
             dtype=request.dtype,
             keep=live.keep,

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from contextlib import ExitStack
+from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from ....protocol.wire.manifest import Format
 from ...client.client import Client
 from ...errors import BadInputError
 from ...ipc.schemas import PublishProgress, PublishResult
@@ -25,6 +27,8 @@ class Target:
     side_files: Path | None
     shard_bytes: int
     last: PublishResult | None
+    format: Format | None = None
+    """With formats, `stream` and `last` are those of this one."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +45,8 @@ class Request:
     progress: Callable[[PublishProgress], None] | None = None
     base: bool = False
     timeout_s: float = RANKS_TIMEOUT_S
+    held: ExitStack = field(default_factory=ExitStack)
+    """Releases the copies of the weights, once no format may have to be sent again."""
 
     def __post_init__(self) -> None:
         require_label(self.label)

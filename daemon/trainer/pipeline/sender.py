@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from ....protocol.wire.layout import Layout
 from ...ipc.job import as_trainer
@@ -28,22 +29,24 @@ from .request import Request, Target
 from .stager import Staged
 
 
-class _Mappings(dict[tuple[int, int], mmap.mmap]):
+class Mappings(dict[tuple[int, int], mmap.mmap]):
     """The daemon's buffers, which stay mapped between publishes. They do not travel with a pickled Publisher."""
 
-    def __reduce__(self) -> tuple[type[_Mappings], tuple[()]]:
-        return _Mappings, ()
+    def __reduce__(self) -> tuple[type[Mappings], tuple[()]]:
+        return Mappings, ()
 
 
 class CheckpointSender:
     """Turns a checked `Export` or a directory into a `PublishResult`. Raises the errors of `Client.publish`."""
 
-    def __init__(self, cache: StreamCache, reader: Reader, patience: Patience, declarer: Declarer) -> None:
+    def __init__(
+        self, cache: StreamCache, reader: Reader, patience: Patience, declarer: Declarer, mappings: Mappings
+    ) -> None:
         self._cache = cache
         self._reader = reader
         self._patience = patience
         self._declarer = declarer
-        self._mappings = _Mappings()
+        self._mappings = mappings
 
     def send_export(
         self, export: Export, request: Request, fallback: Callable[[], AbstractContextManager[Prepared]]
@@ -69,6 +72,7 @@ class CheckpointSender:
                     base=request.base,
                     progress=request.progress,
                     engine_settings=self._declarer.encoded,
+                    format=request.target.format,
                 )
 
         result = self._repeat(send, request)
@@ -91,7 +95,8 @@ class CheckpointSender:
                 try:
                     if copy.is_in_ram:
                         with self._connect(request.target) as channel:
-                            if result := copied.publish(channel, request.label, version, self._declarer.encoded):
+                            declared = self._declarer.encoded, request.target.format
+                            if result := copied.publish(channel, request.label, version, *declared):
                                 return result
                 except NoChannelError:
                     request.target.client.node()  # raises in an outage, which is no reason to write the model
@@ -115,6 +120,8 @@ class CheckpointSender:
 
     @as_trainer()
     def _send_once(self, directory: Path, request: Request, version: int | None) -> PublishResult:
+        # A subclass of `Client` that was written for an earlier release does not take the argument.
+        named: dict[str, Any] = {"format": own} if (own := request.target.format) else {}
         return request.target.client.publish(
             directory,
             stream=request.target.stream,
@@ -124,4 +131,5 @@ class CheckpointSender:
             allow_incomplete=request.allow_incomplete,
             progress=request.progress,
             engine_settings=self._declarer.declaration,
+            **named,
         )

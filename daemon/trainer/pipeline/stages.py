@@ -13,7 +13,7 @@ from .checker import Checker
 from .dispatcher import Dispatcher
 from .distributed import DistributedPipeline
 from .planner import Planner
-from .sender import CheckpointSender
+from .sender import CheckpointSender, Mappings
 from .stager import Stager
 
 
@@ -21,14 +21,21 @@ class Stages:
     """The stages, with what they keep from one publish to the next."""
 
     def __init__(
-        self, exporter: ModelExporter, reader: Reader, patience: Patience, declarer: Declarer, staging: Path | None
+        self,
+        exporter: ModelExporter,
+        reader: Reader,
+        patience: Patience,
+        declarer: Declarer,
+        staging: Path | None,
+        mappings: Mappings,
     ) -> None:
+        self.exporter = exporter
         self.cache = cache = StreamCache(patience, staging)
         checker = Checker(exporter)
         self.planner = Planner(exporter, cache, patience)
         self.stager = Stager(checker, cache, reader)
-        self.sender = CheckpointSender(cache, reader, patience, declarer)
+        self.sender = CheckpointSender(cache, reader, patience, declarer, mappings)
         self.dispatcher = Dispatcher(checker, self.stager, self.sender, cache)
         self.distributed = DistributedPipeline(
-            self.planner, checker, self.dispatcher, cache, reader, patience, declarer
+            self.planner, checker, self.dispatcher, cache, reader, patience, declarer, mappings
         )

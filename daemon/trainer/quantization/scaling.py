@@ -162,6 +162,11 @@ class Scaling:
         """Keep the rule after a successful publish. The answer before a failed one may have been out of date."""
         self.is_settled = self._has_followed
 
+    @property
+    def has_square_blocks(self) -> bool:
+        """Whether any weight is in block FP8."""
+        return bool(self._squares)
+
     def needs_rounding(self) -> bool:
         """Return whether square FP8 blocks have other scales than powers of two. Raises BadInputError without any."""
         if not self._squares:

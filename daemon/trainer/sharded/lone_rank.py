@@ -16,6 +16,7 @@ import numpy as np
 
 from ....protocol.sharding.records import Batch, SignedPart
 from ....protocol.wire.layout import Placed
+from ....protocol.wire.manifest import Format
 from ....storage.checkpoint.reader import Source
 from ...ipc import messages
 from ...ipc.schemas import PublishProgress, PublishResult
@@ -64,7 +65,13 @@ class LoneRank:
             self._channel.abort()
 
     def publish(
-        self, api_socket: Path, stream: str, label: str, version: int | None, engine_settings: str | None = None
+        self,
+        api_socket: Path,
+        stream: str,
+        label: str,
+        version: int | None,
+        engine_settings: str | None = None,
+        format: Format | None = None,
     ) -> PublishResult:
         """Return when the head has signed the version. Raises LocalError, or StorageError for the source."""
         layout, plan = self._source.layout, SendPlan.of_whole(self._source.layout)
@@ -84,11 +91,11 @@ class LoneRank:
             def commit(parts: list[SignedPart], warnings: list[str]) -> PublishResult:
                 self._source.check_unchanged()
                 result = channel.call(messages.Commit(parts), messages.Done).result
-                return msgspec.structs.replace(result, warnings=warnings)
+                return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
             nodes, weights = [channel.welcome.node], Weights(layout.encode(), layout.size, plan.batches, show, send)
             granted = channel.call(
-                messages.Begin(weights.layout, label, nodes, version, engine_settings), messages.Granted
+                messages.Begin(weights.layout, label, nodes, version, engine_settings, format), messages.Granted
             )
             return publish_parts(_Alone(), channel, granted, nodes, weights, commit)
 

@@ -21,9 +21,11 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from ....protocol.gossip.formats import owner
 from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart
 from ....protocol.swarm.patch_state import MAX_CHUNKS
 from ....protocol.wire.layout import decode_layout
+from ....protocol.wire.manifest import Format
 from ...client.client import Client
 from ...errors import BadInputError, DaemonError
 from ...ipc import messages
@@ -89,6 +91,7 @@ class Job:
     engine_settings: str | None = None
     scale_rule: Callable[[], Found] | None = None
     """Finds the stream's rule, for `quantize_like`."""
+    format: Format | None = None
 
 
 @dataclass(frozen=True)
@@ -124,7 +127,13 @@ class ShardedPublisher:
     """One rank's state between publishes. All ranks must make the same calls, and one publish runs at a time."""
 
     def __init__(
-        self, stream: str, socket: Path | None, reader: Reader, shard_bytes: int, retry_s: float | Patience
+        self,
+        stream: str,
+        socket: Path | None,
+        reader: Reader,
+        shard_bytes: int,
+        retry_s: float | Patience,
+        mappings: dict[tuple[int, int], mmap.mmap] | None = None,
     ) -> None:
         self.stream = stream
         self.reader = reader
@@ -142,7 +151,7 @@ class ShardedPublisher:
         self._socket = socket
         self._group: RankGroup | None = None
         self.had_daemon = False
-        self._mappings: dict[tuple[int, int], mmap.mmap] = {}
+        self._mappings = {} if mappings is None else mappings
 
     @property
     def retry_s(self) -> float:
@@ -260,7 +269,7 @@ class _Publish:
             if self._job.stage_alone is not None:
                 self._disconnect()
                 self._copy(self._job.stage_alone)
-            elif plan.sending is not None:
+            elif plan.sending is not None and self._job.format is None:  # other formats may come in between
                 stack.pop_all()
 
     def finish(self) -> PublishResult:
@@ -326,7 +335,7 @@ class _Publish:
         return msgspec.structs.replace(published[0], layout=_AWAY) if isinstance(found, str) else found
 
     def _meet_in_one_call(self) -> None:
-        calls = calls_of(distributed(), self._publisher.stream)
+        calls = calls_of(distributed(), owner(self._publisher.stream, self._job.format))
 
         def introduce() -> messages.Welcome | str:
             calls.announce()
@@ -562,8 +571,9 @@ class _Publish:
         nodes = list(dict.fromkeys([node_of[group.root], *node_of]))
 
         def authorise(_: object) -> messages.Granted:
+            job = self._job
             begin = partial(
-                messages.Begin, plan.layout, self._job.label, nodes, engine_settings=self._job.engine_settings
+                messages.Begin, plan.layout, job.label, nodes, engine_settings=job.engine_settings, format=job.format
             )
             return self._attempts.numbered(lambda version: channel.call(begin(version), messages.Granted))
 
@@ -607,7 +617,8 @@ class _Publish:
             raise ShardedPublishError(f"version {result.version} may have been lost with the head: {error}") from error
         if is_lost:
             raise UnavailableError(f"version {result.version} was lost with the head", remedy="publish again")
-        return msgspec.structs.replace(result, warnings=[*self._warnings, *warnings, *self._attempts.warnings])
+        warnings = [*self._warnings, *warnings, *result.warnings, *self._attempts.warnings]
+        return msgspec.structs.replace(result, warnings=warnings)
 
     def _outcome(self, granted: messages.Granted) -> PublishResult:
         def ask() -> PublishResult:

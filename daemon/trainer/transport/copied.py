@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from ....protocol.wire.layout import Layout, decode_layout
+from ....protocol.wire.manifest import Format
 from ....storage.checkpoint.completeness import check_complete
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
@@ -38,7 +39,12 @@ class CopiedCheckpoint:
         self.layout = self._source.layout if self._source else None
 
     def publish(
-        self, channel: Channel, label: str, version: int | None, engine_settings: str | None
+        self,
+        channel: Channel,
+        label: str,
+        version: int | None,
+        engine_settings: str | None,
+        format: Format | None = None,
     ) -> PublishResult | None:
         """Publish, or return None if the daemon must judge the files on the disk. Raises as `Client.publish` does."""
         if (source := self._source) is None:
@@ -50,7 +56,7 @@ class CopiedCheckpoint:
         with source:
             if (warnings := self._check(source, channel)) is None:
                 return None
-            request = Publish(source.layout.encode(), label, version, base=False, engine_settings=engine_settings)
+            request = Publish(source.layout.encode(), label, version, False, engine_settings, format)
             files = [self._copy.descriptor(source.directory / file.path) for file in source.layout.files]
             with contextlib.closing(channel.serve(request, fill, files)) as messages:
                 result = next(each.result for each in messages if isinstance(each, Done))

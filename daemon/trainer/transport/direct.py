@@ -17,6 +17,7 @@ import numpy as np
 
 from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import BLOCK_BYTES, Role
+from ....protocol.wire.manifest import Format
 from ...ipc.messages import Done, Progress, Publish
 from ...ipc.schemas import PublishProgress, PublishResult
 from ..tensors.arrays import Raw, Reader
@@ -66,20 +67,33 @@ class _Outputs:
             return group.views[name].of(_whole(*group.inputs.values()))
         if number not in self._converted:
             self._evict()
-            outputs = group.convert({key: _whole(tensor) for key, tensor in group.inputs.items()})
-            if sum(self._export.specs[key].size_bytes for key in group.outputs) <= BATCH_BYTES:
-                self._converted[number] = dict(outputs)
+            if (own_bytes := self._size_bytes(number)) <= BATCH_BYTES:
+                self._convert_small(number, own_bytes)
             else:
+                outputs = self._export.outputs([group], _whole)
                 self._converted[number] = {key: self._on_host(key, tensor) for key, tensor in outputs}
                 self._reader.flush()
         if (left := self._unread.pop(name, self._export.specs[name].size_bytes) - size) > 0:
             self._unread[name] = left
         return self._converted[number][name]
 
+    def _size_bytes(self, number: int) -> int:
+        return sum(self._export.specs[key].size_bytes for key in self._export.groups[number].outputs)
+
+    def _convert_small(self, first: int, size_bytes: int) -> None:
+        """Convert a small group. A quantized one shares its launches with the next ones, up to BATCH_BYTES."""
+        groups, numbers = self._export.groups, [first]
+        for number in range(first + 1, len(groups)) if groups[first].source else ():
+            if number in self._converted or (size_bytes := size_bytes + self._size_bytes(number)) > BATCH_BYTES:
+                break
+            numbers += [number] if groups[number].source else []
+        outputs = dict(self._export.outputs([groups[each] for each in numbers], _whole))
+        self._converted |= {each: {key: outputs[key] for key in groups[each].outputs} for each in numbers}
+
     def _on_host(self, name: str, tensor: Any) -> Any:
         """Return a tensor or its bytes in host memory, which are complete when the reader has been flushed."""
-        if getattr(tensor, "is_cpu", True):
-            return tensor
+        if getattr(tensor, "is_cpu", True):  # torch never frees pinned memory, and a group may be of any size
+            return tensor.clone() if hasattr(tensor, "is_pinned") and tensor.is_pinned() else tensor
         spec = self._export.specs[name]
         data = np.empty(spec.size_bytes, np.uint8)
         copy_range(self._reader, name, tensor, spec, 0, data.data)
@@ -204,9 +218,10 @@ class DirectCheckpoint:
         base: bool,
         progress: Callable[[PublishProgress], None] | None,
         engine_settings: str | None = None,
+        format: Format | None = None,
     ) -> PublishResult:
         """Answer the daemon's reads until it has committed the version. Raises what `Client.publish` raises."""
-        request = Publish(self.layout.encode(), label, version, base, engine_settings)
+        request = Publish(self.layout.encode(), label, version, base, engine_settings, format)
         with contextlib.closing(channel.serve(request, self.read_into)) as messages:
             while True:
                 match next(messages):

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from patchswarm.daemon.errors import ConflictError, NotRisingError, RefusedError, UnreachableError
 from patchswarm.daemon.node.publish.publisher import Publisher
-from patchswarm.protocol.wire.manifest import StreamRecord
+from patchswarm.protocol.wire.manifest import Header, StreamRecord, Subject
 from patchswarm.storage.catalog.database import Mark
 
 KEY = Ed25519PrivateKey.generate()
@@ -23,7 +23,7 @@ class Head:
         self.records = SimpleNamespace(
             streams={"s": StreamRecord("s", 2, KEY.public_key().public_bytes_raw())},
             head=lambda _: self.manifest and Mark(*self.manifest, b""),
-            head_header=lambda _: self.header and Mark(*self.header, b""),
+            head_header=lambda _: self.header and Header(Subject.MANIFEST, "s", *self.header, b""),
             head_digest=lambda _: b"latest",
             deleted={},
         )
