@@ -19,7 +19,6 @@ from numba import types as numba_types
 from ...protocol.codec.kernels.bits import intrinsic
 from ..memory_map import FAULTS
 
-_PAGE: Final = mmap.PAGESIZE
 _MAP_FIXED: Final = 0x10  # mmap(2), on every Linux that this runs on, as are the numbers below
 _UNREADABLE: Final = 2  # sigaction(2): BUS_ADRERR. Others are broken memory, or somebody's kill
 _SA_SIGINFO: Final = 4
@@ -34,6 +33,7 @@ carray: Any = numba.carray  # type: ignore[attr-defined]
 _mmap = types.ExternalFunction(
     "mmap", types.intp(types.intp, types.uintp, types.int32, types.int32, types.int32, types.intp)
 )
+_page_bytes = types.ExternalFunction("getpagesize", types.int32())  # a constant would be cached with the code
 _signal = types.ExternalFunction("signal", types.intp(types.int32, types.intp))
 _raise = types.ExternalFunction("raise", types.int32(types.int32))
 
@@ -65,10 +65,10 @@ _count: Final = intrinsic(_count_fault)
 
 def _fill_in(number: Any, info: Any, _context: Any) -> None:
     """The handler. `info` is a siginfo_t: the code stands at byte 8, the address at byte 16."""
-    words = carray(info, 3)
-    code, page = words[1] & 0xFFFFFFFF, words[2] & -_PAGE
+    words, size = carray(info, 3), _page_bytes()
+    code, page = words[1] & 0xFFFFFFFF, words[2] & -size
     _count(0)
-    if code != _UNREADABLE or _mmap(page, _PAGE, _READ_WRITE, _IN_PLACE, -1, 0) != page:
+    if code != _UNREADABLE or _mmap(page, size, _READ_WRITE, _IN_PLACE, -1, 0) != page:
         _signal(number, _SIG_DFL)
         _raise(number)  # taken when this returns, and the process ends as it would have
     _count(1)

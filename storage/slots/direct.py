@@ -33,6 +33,8 @@ _POPULATE_WRITE: Final = 23  # madvise(2), since Linux 5.14
 types: Any = numba_types
 _madvise = types.ExternalFunction("madvise", types.int32(types.int64, types.int64, types.int32))
 
+_page_bytes = types.ExternalFunction("getpagesize", types.int32())  # a constant would be cached with the code
+
 
 class Decoder(NamedTuple):
     """What one call of `write_chunk` needs for itself."""
@@ -60,7 +62,8 @@ def prefault_ranges(addresses: Any, segments: Any) -> None:
         start, end = start or addresses[each], addresses[each] + segments[each, 2]
         if each + 1 == len(addresses) or addresses[each + 1] != end:
             if end - start >= _PREFAULT_BYTES:
-                _madvise(start & -PAGESIZE, end - (start & -PAGESIZE), np.int32(_POPULATE_WRITE))
+                start &= -_page_bytes()
+                _madvise(start, end - start, np.int32(_POPULATE_WRITE))
             start = 0
 
 

@@ -56,6 +56,16 @@ def test_what_is_gone_reads_as_zeros_and_the_process_goes_on(tmp_path):
 
 
 @pytest.mark.extended
+def test_a_handler_that_was_compiled_for_other_pages_works(tmp_path, monkeypatch):
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
+    other = "import mmap; mmap.PAGESIZE = 1; from patchswarm.storage.checkpoint import sigbus; sigbus._compiled()"
+    subprocess.run([sys.executable, "-P", "-c", other], timeout=PATIENCE_S, check=True)
+    assert list(tmp_path.rglob("sigbus*.nbc"))
+    done = run(tmp_path / "file", "prepared")
+    assert (done.returncode, done.stdout) == (0, "alive\n"), done.stderr
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["unprepared", "killed"])
 def test_any_other_bus_error_ends_the_process_as_ever(tmp_path, case):
     assert run(tmp_path / "file", case).returncode == -signal.SIGBUS
