@@ -290,7 +290,7 @@ class Worker(ABC):
                 self._staging = staging
         match command:
             case Describe(checksums=True) if not self.asleep:
-                found = fingerprints(self.model, self.kv_addresses)
+                found = self._fingerprints()
                 keys = [key for key in found if not is_scratch(key)]
                 return Reply(checksums={".".join(filter(None, key)): f"{found[key] % 2**64:x}" for key in keys})
             case Describe(holdings=True):
@@ -330,6 +330,9 @@ class Worker(ABC):
             case Forget():
                 self.forget()
         return self._describe()
+
+    def _fingerprints(self) -> dict[Key, int]:
+        return fingerprints(self.model, self.kv_addresses, self._map.devices if self._map else None)
 
     def _describe(self) -> Reply:
         stale = self._check.stale[:_MAX_NAMED] if self._check else []
@@ -648,12 +651,12 @@ class Worker(ABC):
                 # A wrong delta, base or file would differ from the reload too, and be taken for a stale module.
                 mismatched = self._thread.submit(self._map.snapshot(self.open(path)))
                 reading.callback(wait, [mismatched])  # the lease on the files may end with this command
-                patched = fingerprints(self.model, self.kv_addresses)
+                patched = self._fingerprints()
             finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
                 with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
                     self.reload(path, None)
         _refuse(mismatched.result())
-        differing = stale_modules(patched, fingerprints(self.model, self.kv_addresses), self._map.trace.sources)
+        differing = stale_modules(patched, self._fingerprints(), self._map.trace.sources)
         record = partial(self._check.record, staged.uncompared, differing, derived)
         self._probe_again(self._map)
         return calibrate(self.open(path), command.manifest, record)
@@ -679,11 +682,11 @@ class Worker(ABC):
                 before, single = layers.kinds.checksums()
                 held = before.keys() - single
                 self._apply(weights, staged, path, reload=reload)
-                patched = fingerprints(self.model, self.kv_addresses)
+                patched = self._fingerprints()
             finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
                 with self.changing(), self.reloading(folder, names, staged.changed):
                     self.reload(folder, names)
-            reloaded = fingerprints(self.model, self.kv_addresses)
+            reloaded = self._fingerprints()
             differing = {".".join(filter(None, key)) for key, _ in patched.items() ^ reloaded.items()}
             _refuse(name for name in names for each in weights.direct.get(name, ()) if each.parameter in differing)
             weights.parameters(layers.kinds.parameters)  # raises if the reload has changed a layout

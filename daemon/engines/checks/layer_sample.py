@@ -58,6 +58,7 @@ class LayerKinds:
     def __init__(self, model: torch.nn.Module, weights: WeightMap, unmapped: range) -> None:
         """Tensors at the `unmapped` addresses are not read."""
         self._model, self._modules, self._unmapped = model, dict(model.named_modules()), unmapped
+        self._devices = weights.devices
         with aside():
             self.tensors: dict[str, set[str]] = defaultdict(set)
             """The checkpoint's tensor names by prefix. `size_bytes` has the same keys."""
@@ -85,7 +86,7 @@ class LayerKinds:
     def checksums(self) -> tuple[dict[Key, int], set[Key]]:
         """Return a checksum of each tensor that may be derived, and which of those are single numbers."""
         held = self._others()
-        return checksums(held), {key for key, tensor in held if tensor.numel() == 1}
+        return checksums(held, self._devices), {key for key, tensor in held if tensor.numel() == 1}
 
     def _others(self) -> list[tuple[Key, torch.Tensor]]:
         """Return the tensors that can be read, and are neither weights nor a forward pass's own."""
@@ -125,7 +126,7 @@ class LayerKinds:
                 elif issubclass(kind, torch.Tensor) and self._is_other(key, value):
                     held.append(((layer, path), value))
             layer.traits.add(hash(frozenset(traits)))  # there are thousands
-        for (layer, path), checksum in checksums(_breathing(held)).items():
+        for (layer, path), checksum in checksums(_breathing(held), self._devices).items():
             layer.values[path] = checksum
         for alike in _alike(self.layers):
             _note_numbers(alike)

@@ -85,8 +85,11 @@ class Devices:
     ) -> tuple[Memory, Indices]:
         """Return the current memory of some rows' parameters, and the number of each row's parameter in it."""
         numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
-        held = parameters([table.parameters[number] for number in numbers.tolist()])
-        return Memory(held, {device for device, path in self._paths.items() if path.flat}), owners
+        return self.memory_of(parameters([table.parameters[number] for number in numbers.tolist()])), owners
+
+    def memory_of(self, tensors: Sequence[torch.Tensor]) -> Memory:
+        """Return the memory of some tensors, in a flat view on each device where that works."""
+        return Memory(tensors, {device for device, path in self._paths.items() if path.flat})
 
     def costs(self, table: PlacementTable, widened: NDArray[np.bool_] | bool = False) -> Indices:
         """Return the cost of a unit in each row of a table, for a `Sweep`. `widened` rows take the torch kernel."""
@@ -101,8 +104,9 @@ class Devices:
         Each row's address counts from the parameter of `memory` that `owners` gives.
         """
         sums, homes = np.zeros(slots, np.uint64), [span.device for span in memory.spans]
-        for device in set(homes):
-            here = np.array([home == device for home in homes])[memory.span_of[owners]]
+        spans = memory.span_of[owners]
+        for device in {homes[number] for number in np.unique(spans).tolist()}:
+            here = np.array([home == device for home in homes])[spans]
             if device not in self._paths:
                 self._test(device, None)
             sums += _sum(self._paths[device].kernel, memory, owners[here], work[here], plans, slots)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
+import math
 import operator
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
 import numpy as np
@@ -14,16 +14,18 @@ import torch
 
 from ....storage.limits import usable_threads
 from ....storage.parallel import for_each
-from .sums.plan import ReadPlan, ReadPlans
+from .devices import Devices
+from .sums.plan import ADDRESS, BEGIN, END, PLAN, SLOT, ReadPlan, ReadPlans, Sums
 from .tensor_search import Key, attributes, has_data, search
-from .tracing import Axis, Indices, extent
+from .tracing import Axis, Indices, tensor_format
 
 K = TypeVar("K")
 
-_WORDS: Final = 1 << 20
+_BATCH_BYTES: Final = 4 << 30
+_BATCH_TENSORS: Final = 1 << 12
+"""A batch ends at either limit. They bound its table on the device, and the time between two yield points of a job."""
 _THREAD_WORDS: Final = 1 << 18
 _THREADS: Final = usable_threads(8)
-_WORD_PLAN: Final = ReadPlans([ReadPlan((Axis(1, 1, 16),), 64, 64)]).code
 HELPER_DEPTH: Final = 8
 """Kernels keep tensors in helper objects, as in `quant_method.moe_kernel.fused_experts`."""
 
@@ -41,62 +43,88 @@ def reachable_tensors(model: torch.nn.Module) -> Iterator[tuple[Key, torch.Tenso
     return search(model, HELPER_DEPTH, shared=True)
 
 
-def fingerprints(model: torch.nn.Module, unmapped: range = range(0)) -> dict[Key, int]:
-    """Return a checksum of every reachable tensor's bytes, computed on the tensor's device in bounded memory.
+def fingerprints(model: torch.nn.Module, unmapped: range = range(0), devices: Devices | None = None) -> dict[Key, int]:
+    """Return a checksum of every reachable tensor, except those at the `unmapped` addresses."""
+    return checksums((each for each in reachable_tensors(model) if each[1].data_ptr() not in unmapped), devices)
 
-    Tensors at the `unmapped` addresses are left out.
+
+def checksums(tensors: Iterable[tuple[K, torch.Tensor]], devices: Devices | None = None) -> dict[K, int]:
+    """Return one checksum for the tensors of each key. It covers their bytes in the order of memory, without gaps.
+
+    Verification's kernels read the tensors where they are, many in one launch. `devices` saves testing them again.
     """
-    return checksums(each for each in reachable_tensors(model) if each[1].data_ptr() not in unmapped)
-
-
-def checksums(tensors: Iterable[tuple[K, torch.Tensor]]) -> dict[K, int]:
-    """Return one checksum for the tensors of each key."""
-    views, sums = [], {}
-    factors = functools.cache(_factors)  # a tensor that outlived the call could pin memory of the KV cache
-    with torch.no_grad():
-        for key, tensor in tensors:
-            view = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-            views.append((key, view))
-            if view not in sums:
-                sums[view] = _checksum(tensor.data, factors)
-    known: dict[tuple[Any, ...], int] = {}
-    for device in {view[0] for view in sums}:
-        here = [view for view in sums if view[0] == device]
-        numbers = iter(torch.cat([sums[view] for view in here]).tolist())
-        known |= {view: hash(tuple(itertools.islice(numbers, len(sums[view])))) for view in here}
+    devices = devices or Devices()
+    views, size_bytes = [], 0
+    known: dict[Hashable, int] = {}
+    batch: dict[Hashable, torch.Tensor] = {}
+    for key, tensor in tensors:
+        data = tensor.data
+        views.append((key, view := (data.device, data.data_ptr(), *tensor_format(data))))
+        if not data.numel():
+            known[view] = 0
+        elif view not in known and view not in batch:
+            batch[view], size_bytes = data, size_bytes + data.nbytes
+        if size_bytes >= _BATCH_BYTES or len(batch) >= _BATCH_TENSORS:
+            known |= _sums(batch, devices)
+            batch, size_bytes = {}, 0
+    known |= _sums(batch, devices)
     totals: dict[K, int] = {}
     for key, view in views:  # a sum does not depend on the order of a set
         totals[key] = totals.get(key, 0) + known[view]
     return totals
 
 
-def _checksum(tensor: torch.Tensor, factors: Callable[[torch.device], torch.Tensor]) -> torch.Tensor:
-    """Sum the 32-bit words with random 63-bit factors. Two contents collide with a chance of about 2**-31."""
-    dense = tensor if extent(tensor) == tensor.numel() else tensor.contiguous()
-    data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
-    if data.device.type == "cpu" and data.numel() % 8 == 0:
-        return _host_checksum(data)
-    if data.numel() % 4 == 0 and data.storage_offset() % 4 == 0:
-        data = data.view(torch.int32)
-    sums = [(part * factors(data.device)[: part.numel()]).sum() for part in torch.split(data, _WORDS)]
-    return torch.stack(sums)
+def _sums(batch: dict[Hashable, torch.Tensor], devices: Devices) -> dict[Hashable, int]:
+    if not batch:
+        return {}
+    tensors, numbers, rows = list(batch.values()), dict[ReadPlan, int](), []
+    for slot, each in enumerate(tensors):
+        alignment = math.gcd(8, each.data_ptr(), each.storage_offset() * each.itemsize)
+        plan = _read_plan(each.shape, each.stride(), each.itemsize, alignment)
+        number = numbers.setdefault(plan, len(numbers))
+        rows.append((0, 0, number, 0, plan.axes[0].size, plan.fields * plan.width, slot))
+    memory, work, plans = devices.memory_of(tensors), np.array(rows, np.int64), ReadPlans(numbers)
+    on_host = np.array([each.is_cpu for each in tensors])
+    sums = devices.sums(memory, work[~on_host, SLOT], work[~on_host], plans, len(work))
+    if on_host.any():
+        work[:, ADDRESS] = 2 * (memory.addresses[memory.span_of] + memory.offsets)
+        sums[on_host] = _host_sums(work[on_host], plans)
+    return dict(zip(batch, sums.tolist(), strict=True))
 
 
-def _host_checksum(data: torch.Tensor) -> torch.Tensor:
-    """Sum 64-bit words as verification does, which is several times faster than torch on a CPU."""
+@functools.lru_cache(1024)
+def _read_plan(shape: tuple[int, ...], strides: tuple[int, ...], itemsize: int, alignment: int) -> ReadPlan:
+    """Return how to read a tensor in the widest words that it consists of. Their sum does not depend on `alignment`."""
+    runs = [(1, itemsize)]  # the stride in bytes and the size of each axis, the innermost first
+    for stride, size in sorted((stride * itemsize, size) for stride, size in zip(strides, shape, strict=True)):
+        if size == 1 or not stride:  # an expanded axis only repeats its values
+            continue
+        if stride == math.prod(runs[-1]):
+            runs[-1] = runs[-1][0], runs[-1][1] * size
+        else:
+            runs.append((stride, size))
+    (_, run_bytes), *outer = runs
+    word = math.gcd(8, run_bytes)
+    unit = math.gcd(word, alignment, *(stride for stride, _ in outer))
+    axes, count = [], 1
+    for stride, size in outer if outer and run_bytes == word else [(word, run_bytes // word), *outer]:
+        axes.append(Axis(count, size, 2 * stride))
+        count *= size
+    offsets = tuple(range(0, 2 * word, 2 * unit))
+    return ReadPlan(tuple(reversed(axes)), 8 * unit, 8 * unit, offsets=offsets, fields=len(offsets))
+
+
+def _host_sums(work: Indices, plans: ReadPlans) -> Sums:
+    """Return the sum of each row. Every thread takes its share of each."""
     from .sums import numba_kernel  # brings numba
 
-    address, words = 2 * data.data_ptr(), data.numel() // 8
-    starts = range(0, words, _THREAD_WORDS)
-    work = [np.array([[address, 0, 0, at, min(at + _THREAD_WORDS, words), 64, n]]) for n, at in enumerate(starts)]
-    sums, threads = np.zeros(len(work), np.uint64), min(len(work), _THREADS)
-    for_each(lambda row: numba_kernel.add_sums(row, _WORD_PLAN, sums), work, threads)
-    return torch.from_numpy(sums.view(np.int64))
-
-
-def _factors(device: torch.device) -> torch.Tensor:
-    random = torch.Generator().manual_seed(0)  # the engine's own generator must not advance
-    return torch.empty(_WORDS, dtype=torch.int64, device="cpu").random_(generator=random).to(device)
+    threads = min(_THREADS, 1 + int(work[:, END] @ plans.layers[work[:, PLAN]]) // _THREAD_WORDS)
+    shares, sums = np.tile(work, (threads, 1, 1)), np.zeros((threads, len(work)), np.uint64)
+    edges = np.outer(np.arange(threads + 1), work[:, END]) // threads
+    shares[..., BEGIN], shares[..., END], shares[..., SLOT] = edges[:-1], edges[1:], np.arange(len(work))
+    for_each(lambda number: numba_kernel.add_sums(shares[number], plans.code, sums[number]), range(threads), threads)
+    total: Sums = sums.sum(0)
+    return total
 
 
 def addresses(model: torch.nn.Module) -> dict[Key, int]:

@@ -7,6 +7,7 @@ from support.storage.deltas import delta_between
 
 from patchswarm.daemon.engines.placement import devices
 from patchswarm.daemon.engines.placement.device_memory import Memory
+from patchswarm.daemon.engines.placement.module_state import checksums
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.placement.sums.plan import ReadPlan, ReadPlans
 from patchswarm.daemon.engines.placement.tracing import Axis, as_integers
@@ -34,6 +35,30 @@ def defined_sum(memory, plan, address, position, begin, bits):
             first = (position + int(sources @ at)) * lanes
             total += sum(int(term.py_func(first + n, (copies[0] >> n * bits) % 2**bits)) for n in range(lanes))
     return total
+
+
+def strided_views(line):
+    """Views of 64 elements, by name."""
+    square = line.view(8, 8)
+    return {
+        "dense": line,
+        "unaligned": line[1:17],
+        "odd": line[:7],
+        "single": line[9],
+        "empty": square[:0],
+        "transposed": square.t(),
+        "padded": square[:, :4],
+        "column": square[:, 3],
+        "scattered": line.view(4, 4, 4)[::2, 1:, 1::2].permute(2, 0, 1),
+        "expanded": square[2].expand(1000, 8),
+        "overlapping": line.as_strided((2, 2, 2), (1, 1, 5)),  # it spans as many elements as it has
+    }
+
+
+def compare_checksums_with_the_host():
+    for dtype in torch.uint8, torch.bfloat16, torch.float64:
+        line = torch.arange(64).to(dtype)
+        assert checksums(strided_views(line.cuda()).items()) == checksums(strided_views(line).items())
 
 
 def compare_with_the_definition(kernel, device):

@@ -14,7 +14,6 @@ from daemon.engines.sharded_model import layer
 
 from daemon.engines import repacking
 from patchswarm.daemon.engines.drafts import Drafts
-from patchswarm.daemon.engines.placement import module_state
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect
 
@@ -58,8 +57,7 @@ class Lending(Repacking):
 
 
 @pytest.mark.extended
-async def test_a_probe_is_repeated_until_it_fits_and_its_layout_is_checked(rig, cuda, caplog, monkeypatch):
-    monkeypatch.setattr(module_state, "_WORDS", 64)
+async def test_a_probe_is_repeated_until_it_fits_and_its_layout_is_checked(rig, cuda, caplog):
     versions = drifting(lambda seed: repacking.checkpoint(seed) | {"head": torch.randn(4, 4).bfloat16()}, 6)
     rank, rig.loader.profile.delta_check, rig.on_demand = Lending(versions[0], cuda), True, False
     await rig.start([rank], versions)

@@ -8,12 +8,15 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from daemon.engines.holders import HOLDERS, having  # noqa: E402
+from daemon.engines.references import compare_checksums_with_the_host, strided_views  # noqa: E402
 
 from patchswarm.daemon.engines.checks.reload_check import destinations  # noqa: E402
-from patchswarm.daemon.engines.placement import tensor_search  # noqa: E402
+from patchswarm.daemon.engines.placement import module_state, tensor_search  # noqa: E402
+from patchswarm.daemon.engines.placement.devices import Devices  # noqa: E402
 from patchswarm.daemon.engines.placement.module_state import (  # noqa: E402
     Addresses,
     addresses,
+    checksums,
     fingerprints,
     fixed_addresses,
     reachable_tensors,
@@ -44,6 +47,56 @@ def test_a_fingerprint_covers_each_part_that_a_thread_sums(place):
     before = fingerprints(model)
     model.packed[place] = 1
     assert differing(before, model) == {"packed"}
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.bfloat16, torch.complex128])
+def test_a_checksum_covers_exactly_the_bytes_of_a_view(dtype):
+    memory = torch.zeros(64 * dtype.itemsize, dtype=torch.uint8)
+    views, numbers = strided_views(memory.view(dtype)), strided_views(torch.arange(64))
+    before = checksums(views.items())
+    for element in range(64):
+        memory[byte := element * dtype.itemsize + element % dtype.itemsize] = 1
+        changed = {name for name, _ in before.items() ^ checksums(views.items()).items()}
+        assert changed == {name for name, each in numbers.items() if element in each}
+        memory[byte] = 0
+
+
+def test_a_checksum_depends_on_neither_address_nor_padding_nor_threads(monkeypatch):
+    values = torch.arange(80, dtype=torch.uint8).view(5, 16)
+    moved = {at: torch.zeros(5, 25, dtype=torch.uint8)[:, at : at + 16].copy_(values) for at in range(8)}
+    moved |= {-at: torch.zeros(88, dtype=torch.uint8)[at : at + 80].copy_(values.view(-1)) for at in range(1, 8)}
+    expected = checksums([(0, values)])[0]
+    monkeypatch.setattr(module_state, "_THREADS", 3)
+    monkeypatch.setattr(module_state, "_THREAD_WORDS", 1)
+    assert set(checksums(moved.items()).values()) == {expected}
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("cuda")
+def test_a_device_has_the_checksums_of_the_host():
+    compare_checksums_with_the_host()
+
+
+@pytest.mark.extended
+def test_many_tensors_share_their_launches_and_one_download_for_each_batch(cuda, monkeypatch):
+    tensors, devices = {number: torch.full((8, 8), number, device="cuda") for number in range(200)}, Devices()
+    devices.test({"weight": tensors[0]})
+    with cuda.counting() as traffic:
+        sums = checksums(tensors.items(), devices)
+    assert (len(set(sums.values())), traffic.uploads, traffic.downloads) == (200, 1, 1)
+    assert traffic.kernels < 60
+    monkeypatch.setattr(module_state, "_BATCH_BYTES", 50 * tensors[0].nbytes)
+    with cuda.counting() as traffic:
+        assert checksums(tensors.items(), devices) == sums
+    assert traffic.downloads == 4
+
+
+@pytest.mark.extended
+def test_a_tensor_with_gaps_is_summed_on_a_device_that_has_no_room_for_a_copy(cuda):
+    padded = torch.arange(512 * 520).view(512, 520)
+    held = padded.cuda()[:, :512]
+    cuda.limit_bytes = held.nbytes // 2
+    assert checksums([(0, held)]) == checksums([(0, padded[:, :512])])
 
 
 def test_a_fingerprint_changes_with_order_and_signs_and_ignores_the_kv_cache():

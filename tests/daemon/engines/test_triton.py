@@ -11,7 +11,7 @@ if not os.environ.get("TRITON_INTERPRET"):
     pytest.skip("needs Triton: run scripts/suites/triton", allow_module_level=True)
 
 from benchmarks import engine_device
-from daemon.engines.references import adjacent, compare_with_the_definition
+from daemon.engines.references import adjacent, compare_checksums_with_the_host, compare_with_the_definition
 
 from patchswarm.daemon.engines.placement import verification
 from patchswarm.daemon.engines.placement.sums import triton_kernel
@@ -43,6 +43,13 @@ def test_the_warm_up_compiles_the_one_kernel_that_every_launch_uses(target, tmp_
 @pytest.mark.usefixtures("cuda")
 def test_the_kernel_equals_the_definition():
     compare_with_the_definition("Triton", "cuda:1")
+
+
+@pytest.mark.usefixtures("cuda")
+def test_checksums_of_any_strides_take_one_launch():
+    with mock.patch.object(triton_kernel, "add_sums", wraps=triton_kernel.add_sums) as launch:
+        compare_checksums_with_the_host()
+    assert launch.call_count == 3 * 2, "for each dtype, the test of the device and the sums"
 
 
 @pytest.mark.parametrize("layout", engine_device.LAYOUTS)
