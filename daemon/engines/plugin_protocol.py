@@ -311,6 +311,8 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """This command has calibrated the model, so its holdings may have changed."""
     checksums: dict[str, str] = {}
     """A checksum in hexadecimal of each tensor that the modules hold."""
+    device_kind: str = ""
+    """What the model runs on, such as "NVIDIA H100 80GB HBM3" or "cpu". A plugin up to 0.5.0 sends none."""
 
     @property
     def failure(self) -> str:

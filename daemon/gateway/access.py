@@ -16,7 +16,14 @@ from aiohttp.typedefs import Handler, Middleware
 from ..config.schema import Gateway
 from ..config.units import format_address
 from ..errors import ConfigError, reason
-from .errors import RAN_HEADER, GatewayError, UnauthorizedError, UpdatePendingError, WeightVersionNotReadyError
+from .errors import (
+    RAN_HEADER,
+    WRONG_FORMAT_HEADER,
+    GatewayError,
+    UnauthorizedError,
+    UpdatePendingError,
+    WeightVersionNotReadyError,
+)
 
 TOKEN_VARIABLE: Final = "PATCHSWARM_GATEWAY_TOKEN"  # noqa: S105 -- its name
 ATTEMPTS_HEADER: Final = "X-Patchswarm-Attempts"
@@ -104,7 +111,11 @@ class Access:
                 if isinstance(error, WeightVersionNotReadyError | UpdatePendingError):
                     status = 503 if status == 503 or attempts(request) > 1 else self.not_ready_status
                     headers[STATUS_HEADER] = str(error.status)
-                if status == 503 and ADAPTER_STREAM in request and RAN_HEADER not in headers:
+                if (
+                    status == 503
+                    and ADAPTER_STREAM in request
+                    and not headers.keys() & {RAN_HEADER, WRONG_FORMAT_HEADER}
+                ):
                     status, headers[UNREADY_HEADER] = 307, request[ADAPTER_STREAM]
                 if status == error.status and not isinstance(error, UpdatePendingError):
                     raise

@@ -2,6 +2,7 @@
 
 {"weight_version": {"min_version": 7, "max_version": 9, "wait_s": 20}}
 X-Weight-Version-Min: 7
+X-Weight-Version-Formats: fp8, bf16
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from ...protocol.ids import FORMAT_NAME
 from .errors import ContradictoryConstraintError, InvalidConstraintError
 
 MAX_CHOICES: Final = 64
@@ -19,6 +21,7 @@ MAX_WAIT_S: Final = 3600.0
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Choices = Annotated[tuple[Number, ...], msgspec.Meta(min_length=1, max_length=MAX_CHOICES)]
+Names = Annotated[tuple[str, ...], msgspec.Meta(min_length=1, max_length=MAX_CHOICES)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=MAX_WAIT_S)]
 
 HEADERS: Final = {
@@ -28,9 +31,10 @@ HEADERS: Final = {
     "X-Weight-Version-Any-Of": "any_of",
     "X-Weight-Version-Wait": "wait_s",
     "X-Weight-Version-Min-Cache": "min_cache_version",
+    "X-Weight-Version-Formats": "formats",
 }
-"""The `Constraint` field that each header sets. `Any-Of` is a comma-separated list."""
-_BOUNDS: Final = tuple(field for field in HEADERS.values() if field != "wait_s")
+"""The `Constraint` field that each header sets. `Any-Of` and `Formats` are comma-separated lists."""
+BOUNDS: Final = tuple(field for field in HEADERS.values() if field not in {"wait_s", "formats"})
 _KNOWN: Final = frozenset(header.lower() for header in HEADERS)
 _SIMILAR: Final = re.compile(r"(x[-_])?((min|max|exact)[-_])?weights?[-_]?((min|max|exact)[-_])?version", re.IGNORECASE)
 
@@ -45,11 +49,17 @@ class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wait_s: Seconds | None = None
     min_cache_version: Number | None = None
     """The oldest version that a cached prefix may come from. No older version can answer either."""
+    formats: Names | None = None
+    """The formats that may answer. `parse` sorts them, in lower case."""
 
     @property
     def is_empty(self) -> bool:
-        """Whether any version will do."""
-        return all(getattr(self, name) is None for name in _BOUNDS)
+        """Whether any version will do. It may still demand `formats`."""
+        return all(getattr(self, name) is None for name in BOUNDS)
+
+    def allows(self, format_name: str) -> bool:
+        """Whether weights in this format are acceptable."""
+        return self.formats is None or format_name in self.formats
 
     def first_from(self, version: int) -> int | None:
         """The least acceptable version that is at least `version`, or None when there is none."""
@@ -70,7 +80,7 @@ class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.satisfied_by(version) and (is_listed or self.min_version == self.max_version == version)
 
     def __str__(self) -> str:
-        given = {name: getattr(self, name) for name in _BOUNDS}
+        given = {name: getattr(self, name) for name in (*BOUNDS, "formats")}
         return ", ".join(
             f"{name} {list(value) if isinstance(value, tuple) else value}"
             for name, value in given.items()
@@ -86,7 +96,7 @@ def parse(body: msgspec.Raw | None, headers: Mapping[str, str]) -> Constraint:
 
     Raises InvalidConstraintError naming the field, ContradictoryConstraintError when no version can satisfy it.
     """
-    constraint = _merge(_of_body(body), _of_headers(headers))
+    constraint = _merge(_normalized(_of_body(body)), _normalized(_of_headers(headers)))
     if constraint.first_from(0) is None:
         raise ContradictoryConstraintError(f"no version can satisfy {constraint}")
     return constraint
@@ -103,10 +113,23 @@ def _of_body(body: msgspec.Raw | None) -> Constraint:
         ) from None
 
 
+def _normalized(constraint: Constraint) -> Constraint:
+    if constraint.formats is None:
+        return constraint
+    names = sorted({each.strip().lower() for each in constraint.formats})
+    for name in names:
+        if not re.match(FORMAT_NAME, name):
+            raise InvalidConstraintError(
+                f"formats: {name[:80]!r} cannot name a format", remedy="use a name such as fp8"
+            )
+    return msgspec.structs.replace(constraint, formats=tuple(names))
+
+
 def _check_spelling(name: str) -> None:
     """Refuse a header that looks like a constraint and would be ignored."""
     if _SIMILAR.match(name) and name.lower() not in _KNOWN:
-        words = {header: "cache" if "cache" in field else field.partition("_")[0] for header, field in HEADERS.items()}
+        special = {"min_cache_version": "cache", "formats": "format"}
+        words = {header: special.get(field, field.partition("_")[0]) for header, field in HEADERS.items()}
         meant = [header for header, word in words.items() if word in name.lower()]
         choices = " or ".join(meant) or "X-Weight-Version-Exact or X-Weight-Version-Min"
         raise InvalidConstraintError(f"{name[:80]} is not a request header", remedy=f"use {choices}")
@@ -122,7 +145,8 @@ def _of_headers(headers: Mapping[str, str]) -> Constraint:
         text = headers.get(header)
         if text is None:
             continue
-        value: object = [part.strip() for part in text.split(",")] if field == "any_of" else text.strip()
+        is_list = field in {"any_of", "formats"}
+        value: object = [part.strip() for part in text.split(",")] if is_list else text.strip()
         try:
             given[field] = msgspec.convert({field: value}, Constraint, strict=False)
         except msgspec.ValidationError as error:

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Final
 from ..errors import DaemonError, Exit
 
 RAN_HEADER: Final = "X-Patchswarm-Ran"
+WRONG_FORMAT_HEADER: Final = "X-Patchswarm-Wrong-Format"
 
 
 class GatewayError(DaemonError):
@@ -97,6 +98,17 @@ class WrongGatewayError(RetryableError):
     """A router meant the request for another stream or cluster."""
 
     remedy = "send the request again"
+
+
+class WrongFormatError(RetryableError):
+    """A request demands other formats than the engine has."""
+
+    remedy = "send the request to a host of such a format"
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The retry headers and WRONG_FORMAT_HEADER, which says that nothing is wrong with the host."""
+        return super().headers | {WRONG_FORMAT_HEADER: "true"}
 
 
 class WeightVersionNotReadyError(GatewayError):

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from .admission import AdmissionGate
 from .drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError
+from .errors import WRONG_FORMAT_HEADER
 
 LOAD_HEADER: Final = "X-Patchswarm-Load"
 SLOW_FAILURE_HEADER: Final = "X-Patchswarm-Fail-Slowly"
@@ -69,7 +70,11 @@ async def delay_failure(request: web.Request, response: web.StreamResponse) -> N
 
     HAProxy could hold the answer itself, but not in 2.6.12, which Debian 12 has.
     """
-    if response.status >= 400 and SLOW_FAILURE_HEADER in request.headers:
+    if (
+        response.status >= 400
+        and SLOW_FAILURE_HEADER in request.headers
+        and WRONG_FORMAT_HEADER not in response.headers
+    ):
         await asyncio.sleep(_FAILURE_S)
 
 

@@ -39,6 +39,8 @@ class Mark:
     end: int
     cache: int | None = None
     """The oldest version that its cached prefix may come from."""
+    format: str = ""
+    device_kind: str = ""
 
 
 Judge = Callable[[str | None], Mark]
@@ -127,11 +129,15 @@ def _stamped(answer: Members, judge: Judge) -> Members:
 
 
 def _fields(mark: Mark) -> Members:
-    return {
-        "weight_version": encode(str(mark.start)),
-        "weight_version_start": encode(mark.start),
-        "weight_version_end": encode(mark.end),
-    } | ({} if mark.cache is None else {"weight_version_cache": encode(mark.cache)})
+    fields = {
+        "weight_version": str(mark.start),
+        "weight_version_start": mark.start,
+        "weight_version_end": mark.end,
+        "weight_version_cache": mark.cache,
+        "weight_format": mark.format or None,
+        "device_kind": mark.device_kind or None,
+    }
+    return {name: encode(value) for name, value in fields.items() if value is not None}
 
 
 def _label(value: msgspec.Raw | None) -> str | None:

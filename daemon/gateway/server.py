@@ -24,7 +24,7 @@ from ..ipc.errors import LocalError
 from ..runtime.delivery import serve_http
 from ..runtime.segments import limit_segments
 from ..runtime.threads import together, within
-from .access import HEALTH_HEADERS, ID_HEADER, STREAM_HEADER, Access, has_token
+from .access import HEALTH_HEADERS, ID_HEADER, Access, has_token
 from .admission import PARTIAL_S, AdmissionGate
 from .control.control_right import ControlRight
 from .control.generation_control import GenerationControl
@@ -58,6 +58,7 @@ from .proxy.trainer_numbers import TrainerNumbers
 from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status, is_unpublished
+from .stream_names import StreamNames
 from .traffic import TrafficMeter
 from .update.discovery import Discovery
 from .update.follower import Follower, Target
@@ -233,11 +234,11 @@ async def serve_gateway(
         else:
             listeners.append(stack.enter_context(listening(_tunnel_host(listener), 0)))
             guest_port = listeners[1].getsockname()[1]
-            streams = set(config.streams)
-            right = ControlRight(client, streams, config.access, guest_port)
+            followers: dict[str, Follower] = {}
+            right = ControlRight(client, StreamNames(followers), config.access, guest_port)
             saved = PauseFile(client.socket, f"gateway {listener.getsockname()[:2]} {config.streams}")
             stack.push_async_callback(saved.until_saved)
-            role = await _leader(config, client, gate, right, streams, saved, stack, updater_type)
+            role = await _leader(config, client, gate, right, followers, saved, stack, updater_type)
         delivered = await stack.enter_async_context(serve_http(role.app, listeners, config.access.tls, role.finished))
         stack.push_async_callback(_end_requests, gate)
         for warning in config.warnings:
@@ -292,7 +293,7 @@ async def _leader(
     client: AsyncClient,
     gate: AdmissionGate,
     right: ControlRight,
-    streams: set[str],
+    followers: dict[str, Follower],
     saved: PauseFile,
     stack: contextlib.AsyncExitStack,
     updater_type: type[Updater],
@@ -320,7 +321,8 @@ async def _leader(
     updater.switch.prefixes.max_age = config.prefix_cache_age
     targets = [Target(config.stream)] if config.stream else []
     targets += [Target(stream, name) for name, stream in sorted(config.adapters.items())]
-    followers = {target.adapter: Follower(client, target, updater.wake) for target in targets}
+    streams = StreamNames(followers)
+    followers |= {target.adapter: Follower(client, target, updater.wake) for target in targets}
     updater.followers = tuple(followers.values())
     proxy = await stack.enter_async_context(
         Proxy(
@@ -373,7 +375,7 @@ async def _leader(
         await gate.until_empty(updates=True)
 
     app = _app(config, right, streams)
-    _add_status(app, gate, status, proxy, client)
+    _add_status(app, gate, status, streams, proxy, client)
     health_headers = app[HEALTH_HEADERS]
     tasks.create_task(report_load(engine, gate, health_headers, updater.health.observe))
     app.on_response_prepare.append(delay_failure)
@@ -384,7 +386,7 @@ async def _leader(
     partials = PartialResults(engine, gate, proxy, by_default=config.wait_on_update_calls)
     tasks.create_task(partials.run())
     control = GenerationControl(
-        engine, gate, updater.pauses, proxy, partials, stream=config.stream, timeout_s=config.pause_timeout_s
+        engine, gate, updater.pauses, proxy, partials, streams=streams, timeout_s=config.pause_timeout_s
     )
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     calls = UpdateCalls(gate, followers, updater.limits, control, updater.delay)
@@ -399,12 +401,10 @@ async def _leader(
     async def follow(target: Target) -> None:
         follower = followers[target.adapter] = Follower(client, target, updater.wake)
         follower.view.holder = config.holder
-        streams.add(target.stream)
         try:
             with updater.following(follower):
                 await together([follower.run(), updater.keep_current(follower)])
         finally:
-            streams.remove(target.stream)
             del followers[target.adapter]
 
     if config.adapter_patterns:
@@ -500,7 +500,7 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
     app.router.add_put(PATH + "/{hold}", guarded(renew))
     app.router.add_post(PATH + "/{hold}/attach", guarded(attach))
     app.router.add_delete(PATH + "/{hold}", guarded(release))
-    _add_status(app, gate, status)
+    _add_status(app, gate, status, StreamNames({}))
     return _Role(app, status, book.until_empty)
 
 
@@ -536,6 +536,7 @@ def _add_status(
     app: web.Application,
     gate: AdmissionGate,
     status: Callable[[], Status],
+    streams: StreamNames,
     proxy: Proxy | None = None,
     client: AsyncClient | None = None,
 ) -> None:
@@ -547,15 +548,16 @@ def _add_status(
         return status()
 
     async def health(request: web.Request) -> web.StreamResponse:
-        now, routed = await checked(), request.headers.get(STREAM_HEADER, "")
-        reasons = now.health(request.query, routed)
+        now, routed = await checked(), streams.routed(request)
+        query = {key: streams.own(value) if key == "stream" else value for key, value in request.query.items()}
+        reasons = now.health(query, routed)
         if client and now.restarting and request.query.get("unpublished") == "ok":
             reasons = [] if await is_unpublished(client, now.streams[0].stream) else reasons
         body: dict[str, object] = {"ready": not reasons, "reasons": reasons}
         if routed and len(now.streams) > 1:
             # A router keeps a gateway that names its stream here. The model's declaration does not bind the adapters.
             body["adapter_streams"] = {
-                each.stream: not each.reasons and each.hold is None
+                streams.named(request, each.stream): not each.reasons and each.hold is None
                 for each in now.streams
                 if each.adapter or (each.stream == routed and each.settings_problem and each.hold is None)
             }

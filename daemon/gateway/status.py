@@ -108,6 +108,9 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """What the engine's own delta checks have found."""
     settings: dict[str, SettingsReport] = {}
     """By stream, what the fleet is told of the engine's settings."""
+    weight_format: str = ""
+    """The format of the model's own weights, if their stream has formats."""
+    device_kind: str = ""
 
     @property
     def faults(self) -> list[str]:
@@ -172,6 +175,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             check=mover.loader.shared_check.result,
             settings={each.stream: mover.settings.report(each.stream) for each in streams},
             replicas=mover.context.engine.ranks,
+            weight_format=state.model.applied.format if state.model.applied else state.model.view.format,
+            device_kind=mover.context.engine.device_kind,
         )
 
     @classmethod

@@ -32,6 +32,7 @@ class Applied:
     """Sets these weights' cached prefixes apart from those of an earlier load of the same version."""
     name: str = field(default="", compare=False, repr=False)
     """The name under which the engine has this version of an adapter."""
+    format: str = field(default="", compare=False, repr=False)
 
     @property
     def order(self) -> Order:
@@ -41,7 +42,7 @@ class Applied:
 
 def identity(version: VersionInfo) -> Applied:
     """Return the fields by which the gateway identifies a version."""
-    return Applied(version.epoch, version.version, version.manifest, version.label)
+    return Applied(version.epoch, version.version, version.manifest, version.label, format=version.format)
 
 
 def is_read_at_start(path: str) -> bool:

@@ -55,6 +55,8 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """It is committed here without files. A lease has them rebuilt."""
     engine_settings: str = ""
     """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
+    format: str = ""
+    """The name of its format, if it was published with one."""
 
 
 class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,6 +79,7 @@ class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it has steps instead of values."""
     engine_settings: str = ""
     """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
+    format: str = ""
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
@@ -186,6 +189,9 @@ class HeadInfo(msgspec.Struct, frozen=True, kw_only=True):
     manifest: str
     engine_settings: str = ""
     """What the newest version whose manifest has arrived declares."""
+    format: str = ""
+    main_stream: str = ""
+    """The stream of which this one is a further format."""
 
 
 class StreamState(StrEnum):

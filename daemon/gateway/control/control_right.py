@@ -53,7 +53,6 @@ class ControlRight:
         self._access = access
         self._guest_port = guest_port
         self._known: Controllers | None = None
-        self._entitled: dict[str, Controller] = {}
         self._resolved: dict[str, set[Address]] = {}
         self._is_daemon_old = False
         self._used: dict[bytes, None] = {}
@@ -84,7 +83,12 @@ class ControlRight:
             _log.debug("list of controllers not refreshed", reason=str(error))
         else:
             self._is_daemon_old = False
-            self._entitled = {each.node: each for each in self._known.controllers if each.controls(self._streams)}
+
+    @property
+    def _entitled(self) -> dict[str, Controller]:
+        """The nodes with the right. A stream may get its main stream's name between two lists."""
+        streams = set(self._streams)
+        return {each.node: each for each in self._known.controllers if each.controls(streams)} if self._known else {}
 
     async def check(self, request: web.Request) -> None:
         """Raise ControlForbiddenError unless the caller has the right."""

@@ -32,6 +32,7 @@ from ..proxy.partial_results import PartialResults, batch_size
 from ..proxy.proxy import Proxy
 from ..proxy.request_body import find_constraint, read_call
 from ..response_stamp import assemble, members
+from ..stream_names import StreamNames
 from ..update.pause import PauseControl
 from .control_right import ControlRight
 from .pause_state import NO_RECORD, PAUSE_CALL_HEADER, PAUSE_HEADER, PauseFile, left_s, now_ms
@@ -131,13 +132,13 @@ class GenerationControl:
         proxy: Proxy,
         partials: PartialResults,
         *,
-        stream: str,
+        streams: StreamNames,
         timeout_s: float,
     ) -> None:
         self._engine = engine
         self._gate = gate
         self._pauses = pauses
-        self._stream = stream
+        self._streams = streams
         self._proxy = proxy
         self._partials = partials
         self._timeout_s = timeout_s
@@ -253,9 +254,11 @@ class GenerationControl:
         """Resume generation. If the engine lacks the version that the router names, turn waiting requests away."""
         constraint = find_constraint(request, {})
         self._take_call(request, "")
-        applied = self._gate.applied(self._stream)
-        is_behind = applied is None or not constraint.satisfied_by(applied.version)
-        if is_behind and not (constraint.is_empty or self._is_held):
+        applied = self._gate.state.model.applied
+        is_behind = applied is None or not (
+            constraint.satisfied_by(applied.version) and constraint.allows(applied.format)
+        )
+        if is_behind and (constraint.formats or not constraint.is_empty) and not self._is_held:
             self._dismiss(_behind())
         await self._settle()
         await self._file.until_saved()
@@ -413,10 +416,10 @@ class GenerationControl:
 
     def _is_behind(self) -> bool:
         state = self._current
-        applied = self._gate.applied(state.stream) if state else None
-        if not (state and state.floor and applied):
+        own = self._gate.state.streams.get(self._streams.own(state.stream)) if state else None
+        if not (state and state.floor and own and own.applied):
             return False
-        return applied.order < state.floor and self._gate.state.stream(state.stream).hold is None
+        return own.view.is_below(own.applied.order, state.floor) and own.hold is None
 
 
 async def pause_mode(request: web.Request) -> PauseMode:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import time
 from collections import defaultdict
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -28,6 +29,7 @@ from ..errors import (
     InvalidRequestError,
 )
 from ..proxy.request_body import read_call
+from ..stream_names import StreamNames
 from ..update.follower import Follower
 from ..update.group_lease import DAEMON_DOWN
 from ..update.updater import Updater
@@ -48,6 +50,7 @@ class HoldControl:
     """One engine's holds. Its work runs in `tasks`, so it outlasts a caller that has gone."""
 
     def __init__(self, updater: Updater, tasks: asyncio.TaskGroup) -> None:
+        self._streams = StreamNames(updater.context.followers)
         self._updater, self._gate, self._group, self._tasks = updater, updater.gate, updater.context.group, tasks
         self._changes: dict[str, tuple[int | None, asyncio.Task[GatewayError | None]]] = {}
         """By stream, the last call's version and work, until a caller has heard how that ended."""
@@ -63,8 +66,8 @@ class HoldControl:
 
     async def _read(self, request: web.Request) -> web.Response:
         await self._gate.until_reportable()
-        follower = self._follower(request.query.get("stream", ""))
-        return self._answer(follower, follower.view.hold, self._delay(follower, follower.view.current))
+        follower = self._follower(name := request.query.get("stream", ""))
+        return self._answer(request, name, follower, follower.view.hold, self._delay(follower, follower.view.current))
 
     async def _call(self, request: web.Request) -> web.Response:
         if not self._updater.context.engine.loads:
@@ -77,7 +80,9 @@ class HoldControl:
                 self._previous.pop(follower.target.stream, None)
             self._previous.setdefault(follower.target.stream, follower.view.hold)
         if not await self._is_accepted(follower, call):
-            return self._answer(follower, call.version, "the host is fetching or copying the version")
+            return self._answer(
+                request, call.stream, follower, call.version, "the host is fetching or copying the version"
+            )
         latest = follower.view.current
         while follower.view.hold == call.version and self._follower(follower.target.stream) is follower:
             why = self._delay(follower, latest)
@@ -86,7 +91,7 @@ class HoldControl:
             if not why:
                 self._previous.pop(follower.target.stream, None)
             if not why or self._gate.stopping or time.monotonic() >= until_s:
-                return self._answer(follower, call.version, why)
+                return self._answer(request, call.stream, follower, call.version, why)
             await self._gate.wait(until_s - time.monotonic())
         raise _superseded()
 
@@ -196,7 +201,7 @@ class HoldControl:
 
     def _follower(self, stream: str) -> Follower:
         followers = self._updater.context.followers
-        if (found := followers.get(stream or self._gate.state.model.name)) is None:
+        if (found := followers.get(self._streams.own(stream) or self._gate.state.model.name)) is None:
             raise InvalidRequestError(
                 f"this gateway does not serve stream {stream[:80]!r}", remedy=f"name one of {', '.join(followers)}"
             )
@@ -216,13 +221,22 @@ class HoldControl:
                 return ""
         return f"the last update failed: {stream.failure.why}" if stream.failure else "the engine is being updated"
 
-    def _answer(self, follower: Follower, version: int | None, why: str) -> web.Response:
+    def _answer(
+        self, request: web.Request, asked: str, follower: Follower, version: int | None, why: str
+    ) -> web.Response:
+        """Describe the hold, with each stream under the name that the caller has for it."""
         applied = None if self._gate.unserved else self._gate.applied(follower.target.stream)
         serving = applied.version if applied else None
         stream, followers = follower.target.stream, self._updater.context.followers
-        others = tuple(name for name, each in followers.items() if name != stream and each.view.hold is not None)
+        named = partial(self._streams.named, request)
+        others = tuple(named(name) for name, each in followers.items() if name != stream and each.view.hold is not None)
         state = HoldState(
-            stream=stream, version=version, serving=serving, reached=not why, reason=why, also_held=others
+            stream=asked or named(stream),
+            version=version,
+            serving=serving,
+            reached=not why,
+            reason=why,
+            also_held=others,
         )
         return web.json_response(msgspec.to_builtins(state))
 

@@ -31,6 +31,7 @@ from ..drivers.routes import CHECKER, PAUSES, RESUMES, UPDATES
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from ..proxy.request_body import read_call
 from ..proxy.trainer_numbers import PRIME, SLIME, step_of, trainer_number
+from ..stream_names import StreamNames
 from ..update.checks.verifier import EngineVerifier
 from ..update.follower import LOOK_S, Follower
 from ..version_policy import Applied, Order, identity
@@ -112,7 +113,7 @@ class UpdateCalls:
         self._checker: WeightsChecker | None = None
         self._control, self._delay = control, delay
         self._gate = gate
-        self._followers = followers
+        self._streams, self._followers = StreamNames(followers), followers
         self.await_adapter: Callable[[str], Awaitable[object]] = lambda _name: asyncio.sleep(0)
         """Gives the stream of an adapter that a pattern would match time to appear."""
         self._limits = limits
@@ -179,12 +180,10 @@ class UpdateCalls:
             _log.info("a later step answers an update call", asked=call.label[:80], serving=applied.label)
         if self._checker:
             self._checker.updated()
-        served = {
-            "asked": call.label,
-            "stream": follower.target.stream,
-            "epoch": applied.epoch,
-            "version": applied.version,
-        }
+        name = self._streams.named(request, follower.target.stream)
+        served = {"asked": call.label, "stream": name, "epoch": applied.epoch, "version": applied.version}
+        if name != follower.target.stream:
+            del served["epoch"]  # it is this format's own, so the router takes the one in the fleet's listing
         return web.json_response({"success": True, "status": "ok", "message": f"serving {applied.label}", **served})
 
     def _follower(self, adapter: str) -> Follower:

@@ -59,7 +59,9 @@ class HostView:
             self.is_apart, self.ahead = True, None
         if target := self.hold_target:
             found = self.find((target.epoch, target.version)) or target
-            self.hold_target = msgspec.structs.replace(found, engine_settings=target.engine_settings)
+            self.hold_target = msgspec.structs.replace(
+                found, engine_settings=target.engine_settings, format=target.format
+            )
             for versions in self.known, self.held:
                 if all(each.manifest != target.manifest for each in versions):
                     versions.append(target)
@@ -83,6 +85,20 @@ class HostView:
         """The newest version that the fleet has announced."""
         head = self.status.head if self.status else None
         return None if head is None else (head.epoch, head.version)
+
+    @property
+    def format(self) -> str:
+        """The format of that version, or "" if the stream has no formats."""
+        return self.status.head.format if self.status and self.status.head else ""
+
+    @property
+    def main_stream(self) -> str:
+        """The stream of which this one is a further format, or ""."""
+        return self.status.head.main_stream if self.status and self.status.head else ""
+
+    def is_below(self, order: Order, floor: Order) -> bool:
+        """Return whether a version is older than a router's floor, which may have the epoch of another format."""
+        return order[1] < floor[1] if self.format else order < floor
 
     @property
     def current(self) -> Order | None:

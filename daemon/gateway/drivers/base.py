@@ -168,6 +168,8 @@ class Engine(Protocol):
     """The original and the current served model name, if a reload has changed it."""
     ranks: int = 1
     """How many data-parallel ranks a request can choose from."""
+    device_kind: str = ""
+    """What its workers run on. Without the plugin, it is only the type that the engine reports, such as "cuda"."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Stop generating. `idle`: requests were drained. `keep_cache`: running requests need no new prefill."""
@@ -580,4 +582,7 @@ class PluginEngine(HttpEngine):
             except EngineAnswerError as error:
                 problem = str(error)
         self._has_plugin, self._is_sliced = not problem, all(worker.compares for worker in workers)
+        kinds = " + ".join(sorted({worker.device_kind for worker in workers} - {""}))
+        kinds = kinds or str(settings.get("device_type") or settings.get("device") or "")
+        self.device_kind = re.sub(r"[^ -~]", "?", kinds)[:200]  # it goes into a header
         return problem, workers

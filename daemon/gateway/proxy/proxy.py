@@ -9,6 +9,7 @@ import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine
+from functools import partial
 from typing import Any, Final, Self
 from urllib.parse import quote
 
@@ -38,15 +39,25 @@ from ..errors import (
     TooManyRequestsError,
     WeightVersionMismatchError,
     WeightVersionNotReadyError,
+    WrongFormatError,
 )
 from ..response_stamp import Mark, Members, StreamStamper, assemble, encode, members, stamp
 from ..sessions import RankPins, session_of, stored_id
 from ..status import stream_info
+from ..stream_names import StreamNames
 from ..update.follower import Follower
 from ..update.updater import Updater
 from ..version_policy import ANNOUNCE_S, Applied, Staleness, has_passed, patience_s
 from .request import HOP_HEADERS, ProxiedRequest
-from .request_body import find_constraint, foreign_prefix, form_model, is_upload, parse_body, with_form_model
+from .request_body import (
+    find_constraint,
+    foreign_prefix,
+    form_model,
+    is_upload,
+    parse_body,
+    refuse_misplaced_formats,
+    with_form_model,
+)
 from .trainer_numbers import REPORTING_ROUTES, TrainerNumbers
 
 _log: Final = structlog.get_logger(__name__)
@@ -119,7 +130,7 @@ class Proxy:
         self._engine = engine
         self._gate = gate
         self._mover, self._monitor, self._health = mover, mover.monitor, mover.health
-        self._followers = followers
+        self._streams, self._followers = StreamNames(followers), followers
         self._prefixes, self._pins = mover.switch.prefixes, RankPins()
         self._spawn = spawn
         self._patience_s = patience_s
@@ -177,16 +188,20 @@ class Proxy:
             fields = form_model(data) if body is None else body
             exchange = ProxiedRequest(request, data, versioned=runs_model and body is not None)
         constraint = find_constraint(request, body or {})
-        if request.method in _SAFE and constraint.is_empty and not runs_model:
+        is_free = constraint.is_empty and constraint.formats is None
+        if request.method in _SAFE and is_free and not runs_model:
             return await self._forward(exchange)
         if kind is RouteKind.STORED:
-            if not constraint.is_empty:
+            if not is_free:
                 raise InvalidConstraintError("a version constraint cannot apply to the output of an earlier request")
             return await self._forward(exchange)
         path = request.path.rstrip("/")
         named = self._engine.adapters(fields, path, request.headers)
         await self._require_known(request, named, constraint)
         follower = self._follower(named, constraint)
+        self._check_format(constraint, follower)
+        if runs_model and self._format(follower):
+            refuse_misplaced_formats(request, body or {})
         adapters = {name: self._followers[name] for name in sorted(named) if name and name in self._followers}
         changes: Members = {}
         if runs_model and follower is not None and follower.target.adapter:
@@ -207,6 +222,7 @@ class Proxy:
         def vet() -> None:
             if gone := [name for name, each in adapters.items() if self._followers.get(name) is not each]:
                 raise InvalidRequestError(f"the stream of adapter {gone[0]} has been deleted", remedy="")
+            self._check_format(constraint, follower)
             if not runs_model:
                 return
             self._check_hold(request, stream, constraint)
@@ -227,6 +243,10 @@ class Proxy:
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None
         try:
+            exchange.format = self._format(follower, confirmed=True)
+            exchange.device_kind = exchange.format and self._engine.device_kind
+            if not constraint.allows(exchange.format):
+                raise EngineUnavailableError("the engine has no confirmed weights, so their format is not known")
             if runs_model and body and self._engine.name == "sglang" and not self._may_control(request):
                 changes = changes | _longer_ids(body | changes, path, chosen)
             if adapters:
@@ -384,28 +404,53 @@ class Proxy:
 
     # -- waiting and refusing -------------------------------------------------------------------------------
 
+    def _format(self, follower: Follower | None, *, confirmed: bool = False) -> str:
+        """Return the format of the model, or else of an adapter. Without weights, it is the one that will be loaded."""
+        for each in filter(None, (self._followers.get(""), follower)):
+            applied = self._gate.applied(each.target.stream)
+            if name := applied.format if applied else "" if confirmed else each.view.format:
+                return name
+        return ""
+
+    def _check_format(self, constraint: Constraint, follower: Follower | None) -> None:
+        """Refuse a demand for formats that this engine cannot meet."""
+        if constraint.formats is None or constraint.allows(own := self._format(follower)):
+            return
+        views = [each.view for each in (self._followers.get(""), follower) if each]
+        asked = f"the request asks for {' or '.join(constraint.formats)}"
+        if own or any(each.format for each in views):
+            has = f"the format {own}" if own else "a version from before its stream had formats"
+            raise WrongFormatError(f"the engine has {has}, and {asked}")
+        if any(each.head is None for each in views):
+            raise EngineUnavailableError(f"{asked}, and this host knows no version yet", remedy="try again")
+        raise InvalidConstraintError(
+            f"{asked}, but this stream has no formats", remedy="leave formats out, or name them on the trainer"
+        )
+
     def _check_hold(self, request: web.Request, stream: str, constraint: Constraint) -> None:
         """Refuse a routed request that does not name the held version. Its router may not know of the hold yet."""
         state = self._gate.state
         own = state.streams.get(stream) or state.model
-        is_shared = len(state.streams) > 1 and request.headers.get(access.STREAM_HEADER) == stream
+        is_shared = len(state.streams) > 1 and self._streams.routed(request) == stream
         if is_shared and access.FLOOR_HEADER in request.headers and self._gate.refusal(stream):
-            request[access.ADAPTER_STREAM] = stream  # the gate's refusal, like a hold, concerns only this stream
+            # The gate's refusal, like a hold, concerns only this stream.
+            request[access.ADAPTER_STREAM] = self._streams.named(request, stream)
         held = state.model if own.hold is None else own
         if held.hold is None or not request.headers.get(access.STREAM_HEADER):
             return
         if held is not own or not constraint.names(held.hold):
             if access.FLOOR_HEADER in request.headers:
-                request[access.ADAPTER_STREAM] = own.name
+                request[access.ADAPTER_STREAM] = self._streams.named(request, own.name)
             raise HostHeldError(f"this engine is held at version {held.hold} of {held.name}")
 
     def _check_adapter(self, request: web.Request, follower: Follower) -> None:
         """Refuse a routed request for an unready adapter. A router keeps this gateway while any stream is ready."""
         info, headers = stream_info(follower, self._mover, self._staleness), request.headers
         if floor := re.fullmatch(r"(\d{1,20})\.(\d{1,20})", headers.get(access.FLOOR_HEADER, "")):
-            request[access.ADAPTER_STREAM] = info.stream
-            is_old = info.applied and (info.applied.epoch, info.applied.version) < (int(floor[1]), int(floor[2]))
-            if is_old and info.hold is None and info.stream == headers[access.STREAM_HEADER]:
+            request[access.ADAPTER_STREAM] = self._streams.named(request, info.stream)
+            applied = self._gate.applied(info.stream)
+            is_old = applied and follower.view.is_below(applied.order, (int(floor[1]), int(floor[2])))
+            if is_old and info.hold is None and info.stream == self._streams.routed(request):
                 info.reasons.append(f"stream {info.stream}: its version is too old for the router")
         if info.reasons and (access.BOUND_HEADER not in headers or self._is_outdated(follower)):
             raise EngineUnavailableError("; ".join(info.reasons), remedy="try again, and see patchswarm fleet")
@@ -587,16 +632,19 @@ class Proxy:
 
     def _judge(self, exchange: ProxiedRequest, label: str | None) -> Mark:
         """Return the `Mark` for a response that ends now. Raises WeightVersionMismatchError if `label` conflicts."""
-        start, cache = exchange.start, exchange.cache_version
+        start = exchange.start
         assert start is not None
+        mark = partial(
+            Mark, start.version, cache=exchange.cache_version, format=exchange.format, device_kind=exchange.device_kind
+        )
         now = self._end_of(exchange, start)
         follower = self._followers.get("")
         if label is None or follower is None or follower.target.stream != exchange.stream:
-            return Mark(start.version, now.version, cache)  # the engine's label is that of the model's own weights
+            return mark(now.version)  # the engine's label is that of the model's own weights
         if label == str(start.version):
-            return Mark(start.version, start.version, cache)
+            return mark(start.version)
         if label.isdecimal() and min(start.version, now.version) <= int(label) <= max(start.version, now.version):
-            return Mark(start.version, int(label), cache)
+            return mark(int(label))
         why = f"the engine labelled a response with version {label[:40]!r}, expected {now.version}"
         self._monitor.mistrust(why)
         raise WeightVersionMismatchError(why)
@@ -610,6 +658,8 @@ class Proxy:
             start = str(exchange.start.version)
             headers["X-Weight-Version"] = headers["X-Weight-Version-Start"] = start
             headers["X-Weight-Version-Cache"] = str(exchange.cache_version)
+            labels = {"X-Weight-Format": exchange.format, "X-Device-Kind": exchange.device_kind}
+            headers.update({name: value for name, value in labels.items() if value})
             if ended:
                 headers["X-Weight-Version-End"] = str(self._end_of(exchange, exchange.start).version)
         return headers

@@ -51,6 +51,8 @@ class ProxiedRequest:
         self.admission: Admission | None = None
         self.cache_version: int | None = None
         """The oldest version that its cached prefix may come from, once it is admitted under known weights."""
+        self.format = self.device_kind = ""
+        """What it was admitted to run on, if the stream has formats."""
         self.counts = contextlib.ExitStack()
         """Closed when the request ends, which removes it from the counts of running requests."""
         self.response: web.StreamResponse | None = None

@@ -9,12 +9,13 @@ from typing import Final, TypeVar
 import msgspec
 from aiohttp import web
 
-from ..constraint import HEADERS, Constraint, parse
+from ..constraint import BOUNDS, Constraint, parse
 from ..errors import InvalidConstraintError, InvalidRequestError
 from ..response_stamp import Members, encode, members
 
 _FIELD: Final = "weight_version"
-_BARE_FIELDS: Final = frozenset(HEADERS.values()) - {"wait_s"}
+_BARE_FIELDS: Final = frozenset(BOUNDS)
+_FORMAT_FIELDS: Final = frozenset({"formats", "weight_format", "weight_formats"})
 _NESTING: Final = ("sampling_params", "parameters", "options", "extra_body")
 _IN_OTHER_FORMAT: Final = re.compile(rb'weight_version(?:(?<="weight_version)["\[]|(?<![^&]weight_version)[=%\[])')
 """Finds a `weight_version` field in a body that was not parsed as a JSON object.
@@ -82,6 +83,16 @@ def find_constraint(request: web.Request, body: Members) -> Constraint:
     if constraint.min_cache_version is not None and (name := foreign_prefix(body)):
         raise InvalidConstraintError(f"min_cache_version cannot be combined with {name}")
     return constraint
+
+
+def refuse_misplaced_formats(request: web.Request, body: Members) -> None:
+    """Refuse what looks like a demand for formats. Without formats, these names may be the engine's own."""
+    found = [name for name in ("X-Weight-Format", "X-Weight-Formats") if name in request.headers]
+    if found := found or sorted(name for name in _FORMAT_FIELDS if name in body or name in request.query):
+        raise InvalidConstraintError(
+            f"{found[0]} does not choose a format",
+            remedy=f'send "{_FIELD}": {{"formats": ["fp8"]}}, or the header X-Weight-Version-Formats',
+        )
 
 
 def foreign_prefix(body: Members) -> str:

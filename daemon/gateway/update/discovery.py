@@ -13,6 +13,7 @@ import structlog
 from ....protocol.gossip.state import MAX_STREAMS
 from ...client.aio_client import AsyncClient
 from ...ipc.errors import LocalError
+from ...ipc.formats import main_stream_in
 from ...runtime.threads import within
 from ..drivers.base import Engine, EngineError
 from .follower import LOOK_S, Follower, Target
@@ -20,16 +21,20 @@ from .follower import LOOK_S, Follower, Target
 _log: Final = structlog.get_logger(__name__)
 
 
-async def matching(client: AsyncClient, patterns: Collection[str], followed: Collection[str] = ()) -> list[str]:
+async def matching(
+    client: AsyncClient, patterns: Collection[str], followed: Collection[str] = (), model: str = ""
+) -> list[str]:
     """Return the cluster's streams that match a pattern and are not deleted. Raises LocalError.
 
-    A daemon may not know of a stream yet after its restart, so one of `followed` is left out only once it is deleted.
+    No pattern matches a further format, or any format of `model`. A daemon may not know of a stream yet after its
+    restart, so one of `followed` is left out only once it is deleted.
     """
     if not patterns:
         return []
     cluster = await client.cluster_streams()
     listed = {each.stream: each for each in cluster.streams}
     found = {name for name, each in listed.items() if not each.deleted and _matches(name, patterns)}
+    found = {name for name in found if main_stream_in(cluster, name)[0] == name} - {main_stream_in(cluster, model)[0]}
     return sorted(found.union(name for name in followed if name not in listed and name not in cluster.deletions))
 
 
@@ -53,6 +58,7 @@ class Discovery:
     ) -> None:
         self._client, self._engine, self._patterns = client, engine, patterns
         self._followers, self._follow = followers, follow
+        self._model = followers[""].target.stream if "" in followers else ""
         self._base_names: Collection[str] = ()
         self._looked = asyncio.Event()
 
@@ -62,7 +68,7 @@ class Discovery:
         async with asyncio.TaskGroup() as tasks:
             while self._patterns:
                 with contextlib.suppress(LocalError):
-                    found = await matching(self._client, self._patterns, running)
+                    found = await matching(self._client, self._patterns, running, self._model)
                     for stream in sorted(running.keys() - found):
                         _log.info("unloading the adapter of a deleted stream", stream=stream)
                         running[stream].cancel()
@@ -80,7 +86,7 @@ class Discovery:
         """Return whether a name matches a pattern, and yet is neither an adapter nor the model."""
         if not name or name in self._followers or name in self._base_names or not _matches(name, self._patterns):
             return False
-        return all(each.target.stream != name for each in self._followers.values())
+        return all(name not in each.names for each in self._followers.values())
 
     async def wait_for(self, names: Collection[str], timeout_s: float) -> str:
         """Give the streams of these names time to appear. Return one that is still missing, or ""."""

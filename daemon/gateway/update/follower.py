@@ -64,9 +64,14 @@ class Follower:
         self._client, self._changed = client, changed
         self._looking = asyncio.Lock()  # or an older answer could replace a newer one
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The stream's name and, for a further format, that of its main stream."""
+        return (self.target.stream, main) if (main := self.view.main_stream) else (self.target.stream,)
+
     def is_outdated(self, applied: Applied | None) -> bool:
         """Return whether these weights are below the floor, which a hold overrides."""
-        return applied is not None and applied.order < self.floor and self.view.hold is None
+        return applied is not None and self.view.is_below(applied.order, self.floor) and self.view.hold is None
 
     async def run(self) -> None:
         """Poll the daemon until cancelled."""
@@ -226,4 +231,5 @@ def _end_of(ready: NextDelta) -> VersionInfo:
         size_bytes=ready.full_bytes,
         proven=False,
         engine_settings=ready.engine_settings,
+        format=ready.format,
     )

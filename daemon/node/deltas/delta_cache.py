@@ -270,6 +270,7 @@ class _Deltas(ABC):
             manifest=last.manifest.hex(),
             label=last.label,
             engine_settings=replica.metadata.engine_settings(last.manifest),
+            format=replica.metadata.format_name(last.manifest),
             size_bytes=size_bytes,
             full_bytes=made.layout.size,
             changed_files=await replica.metadata.changed_side_files(made.layout, made.start_manifest, last.manifest),

@@ -154,6 +154,11 @@ class View:
         found = gossip.manifests.get(manifest) or gossip.head(stream)
         return found.engine_settings if found else ""
 
+    def format_name(self, stream: str, manifest: bytes = b"") -> str:
+        """Return the name of a version's format, or that of the latest one if that manifest is not known."""
+        found = self.records.manifests.get(manifest) or self.records.head_header(stream)
+        return found.format.name if found and found.format else ""
+
     def transition_to(self, stream: str, manifest: bytes) -> Transition | None:
         """Return a patch that leads to a version and whose metadata is stored, preferring an incremental one."""
         found = filter(self._has_metadata, self.records.patches_to(stream, manifest))

@@ -69,6 +69,7 @@ class _Record(msgspec.Struct, frozen=True):
     """The copy from which it is made, or None for the slot."""
     engine_settings: str = ""
     """What the target declares. A hold outlasts the version's manifest."""
+    format: str = ""
 
 
 def _stored(catalog: Catalog, stream: str) -> dict[str, _Record]:
@@ -115,14 +116,16 @@ class StreamHolds:
     def _info(self, target: VersionId) -> VersionInfo | None:
         if target.order > self._replica.slots.mark.committed():
             return None  # the build that brings it is still running
-        path, declared = self.copies.path(target), self._declared(target)
+        path, (declared, name) = self.copies.path(target), self._declared(target)
         return VersionInfo(
-            **fields_of(target), proven=bool(path), path=path, on_demand=not path, engine_settings=declared
+            **fields_of(target), proven=bool(path), path=path, on_demand=not path, engine_settings=declared, format=name
         )
 
-    def _declared(self, target: VersionId) -> str:
-        stored = (each.engine_settings for each in self._records.values() if each.target == target)
-        return next(stored, self._driver.view.engine_settings(self._stream, target.manifest))
+    def _declared(self, target: VersionId) -> tuple[str, str]:
+        """Return a version's engine settings and the name of its format."""
+        stored = ((each.engine_settings, each.format) for each in self._records.values() if each.target == target)
+        view, version = self._driver.view, (self._stream, target.manifest)
+        return next(stored, (view.engine_settings(*version), view.format_name(*version)))
 
     def target(self, version: int | None) -> VersionId | None:
         """Return the held version with this number."""
@@ -304,7 +307,8 @@ class StreamHolds:
         target = await self._find(record, max(newest, order))
         if target is None or (not trusts_slot and newest < target.order == order):  # it is copied once it is built
             return record
-        record = replace(record, target=target, copy=target, engine_settings=self._declared(target))
+        declared, name = self._declared(target)
+        record = replace(record, target=target, copy=target, engine_settings=declared, format=name)
         if self.copies.path(target):
             return record
         is_pending = target.order > order and any(step.target == target.manifest for step in replica.pending.steps)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 
+from ....protocol.gossip.formats import owner
 from ....protocol.swarm.peer import PeerState
-from ....protocol.wire.manifest import Manifest, NodeRecord
+from ....protocol.wire.manifest import Header, Manifest, NodeRecord
 from ....storage.slots.manager import Lease, Slot
 from ...ipc.errors import UnknownVersionError
 from ...ipc.schemas import (
     Backlog,
+    HeadInfo,
     LeaseInfo,
     PeerHead,
     PeerStatus,
@@ -38,6 +40,7 @@ def version_info(replica: Replica, slot: Slot | PendingVersion) -> VersionInfo:
         committed_at=replica.versions.committed_at(slot),
         on_demand=isinstance(slot, PendingVersion),
         engine_settings=replica.metadata.engine_settings(slot.manifest),
+        format=replica.metadata.format_name(slot.manifest),
     )
 
 
@@ -99,6 +102,20 @@ def known_version(name: bytes, manifest: Manifest) -> VersionInfo:
         size_bytes=manifest.size,
         proven=False,
         engine_settings=manifest.engine_settings,
+        format=manifest.format.name if manifest.format else "",
+    )
+
+
+def head_info(head: Header, declared: str) -> HeadInfo:
+    """Describe the newest announced version."""
+    main = owner(head.stream, head.format)
+    return HeadInfo(
+        epoch=head.epoch,
+        version=head.version,
+        manifest=head.digest.hex(),
+        engine_settings=declared,
+        format=head.format.name if head.format else "",
+        main_stream="" if main == head.stream else main,
     )
 
 

@@ -28,6 +28,7 @@ from patchswarm.daemon.ipc.schemas import (
     LeaseInfo,
     NodeStatus,
     StreamFiles,
+    StreamFormat,
     StreamState,
     StreamStatus,
     VersionInfo,
@@ -50,6 +51,7 @@ class Book:
     current: tuple[int, int] | None = None
     head: tuple[int, int] | None = None
     lag_s: float = 0.0
+    format: str = ""
 
 
 class MemoryDaemon:
@@ -62,6 +64,7 @@ class MemoryDaemon:
         self.controllers = Controllers(cluster="c" * 32, node="d" * 64, controllers=[])
         self.books: dict[str, Book] = {}
         self.deleted: set[str] = set()
+        self.dropped: set[str] = set()
         self.lifecycle = SimpleNamespace(cluster_streams=self._cluster_streams)
         self.leases: dict[str, LeaseInfo] = {}
         self.ended: set[str] = set()
@@ -83,6 +86,7 @@ class MemoryDaemon:
         keep: bool = True,
         label: str = "",
         engine_settings: str = "",
+        format_name: str = "",
     ) -> None:
         """Commit a version; `keep`: older ones can be leased still."""
         path = self.slots / stream / f"v{version}"
@@ -98,13 +102,14 @@ class MemoryDaemon:
             path=None if self.rebuilt else str(path),
             on_demand=bool(self.rebuilt),
             engine_settings=engine_settings,
+            format=format_name,
         )
         async with self.changed:
             book = self.books.setdefault(stream, Book())
             if not keep:
                 book.held.clear()
             book.held[epoch, version] = info
-            book.current = (epoch, version)
+            book.current, book.format = (epoch, version), format_name
             book.head = max(book.head or (0, 0), (epoch, version))
             self.changed.notify_all()
 
@@ -132,7 +137,15 @@ class MemoryDaemon:
     def _cluster_streams(self) -> ClusterStreams:
         fields = {"epoch": 1, "version": None, "followed": True, "stored": True}
         streams = [ClusterStream(stream=name, deleted=name in self.deleted, **fields) for name in self.books]
-        return ClusterStreams(streams=streams, outdated_nodes=[])
+        formats = {}
+        for name, book in sorted(self.books.items()):
+            if book.format:
+                own = StreamFormat(name=book.format, stream=name, version=book.head[1], dropped=name in self.dropped)
+                formats.setdefault(self._main(name), []).append(own)
+        return ClusterStreams(streams=streams, outdated_nodes=[], formats=formats)
+
+    def _main(self, stream: str) -> str:
+        return stream.removesuffix(f".{self.books[stream].format}")
 
     def _book(self, stream: str) -> Book:
         if stream not in self.books:
@@ -145,7 +158,8 @@ class MemoryDaemon:
     def status(self, stream: str) -> StreamStatus:
         book = self._book(stream)
         current = book.held.get(book.current) if book.current else None
-        head = None if book.head is None else HeadInfo(epoch=book.head[0], version=book.head[1], manifest="…")
+        own = {"format": book.format, "main_stream": "" if (main := self._main(stream)) == stream else main}
+        head = None if book.head is None else HeadInfo(epoch=book.head[0], version=book.head[1], manifest="…", **own)
         behind = (book.head[1] - (book.current[1] if book.current else 0)) if book.head else 0
         return StreamStatus(
             stream=stream,

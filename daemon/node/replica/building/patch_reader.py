@@ -135,6 +135,10 @@ class MetadataReader:
         """Return what a version declares. For one that has left the gossip window, the latest version stands in."""
         return self._view.engine_settings(self._stream, manifest)
 
+    def format_name(self, manifest: bytes) -> str:
+        """Return the name of a version's format, or ""."""
+        return self._view.format_name(self._stream, manifest)
+
     async def layout_of(self, manifest: bytes) -> Layout | None:
         """Return a version's layout, or None if it is not stored."""
         return await self._read(manifest, read_layout)

@@ -1,0 +1,175 @@
+"""A gateway of one format: its main stream's router, the demand for formats, and the labels."""
+
+import asyncio
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from daemon.gateway.host import STREAM
+from daemon.gateway.simulated import simulated
+
+from patchswarm.daemon.gateway.access import FLOOR_HEADER, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER
+from patchswarm.daemon.gateway.control.pause_state import PAUSE_HEADER, now_ms
+from patchswarm.daemon.gateway.errors import WRONG_FORMAT_HEADER
+from patchswarm.daemon.gateway.load import SLOW_FAILURE_HEADER
+from patchswarm.daemon.ipc.fleet import Controller
+from patchswarm.protocol.wire.control import PauseState, RouterKey, encode_pause, sign
+
+FP8 = f"{STREAM}.fp8"
+ROUTED = {STREAM_HEADER: STREAM}
+KEY = Ed25519PrivateKey.generate()
+TRAINER = bytes(32)
+
+
+@pytest.fixture
+def open_fp8(open_gateway, node, vllm):
+    """Opens a gateway of the further format, at version 5 of its epoch 3."""
+    vllm.config = {"device_config": {"device_type": "cuda"}}
+
+    async def open_one(engine=vllm, **settings):
+        await node.commit(5, format_name="bf16")
+        await node.commit(5, stream=FP8, epoch=3, format_name="fp8", label="step_5")
+        gateway = await open_gateway(engine, stream=FP8, **settings)
+        await gateway.at(5)
+        return gateway
+
+    return open_one
+
+
+def complete(gateway, headers=None, formats=None, **fields):
+    demand = {} if formats is None else {"weight_version": {"formats": formats}}
+    return gateway.ask("/v1/completions", {"prompt": "hi", **demand, **fields}, headers=headers)
+
+
+def refusal(answer):
+    return answer.status, answer.json()["error"]["type"]
+
+
+@simulated
+@pytest.mark.parametrize("path", ["/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages"])
+async def test_every_labelled_response_names_its_format_and_device(open_fp8, vllm, path):
+    gateway = await open_fp8()
+    body = {"model": vllm.served_name, "prompt": "hi"}
+    whole, streamed = [await gateway.ask(path, body | {"stream": each}) for each in (False, True)]
+    labelled = [whole.json(), *(each for each in streamed.events() if "weight_version_start" in each)]
+    assert len(labelled) > 1
+    assert {(each["weight_format"], each["device_kind"]) for each in labelled} == {("fp8", "cuda")}
+    for answer in whole, streamed:
+        assert (answer.headers["X-Weight-Format"], answer.headers["X-Device-Kind"]) == ("fp8", "cuda")
+    status = (await gateway.ask("/patchswarm/status")).json()
+    assert (status["weight_format"], status["device_kind"]) == ("fp8", "cuda")
+
+
+@simulated
+async def test_sglang_has_the_format_in_meta_info_and_an_unknown_device_is_left_out(open_fp8, sglang):
+    answer = await (await open_fp8(sglang)).generate()
+    assert answer.json()["meta_info"]["weight_format"] == "fp8"
+    assert "device_kind" not in answer.json()["meta_info"]
+    assert "X-Device-Kind" not in answer.headers
+
+
+@simulated
+async def test_a_demand_is_honoured_or_refused_at_once(open_fp8, vllm):
+    gateway = await open_fp8()
+    assert (await complete(gateway, formats=["bf16", "FP8"])).status == 200
+    assert (await complete(gateway, {"X-Weight-Version-Formats": "Fp8, bf16"}, ["bf16", "fp8"])).status == 200
+    routed = ROUTED | {FLOOR_HEADER: "1.5", SLOW_FAILURE_HEADER: "true", "X-Weight-Version-Min": "9"}
+    async with asyncio.timeout(0.05):
+        answer = await complete(gateway, routed, ["bf16"])
+    assert refusal(answer) == (503, "WrongFormat")
+    assert "has the format fp8, and the request asks for bf16" in answer.json()["error"]["message"]
+    assert WRONG_FORMAT_HEADER in answer.headers
+    assert UNREADY_HEADER not in answer.headers
+    header = {"X-Weight-Version-Formats": "bf16"}
+    for path, body in ("/v1/models", None), ("/tokenize", {"prompt": "hi"}), ("/v1/embeddings", {"input": "hi"}):
+        assert refusal(await gateway.ask(path, body, headers=header)) == (503, "WrongFormat")
+    assert refusal(await gateway.ask("/v1/responses/resp_1", headers=header)) == (400, "InvalidConstraint")
+    assert refusal(await complete(gateway, header, ["fp8"])) == (400, "ContradictoryConstraint")
+
+
+@simulated
+async def test_a_malformed_or_misplaced_demand_is_refused(open_fp8):
+    gateway = await open_fp8()
+    for formats in "fp8", [], [8], ["f p"]:
+        assert refusal(await complete(gateway, formats=formats)) == (400, "InvalidConstraint")
+    for name, value in ("Version-Formats", ""), ("Version-Format", "fp8"), ("Format", "fp8"):
+        answer = await complete(gateway, {f"X-Weight-{name}": value})
+        assert refusal(answer) == (400, "InvalidConstraint")
+        assert "formats" in answer.json()["error"]["message"].lower()
+    assert refusal(await complete(gateway, weight_format="fp8")) == (400, "InvalidConstraint")
+
+
+@simulated
+async def test_a_running_gateway_names_a_format_from_the_first_version_that_has_one(open_serving, node, vllm):
+    gateway = await open_serving(vllm)
+    plain = await complete(gateway, weight_format="the engine's own field")
+    assert (plain.status, "weight_format" in plain.json(), "X-Weight-Format" in plain.headers) == (200, False, False)
+    answer = await complete(gateway, formats=["bf16"])
+    assert refusal(answer) == (400, "InvalidConstraint")
+    assert "this stream has no formats" in answer.json()["error"]["message"]
+    await node.announce(2)
+    node.books[STREAM].format = "bf16"
+    await gateway.until(lambda status: status.streams[0].head == 2)
+    assert "weight_format" not in (await complete(gateway)).json()  # version 1 may be in any format
+    assert refusal(await complete(gateway, formats=["bf16"])) == (503, "WrongFormat")
+    await node.commit(2, format_name="bf16")
+    await gateway.at(2)
+    assert (await complete(gateway, formats=["bf16"])).json()["weight_format"] == "bf16"
+
+
+@simulated
+async def test_a_demand_is_not_met_by_the_weights_that_an_engine_started_with(open_gateway, node, vllm):
+    gateway = await open_gateway(vllm)
+    assert refusal(await complete(gateway, formats=["bf16"])) == (503, "EngineUnavailable")
+    await node.announce(1)
+    node.books[STREAM].format = "bf16"
+    await gateway.until(lambda status: status.weight_format == "bf16")
+    assert refusal(await complete(gateway, formats=["bf16"])) == (503, "EngineUnavailable")
+
+
+@simulated
+async def test_only_a_signed_format_makes_a_gateway_accept_the_main_streams_router(open_gateway, node, vllm):
+    await node.commit(1, stream=FP8)
+    gateway = await open_gateway(vllm, stream=FP8)
+    await gateway.at(1)
+    assert refusal(await complete(gateway, ROUTED)) == (503, "WrongGateway")
+    await node.commit(2, stream=FP8, format_name="fp8")
+    await gateway.at(2)
+    for stream in STREAM, FP8:
+        assert (await complete(gateway, {STREAM_HEADER: stream})).status == 200
+        assert (await gateway.ask("/health", headers={STREAM_HEADER: stream})).status == 200
+        assert (await gateway.ask(f"/health?stream={stream}")).status == 200
+        assert (await gateway.ask(f"/patchswarm/hold?stream={stream}")).json()["stream"] == stream
+    assert (await gateway.ask("/patchswarm/hold", headers=ROUTED)).json()["stream"] == STREAM
+    assert refusal(await complete(gateway, {STREAM_HEADER: f"{STREAM}.bf16"})) == (503, "WrongGateway")
+
+
+@simulated
+async def test_the_main_streams_trainer_pauses_and_updates_a_format_with_another_epoch(open_fp8, node):
+    public = KEY.public_key().public_bytes_raw()
+    rights = {"issuer": False, "granted_by": [], "publishes": [STREAM]}
+    node.controllers.controllers.append(Controller(node=TRAINER.hex(), key=public, serial=1, addresses=[], **rights))
+    gateway, routed = await open_fp8(wait_on_update_calls=True), ROUTED | {NODE_HEADER: TRAINER.hex()}
+
+    def record(mode, serial, floor):
+        key = sign(RouterKey(node=TRAINER, key=public, serial=1), KEY)
+        return routed | {PAUSE_HEADER: encode_pause(PauseState(key, STREAM, mode, serial, now_ms(), floor), KEY)}
+
+    assert (await gateway.ask("/is_paused", headers=record("in_place", 1, None))).json() == {"is_paused": True}
+    answer = (await gateway.ask("/update_weights", {"weight_dir": "step_5"}, headers=routed)).json()
+    assert (answer["stream"], answer["version"], "epoch" in answer) == (STREAM, 5, False)
+    assert (await complete(gateway, record("", 2, (9, 5)))).status == 200
+    assert refusal(await complete(gateway, record("", 3, (1, 6)))) == (503, "EngineUnavailable")
+
+
+@simulated
+async def test_adapters_run_on_a_format_and_no_pattern_takes_a_format_for_an_adapter(open_fp8, node):
+    await node.commit(11, stream="poet")
+    await node.commit(5, stream=f"{STREAM}.int4", format_name="int4")
+    gateway = await open_fp8(adapter_patterns=("*",))
+    await gateway.until(lambda status: len(status.streams) > 1 and all(each.applied for each in status.streams))
+    health = await gateway.ask("/health?held=ok", headers=ROUTED)
+    assert (health.json()["adapter_streams"], len(gateway.status.streams)) == ({"poet": True}, 2)
+    answer = (await complete(gateway, ROUTED | {FLOOR_HEADER: "9.5"}, ["fp8"], model="poet")).json()
+    assert (answer["weight_version_start"], answer["weight_format"]) == (11, "fp8")
+    assert refusal(await complete(gateway, ROUTED, ["bf16"], model="poet")) == (503, "WrongFormat")
+    assert (await complete(gateway, ROUTED | {FLOOR_HEADER: "9.5"})).status == 200
