@@ -292,9 +292,14 @@ class FleetApi:
         orders = []
         gateways = self._gateways()
         for name, reply in replies.accepted.items():
-            answer = reply.decode(_Answer) or _Answer()
-            reported = gateways[name].serving if name in gateways else None
-            epoch = answer.epoch if answer.epoch is not None else reported[0] if reported else None
+            answer, target = reply.decode(_Answer) or _Answer(), gateways.get(name)
+            if target and target.dropped:  # its last version may have the label of an earlier run
+                continue
+            epoch = answer.epoch
+            if target and target.newest:  # each format has its own epochs
+                epoch = target.newest[0]
+            elif target and target.serving and epoch is None:
+                epoch = target.serving[0]
             is_ours = answer.stream == self._stream if answer.stream else replies.path != "/load_lora_adapter"
             if is_ours and epoch is not None and answer.version is not None:
                 orders.append((epoch, answer.version))

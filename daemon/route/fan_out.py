@@ -72,6 +72,10 @@ class Target:
     """Whether its host reports what keeps it from the next version. A confirmed update then does not wait for it."""
     starved: bool = False
     """Whether it is stuck because its daemon lacks the latest version, unlike an engine that waits for its turn."""
+    newest: Order | None = None
+    """The latest version of its format, if the stream has formats."""
+    dropped: bool = False
+    """Whether the trainer no longer publishes its format."""
 
 
 class Health(msgspec.Struct):
@@ -309,7 +313,9 @@ class FanOut:
                     awaited = {name: each for name, each in awaited.items() if not _serves(each, floor)}
                 if not awaited:
                     break
-                if len(replies.accepted) >= sum(each.listed for each in awaited.values()) and replies.accepted:
+                # A format that lacks the version may never get it, so its hosts are no part of the majority.
+                voters = sum(each.listed and not _lacks(each, floor) for each in awaited.values())
+                if replies.accepted and len(replies.accepted) >= voters:
                     deadline_s = min(deadline_s, now_s + STRAGGLER_S + patience * (now_s - began_s))
                 arrived.clear()
                 await within(_POLL_S, arrived.wait())
@@ -395,6 +401,10 @@ class FanOut:
 
 def _matters(target: Target, floor: Order | None) -> bool:
     return target.listed or (target.kept and floor is None)
+
+
+def _lacks(target: Target, floor: Order | None) -> bool:
+    return floor is not None and target.newest is not None and target.newest < floor
 
 
 def _serves(target: Target, floor: Order | None) -> bool:

@@ -272,6 +272,8 @@ class _Syncer:
                 kept=each.is_kept and self._is_up(each),
                 stuck=each.is_stuck,
                 starved=each.is_starved,
+                newest=each.newest,
+                dropped=each.is_dropped,
             )
             for each in self._selector.gateways
             if (worker := each.worker) and held == (each.held_at is not None and not each.is_kept)

@@ -18,7 +18,7 @@ from typing import Final
 import structlog
 
 from ...protocol.wire.reports import MAX_REACHED, Order, gateway_id
-from ..ipc.fleet import FleetStatus, GatewayName, Tunnels
+from ..ipc.fleet import FleetHost, FleetStatus, GatewayName, Tunnels
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -56,6 +56,14 @@ def _is_ip(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def _order(fleet: FleetStatus, host: FleetHost, version: int | None) -> Order | None:
+    """Return the place of a host's version. Formats share their numbers, also after one has begun another epoch."""
+    if version is None:
+        return None
+    is_shared = bool(fleet.formats) and version < (fleet.latest or 0)
+    return (fleet.epoch if is_shared else host.epoch) or 0, version
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +134,11 @@ class Gateway:
     survey_due_s: float = 0.0
     is_kept: bool = False
     """Whether it gets requests only for other streams than the router's."""
+    format: str = ""
+    newest: Order | None = None
+    """The latest version of its format, if the stream has formats."""
+    is_dropped: bool = False
+    """Whether the trainer no longer publishes its format."""
     own_ids: list[str] = field(init=False)
     """The IDs with which the gateway may answer. If it listens on a wildcard, only its daemon knows the URL's host."""
 
@@ -216,9 +229,8 @@ class WorkerSelector:
             if up is None:
                 gateway.working = set(gateway.paths)
             self._watch(gateway, now_s)
-        free = {
-            key: each for key, each in self._gateways.items() if each.held_at is None and each.id not in self.leaving
-        }
+        free = {key: each for key, each in self._gateways.items() if each.held_at is None and not each.is_dropped}
+        free = {key: each for key, each in free.items() if each.id not in self.leaving}
         usable = {key: each for key, each in free.items() if each.ready and admits(each.id, each.serving)}
         has_choice = any(each.working and not each.reloading for each in usable.values())
         aside = {key for key, each in self._gateways.items() if each.reloading and has_choice}
@@ -229,6 +241,7 @@ class WorkerSelector:
             gateway.listed = stands_in or (key in usable and gateway.lag <= limit)
             # The model's trouble reaches the adapters, so a gateway names its stream only if the settings are at fault.
             has_others = fleet.stream in gateway.streams and gateway.serves_any and key not in aside
+            has_others &= not gateway.is_dropped
             gateway.is_kept = not gateway.listed and has_others and admits(gateway.id, _NEWEST)
             gateway.was_listed |= gateway.listed and gateway.ready
         return {worker for each in self._gateways.values() if each.is_used for worker in each.paths}
@@ -282,7 +295,7 @@ class WorkerSelector:
                     if each.held_at != gateway.held_at:
                         gateway.survey_due_s = 0.0
                     gateway.reloading, gateway.held_at = each.reloading, each.held_at
-                    gateway.serving = None if each.serving is None else (host.epoch or 0, each.serving)
+                    gateway.format, gateway.serving = host.format, _order(fleet, host, each.serving)
                     self._gateways[key] = gateway
                     self._note_distance(gateway, host.round_trip_s or 0)
         members = {host.node for host in fleet.hosts}
@@ -292,6 +305,11 @@ class WorkerSelector:
             is_away = gateway.node in members and now_s - gateway.vanished_s < _RETURN_S
             if is_away and (gateway.ready or gateway.is_kept) and now_s - gateway.any_ok_s < _VANISHED_S:
                 self._gateways[key] = gateway
+        formats = {each.name: each for each in fleet.formats}
+        for gateway in self._gateways.values():
+            own = formats.get(gateway.format)
+            gateway.newest = (fleet.epoch or 0, own.version) if own else None
+            gateway.is_dropped = own is not None and own.dropped
 
     def _choose_paths(self, gateway: Gateway, port: int | None, now_s: float, *, is_ambiguous: bool) -> None:
         """Choose a gateway's paths: its own address, a tunnel, or both.
