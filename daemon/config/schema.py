@@ -16,7 +16,8 @@ from typing import Annotated, Any, Final, Literal, get_type_hints
 import msgspec
 
 from ...protocol.errors import MessageError
-from ...protocol.ids import check_stream_name, check_stream_pattern, matches_stream
+from ...protocol.gossip.formats import format_stream
+from ...protocol.ids import FORMAT_NAME, check_stream_name, check_stream_pattern, matches_stream
 from ..errors import BadInputError, ConfigError
 from .home import WATCH, Home, write_private
 from .mirror_url import check_url, is_writable
@@ -255,9 +256,10 @@ class Streams(Section, frozen=True):
         for name in self.follow:
             _check_stream(name, check_stream_pattern)
 
-    def follows(self, stream: str) -> bool:
-        """Whether the list selects `stream`."""
-        return matches_stream(self.follow, stream)
+    def follows(self, stream: str, main: str = "") -> bool:
+        """Whether the list selects `stream`. If that is a format of `main`, it may select that one instead."""
+        is_inherited = main and matches_stream(self.follow, main)
+        return matches_stream((*self.follow, stream) if is_inherited else self.follow, stream)
 
 
 class Stream(Section, frozen=True):
@@ -440,8 +442,11 @@ class Gateway(Section, frozen=True):
         Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | Literal["none"],
         _doc("The version at which the engine starts and stays, until a call moves or releases that hold."),
     ] = "none"
+    format: Annotated[str, _doc("Which of the stream's formats to serve; '' for the first that it had.")] = ""
 
     def __post_init__(self) -> None:
+        if self.format and not re.match(FORMAT_NAME, self.format.lower()):
+            raise ValueError(f"format {self.format[:80]!r} is not a name such as fp8")
         if self.listen and not self.listen.endswith(":0"):
             parse_address(self.listen)
         for key in ("load_timeout_s", "stall_timeout_s", "read_timeout_s", "body_limit") if self.listen else ():
@@ -564,10 +569,17 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     mirror: Mirror = Mirror()
     log: Log = Log()
 
-    def keeps_replica(self, stream: str) -> bool:
+    def of_stream(self, stream: str, main: str = "") -> Stream:
+        """Return a stream's settings. A format of `main` that has no table takes all of that one's but `base`."""
+        if stream in self.stream:
+            return self.stream[stream]
+        return msgspec.structs.replace(self.stream.get(main, Stream()), base=None)
+
+    def keeps_replica(self, stream: str, main: str = "") -> bool:
         """Return whether this node keeps whole versions of a stream even as one of its trainer nodes."""
-        has_gateway = bool(self.gateway.listen) and self.gateway.stream == stream
-        return has_gateway or self.stream.get(stream, Stream()).keep_replica
+        served = self.gateway.stream, format_stream(self.gateway.stream, self.gateway.format.lower())
+        has_gateway = bool(self.gateway.listen) and stream in served
+        return has_gateway or self.of_stream(stream, main).keep_replica
 
     @classmethod
     def load(cls, home: Home) -> Config:

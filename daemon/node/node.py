@@ -18,6 +18,7 @@ import structlog
 from ...protocol.chain.bootstrap_chain import is_sharded
 from ...protocol.codec.chunk import CodecOptions
 from ...protocol.errors import ProtocolError, SealError
+from ...protocol.gossip.formats import formats_of, likely_main, named_main
 from ...protocol.gossip.window import Order
 from ...protocol.ids import short
 from ...protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
@@ -40,7 +41,7 @@ from ...storage.slots.manager import StreamSlots
 from ...storage.slots.write_buffer import BufferBudget
 from ...storage.space import Space
 from ..config.home import RESTORED, Home, read_token
-from ..config.schema import NOT_SERVED, Config, Local, Storage, Stream
+from ..config.schema import NOT_SERVED, Config, Local, Storage
 from ..config.units import parse_address
 from ..errors import ConflictError, HomeError
 from ..gateway.admission import PARTIAL_S
@@ -51,6 +52,7 @@ from ..runtime.compiler import Budget, all_variants
 from ..runtime.threads import finish
 from .api.auth import Right
 from .api.server import LocalConfig, serve_local
+from .followed_formats import FollowedFormats
 from .history.checkout import CheckoutBuilder
 from .history.held_copies import HeldStore
 from .history.service import History
@@ -73,6 +75,7 @@ from .publish.bases import Bases
 from .publish.context import PublishContext
 from .publish.heartbeat import Heartbeat
 from .publish.publisher import Publisher
+from .publish.ram_tenants import RamTenants
 from .publish.restore_evidence import RestoreEvidence
 from .publish.restore_guard import Backup, wait_for_parent, wait_for_peers
 from .publish.snapshots import Snapshots
@@ -203,7 +206,8 @@ class Node:
         self.driver = SwarmDriver(identity, config, issuer, store, catalog, self._take)
         self._evidence = RestoreEvidence(self.driver)
         if NOT_SERVED in config.streams.follow:
-            served = filter(config.streams.follows, served_streams.load(chunks.parent))
+            saved = served_streams.load(chunks.parent)
+            served = (each for each in saved if config.streams.follows(each, named_main(each)))
             self.driver.set_follow(tuple(served), announce=False)
         context = PublishContext(
             self.driver,
@@ -213,6 +217,7 @@ class Node:
             config.storage.memory_limit,
             self._threads,
             lambda: self.config,
+            ram=RamTenants(self._other_formats),
             buffers=BufferBudget(config.storage.memory_limit // 2 if config.storage.limits_memory else None),
             disk=DiskProbe((store.root.parent, config.storage.slot_dir)),
         )
@@ -299,6 +304,7 @@ class Node:
             (context, self.publisher),
             pin_mirror,
         )
+        self.formats = FollowedFormats(self.driver, config, self.publisher.owns, right.stream if right else "")
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts, self._served = hosts, hosts.served
@@ -308,7 +314,7 @@ class Node:
         encoding = replace(context, threads=_threads(config, is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.open_replica, self._make_way)
         self._trainer.may_use_ram, self._trainer.upkeep = may_use_ram, self._chores
-        self._trainer.snapshots = self._anchors
+        self._trainer.snapshots, self._trainer.follow_format = self._anchors, self.formats.add
         self.service.baseline_place = self._baseline_place
         retention.unsigned = self._trainer.pending_chunks
         self.driver.peers.ranges.from_share = self._trainer.share_pieces
@@ -371,6 +377,7 @@ class Node:
             self._tasks.create_task(self._lifecycle.run())
             if NOT_SERVED in self.config.streams.follow:
                 self._tasks.create_task(self._lifecycle.follow_served(self._served))
+            self._tasks.create_task(self.formats.run())
             self._tasks.create_task(self._trainer.run())
             self._tasks.create_task(self._routing.run())
             self._tasks.create_task(self._run_fleet())
@@ -422,6 +429,7 @@ class Node:
             raise ConflictError(f"the files of deleted stream {stream} are still being removed: try again in a moment")
         if stream in self.replicas:
             return self.replicas[stream]
+        self.formats.add(stream)
         self._begin_opening(stream)
         if opening := self._opening.get(stream):
             await asyncio.wait([opening])
@@ -432,6 +440,8 @@ class Node:
         return result
 
     async def _open_known(self) -> None:
+        self.formats.refresh()
+        self._trainer.follow_shares()
         self._lifecycle.open_deleted()
         await self.opened(timeout_s=_START_S)
 
@@ -493,7 +503,7 @@ class Node:
         return open_slots
 
     def _start_replica(self, stream: str, slots: StreamSlots) -> Replica:
-        storage, options = self.config.storage, self.config.stream.get(stream, Stream())
+        storage, options = self.config.storage, self._context.options(stream)
         pause_s = 0.0 if self._slot_dir.in_memory else None
         made = Replica(
             stream,
@@ -572,6 +582,11 @@ class Node:
         if folder is None and self.publisher.owns(stream) and (slots.slots() or slots.is_updating_in_place):
             folder = slots.folder
         return None if folder is None else "ram" if folder.is_in_ram or self._slot_dir.in_memory else "disk"
+
+    def _other_formats(self, stream: str) -> list[str]:
+        """Return the streams that are published in the same steps as this one."""
+        members = formats_of(records := self.driver.view.records, likely_main(records, stream))
+        return [each.stream for each in members if each.stream != stream and not each.is_dropped]
 
     async def _make_way(self, stream: str) -> bool:
         """End background work on the slots of a stream, for a publish."""

@@ -3,13 +3,14 @@
 import pytest
 from compat.mixed_fleet import CURRENT, add
 from daemon.conftest import WAIT_S
+from daemon.node.formats.runs import BOTH, new_step, stream_of
 from local_fleet import Node
 from support.checkpoints import files_of
 from support.ranks.socket_ranks import Ranks, lose_step, save_step, steps
 from support.released import RELEASES, SIXTH, released_command
 
 from patchswarm import Declaration
-from patchswarm.daemon.ipc.errors import ConnectionLostError
+from patchswarm.daemon.ipc.errors import ConnectionLostError, NotPublisherError
 from patchswarm.daemon.ipc.job import retrying_for
 from patchswarm.protocol.sharding.records import Mode
 
@@ -53,6 +54,17 @@ def test_released_hosts_follow_a_head_without_a_rank(fleet, root, tmp_path):
         with host.client.lease("s", result.version) as lease:
             assert files_of(lease.path) == files_of(tmp_path)
         host.command("verify", "--stream", "s")
+
+
+def test_a_released_head_is_not_asked_to_sign_a_format(fleet, tmp_path):
+    (head := add(fleet, "head", released_command(SIXTH))).start()
+    (trainer := add(fleet, "trainer", CURRENT, head.invite("--publish", "qwen"))).start()
+    save_step(tmp_path, next(steps()))
+    for name, own in new_step(*BOTH).items():
+        with pytest.raises(NotPublisherError, match=r"the head runs 0\.5\.0 or earlier"):
+            trainer.client.publish(tmp_path, stream=stream_of(name), allow_incomplete=True, format=own)
+    assert head.client.cluster_streams().streams == []
+    assert trainer.client.publish(tmp_path, stream="qwen", allow_incomplete=True).version == 1
 
 
 @pytest.mark.parametrize("released", ["head", "trainers"])

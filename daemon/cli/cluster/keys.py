@@ -112,13 +112,15 @@ def confirm(*, home: Home, as_json: bool) -> None:
 @ca_dir
 @options.json
 def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> None:
-    """Make this node the publisher of STREAM, in a new epoch.
+    """Make this node the publisher of STREAM and all its formats, in a new epoch.
 
     Use it after losing the head, or to create a stream while the CA is offline.
     Publishing continues from the latest version on this node.
     """
     import difflib
 
+    from ....protocol.gossip.formats import formats_of, main_stream, named_main
+    from ....protocol.wire.messages import ObjectKind
     from ...node.pki import rotation
     from ...node.pki.identity import Identity
     from ...node.pki.stored import read_gossip
@@ -126,16 +128,19 @@ def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> Non
     home.check()
     with home.lock():
         own = Identity.load(home)
-        known = read_gossip(own, home).streams
+        known = (gossip := read_gossip(own, home, ObjectKind.HEADER)).streams
         epoch = rotation.adopt(home, own, own.authority_key(ca_dir), stream)
-    if known and stream not in known:
+    if known and named_main(stream) not in known and stream not in known:
         nearest = difflib.get_close_matches(stream, known, cutoff=0)
         click.echo(
             f"warning: created {stream} as a new, empty stream; existing streams include {', '.join(nearest)}. "
             f"If this was a typo, adopt the right one and run 'patchswarm stream delete {stream}'",
             err=True,
         )
-    text = f"this node publishes {stream} in epoch {epoch}; start the daemon, and wait until it is up to date"
+    main = main_stream(gossip, stream)
+    formats = ", ".join(each.name for each in formats_of(gossip, main) if each.name)
+    also = f", and all formats of {main} ({formats})" if formats else ""
+    text = f"this node publishes {stream} in epoch {epoch}{also}; start the daemon, and wait until it is up to date"
     console.print_result({"stream": stream, "epoch": epoch}, text, as_json=as_json)
 
 

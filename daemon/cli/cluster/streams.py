@@ -15,7 +15,7 @@ from . import keys
 
 if TYPE_CHECKING:
     from ...client.client import Client
-    from ...ipc.schemas import ClusterStreams
+    from ...ipc.schemas import ClusterStream, ClusterStreams
 
 _CATCH_UP_S: Final = 20.0
 _name = click.argument("name", callback=options.stream_argument, shell_complete=completers.streams)
@@ -37,16 +37,19 @@ def list_streams(*, as_json: bool, home: Home, socket: Path | None) -> None:
     if as_json:
         console.print_json(found)
         return
+    members = (each for own in (found.formats or {}).values() for each in own)
+    formats = {each.stream: (each.name or "-") + (" (dropped)" if each.dropped else "") for each in members}
     rows = [
         (
             each.stream,
             "-" if each.version is None else str(each.version),
             "deleted" if each.deleted else "followed" if each.followed else "unfollowed",
             "yes" if each.stored else "no",
+            *([formats.get(each.stream, "-")] if formats else []),
         )
         for each in found.streams
     ]
-    console.print_columns(("STREAM", "LATEST", "STATE", "STORED"), rows)
+    console.print_columns(("STREAM", "LATEST", "STATE", "STORED", *(["FORMAT"] if formats else [])), rows)
 
 
 @stream.command()
@@ -56,8 +59,9 @@ def list_streams(*, as_json: bool, home: Home, socket: Path | None) -> None:
 @options.json
 @options.home
 def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Home) -> None:
-    """Delete a stream with all its versions and pins on every node.
+    """Delete a stream with all its formats, versions and pins on every node.
 
+    The name STREAM.FORMAT deletes only that format.
     Needs the CA's key and a running daemon. Each node frees the space once its leases on the stream have ended.
     """
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -75,22 +79,51 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
     found = next((each for each in cluster.streams if each.stream == name and not each.deleted), None)
     if found is None:
         raise UnknownStreamError(f"the cluster has no stream {name!r}", remedy="see 'patchswarm stream list'")
+    doomed = [*_further_formats(cluster, name), found]  # the stream is last, so that the command can be repeated
+    _keep_numbers(cluster, name)
+    names = [each.stream for each in doomed]
     ca_key = Identity.load(home).authority_key(ca_dir)
     if cluster.outdated_nodes:
         nodes = ", ".join(node[:10] for node in cluster.outdated_nodes)
         click.echo(f"warning: these nodes keep the stream until they are upgraded: {nodes}", err=True)
-    console.confirm(f"Delete {name} with all its versions and pins on every node? This cannot be undone.", yes=yes)
-    if any(each.stream == name and each.state is StreamState.PUBLISHING for each in client.streams()):
+    what = f"{name} (and its formats {', '.join(names[:-1])})" if names[1:] else name
+    console.confirm(f"Delete {what} with all its versions and pins on every node? This cannot be undone.", yes=yes)
+    if any(each.stream in names and each.state is StreamState.PUBLISHING for each in client.streams()):
         raise PublishBusyError(f"a publish to {name} is in progress", remedy="stop its trainer first")
     # Older nodes read the record as a change of publisher, so it names a key that nobody holds.
     nobody = Ed25519PrivateKey.generate().public_key().public_bytes_raw()
-    record = StreamRecord(name, found.epoch + 1, nobody, deleted=True)
-    spread(Config.load(home).local.socket, "stream", sign(record, ca_key))
+    for each in doomed:
+        record = StreamRecord(each.stream, each.epoch + 1, nobody, deleted=True)
+        spread(Config.load(home).local.socket, "stream", sign(record, ca_key))
     keys.mirror_change(home)
-    text = f"deleted stream {name}; each node frees its space once its leases have ended"
-    console.print_result(
-        {"stream": name, "epoch": record.epoch, "outdated_nodes": cluster.outdated_nodes}, text, as_json=as_json
-    )
+    result = {"stream": name, "epoch": found.epoch + 1, "outdated_nodes": cluster.outdated_nodes}
+    text = f"deleted stream {what}; each node frees its space once its leases have ended"
+    console.print_result(result | ({"formats": names[:-1]} if names[1:] else {}), text, as_json=as_json)
+
+
+def _further_formats(cluster: ClusterStreams, name: str) -> list[ClusterStream]:
+    """Return the streams of a stream's further formats, also of one whose first publish has failed."""
+    from ....protocol.gossip.formats import named_main
+
+    known = {each.stream for each in (cluster.formats or {}).get(name, [])}
+    others = (each for each in cluster.streams if known and each.stream != name and not each.deleted)
+    return [
+        each for each in others if each.stream in known or (each.version is None and named_main(each.stream) == name)
+    ]
+
+
+def _keep_numbers(cluster: ClusterStreams, name: str) -> None:
+    """Raise RefusedError for the only format that has the newest version, whose number would be used again."""
+    from ...errors import RefusedError
+    from ...ipc.formats import formats_in, main_stream_in
+
+    if (main := main_stream_in(cluster, name)[0]) != name:
+        versions = {each.stream: each.version for each in formats_in(cluster, main)}
+        if (newest := versions.pop(name)) > max(versions.values()):
+            raise RefusedError(
+                f"{name} is the only format of {main} that has version {newest}",
+                remedy=f"publish a version in another format first, or delete {main} with all its formats",
+            )
 
 
 def _caught_up(client: Client) -> ClusterStreams:
@@ -116,8 +149,17 @@ def _caught_up(client: Client) -> ClusterStreams:
 @options.home
 @options.socket
 def free(*, name: str, yes: bool, force: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Delete this node's data of a stream that it no longer follows."""
+    """Delete this node's data of a stream that it no longer follows, or of those of its formats."""
     client = client_of(home, socket)
-    console.confirm(f"Delete this node's slots, chunks and pins of {name}?", yes=yes)
-    client.free_stream(name, force=force)
-    console.print_result({"stream": name, "stored": False}, f"freed stream {name} on this node", as_json=as_json)
+    cluster = client.cluster_streams()
+    further = _further_formats(cluster, name)
+    family = [*(each for each in cluster.streams if each.stream == name), *further] if further else []
+    names = [each.stream for each in family if not each.followed] or [name]
+    console.confirm(f"Delete this node's slots, chunks and pins of {', '.join(names)}?", yes=yes)
+    for each in names:
+        client.free_stream(each, force=force)
+    kept = [each.stream for each in family if each.followed]
+    text = f"freed stream {', '.join(names)} on this node" + (
+        f", which still follows {', '.join(kept)}" if kept else ""
+    )
+    console.print_result({"stream": name, "stored": bool(kept)}, text, as_json=as_json)

@@ -9,10 +9,12 @@ import click
 from ...config.home import Home
 from .. import completers, console, options
 from ..connect import client_of
+from . import formats
 
 
 @click.command()
 @options.stream
+@formats.option
 @click.option(
     "--out",
     required=True,
@@ -35,6 +37,7 @@ from ..connect import client_of
 def pull(
     *,
     stream: str,
+    format_name: str | None,
     out: Path,
     number: int | None,
     wait_s: float,
@@ -50,6 +53,7 @@ def pull(
     from ...config.units import format_size
 
     client = client_of(home, socket)
+    stream = formats.chosen_stream(client, stream, format_name)
     with console.progress(quiet=quiet or as_json) as show:
         pulled = client.pull(
             stream, out, version=number, wait_s=wait_s, progress=lambda done, total: show("pull", done, total)

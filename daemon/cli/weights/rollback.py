@@ -11,6 +11,7 @@ from ...config.home import Home
 from ...config.units import format_size
 from .. import completers, console, options
 from ..connect import client_of
+from . import formats
 
 _VERSION: dict[str, Any] = {
     "required": True,
@@ -28,7 +29,7 @@ _VERSION: dict[str, Any] = {
 @options.home
 @options.socket
 def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Publish an earlier version's files as a new version.
+    """Publish an earlier version's files as a new version, in all formats.
 
     Run it on the head. Stop the trainer first, or its next step replaces the rollback.
     """
@@ -38,6 +39,8 @@ def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, soc
     if as_json:
         console.print_json(result)
     else:
+        for warning in result.warnings:
+            click.echo(f"warning: {warning}", err=True)
         patch = format_size(result.patch_bytes)
         click.echo(f"published {stream} version {result.version} with the files of version {to}; patch {patch}")
 
@@ -51,12 +54,19 @@ def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, soc
 def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | None) -> None:
     """Keep a version on this node until it is unpinned.
 
-    A pin is a full copy in the home. Pin on the head to be able to roll back to it.
+    A pin is a full copy in the home, of each format that the node has. Pin on the head to be able to roll back to it.
     """
+    client = client_of(home, socket)
     with console.steps(quiet=as_json) as show:
         show(f"rebuilding version {version}")
-        pinned = client_of(home, socket).pin(stream, version)
-    text = f"pinned {stream} version {version}, {format_size(pinned.size_bytes)}"
+        pinned = client.pin(stream, version)
+    sizes = [
+        f"{format_size(each.size_bytes)} as {name}"
+        for name, own in formats.followed_formats(client, stream).items()
+        for each in client.versions(own)
+        if each.pinned and each.version == version
+    ]
+    text = f"pinned {stream} version {version}, {', '.join(sizes) or format_size(pinned.size_bytes)}"
     console.print_result(pinned, text, as_json=as_json)
 
 
@@ -67,7 +77,7 @@ def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | 
 @options.home
 @options.socket
 def unpin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Delete this node's pinned copy of a version."""
+    """Delete this node's pinned copy of a version, in all formats."""
     client_of(home, socket).unpin(stream, version)
     text = f"unpinned {stream} version {version}"
     console.print_result({"stream": stream, "version": version, "pinned": False}, text, as_json=as_json)

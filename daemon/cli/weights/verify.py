@@ -13,31 +13,41 @@ import click
 from ...config.home import Home
 from .. import console, options
 from ..connect import client_of
+from . import formats
 
 if TYPE_CHECKING:
     from ...client.client import Client
+    from ...ipc.schemas import SlotCheck
 
 _LOOK_S: Final = 0.2
 
 
 @click.command()
 @options.stream
+@formats.option
 @click.option(
     "--repair", is_flag=True, help="Wait until damaged blocks are repaired. The daemon repairs them either way."
 )
 @options.json
 @options.home
 @options.socket
-def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Verify this node's files against their signed hashes.
+def verify(
+    *, stream: str, format_name: str | None, repair: bool, as_json: bool, home: Home, socket: Path | None
+) -> None:
+    """Verify this node's files against their signed hashes, in all formats that it has.
 
     On a node that rebuilds on demand, it checks the older version that the files hold, without updating them.
     """
-    from ...errors import DamagedError
-
     client = client_of(home, socket)
-    with _shown(client, stream, quiet=as_json):
-        slots = client.verify(stream, repair=repair)
+    if format_name is None:
+        streams = list(formats.followed_formats(client, stream).values()) or [stream]
+    else:
+        streams = [formats.chosen_stream(client, stream, format_name)]
+    checked = {}
+    for each in streams:
+        with _shown(client, each, quiet=as_json):
+            checked[each] = client.verify(each, repair=repair)
+    slots = [slot for own in checked.values() for slot in own]
     if as_json:
         console.print_json({"slots": slots})
     else:
@@ -54,8 +64,17 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
             for slot in slots
         ]
         console.print_columns(("VERSION", "SLOT", "BLOCKS", "BAD", "REPAIRED", "NOT CHECKED", "PATH"), rows)
-        if (current := client.status(stream).current) and current.on_demand:
-            click.echo(f"version {current.version} has no files yet; they are verified when they are rebuilt")
+        for each in streams:
+            if (current := client.status(each).current) and current.on_demand:
+                name = f"version {current.version}" + (f" of {each}" if streams[1:] else "")
+                click.echo(f"{name} has no files yet; they are verified when they are rebuilt")
+    for each, own in checked.items():
+        _require_sound(each, own)
+
+
+def _require_sound(stream: str, slots: list[SlotCheck]) -> None:
+    from ...errors import DamagedError
+
     wrong = sum(slot.left for slot in slots)
     if wrong:
         raise DamagedError(f"{wrong} blocks of {stream} are damaged and not repaired yet; see 'patchswarm status'")

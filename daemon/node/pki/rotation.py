@@ -6,6 +6,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ....protocol.gossip.formats import likely_main, main_stream
 from ....protocol.gossip.state import MAX_STREAMS
 from ....protocol.wire.manifest import StreamRecord
 from ....protocol.wire.messages import ObjectKind
@@ -22,9 +23,12 @@ _NEXT_KEY: Final = f"{PUBLISHER_KEY}.next"
 
 
 def adopt(home: Home, own: Identity, ca_key: Ed25519PrivateKey, stream: str) -> int:
-    """Bind a stream to this home's publisher key, creating the key if needed. Return the stream's new epoch."""
+    """Bind a stream to this home's publisher key, creating the key if needed. Return the stream's new epoch.
+
+    All formats of a stream move together, because only one head can give them the same numbers.
+    """
     with open_catalog(home) as catalog:
-        gossip = stored_gossip(own, catalog)
+        gossip = stored_gossip(own, catalog, ObjectKind.HEADER)
         if stream not in gossip.streams and len(gossip.streams) >= MAX_STREAMS:
             raise RefusedError(
                 f"the cluster has {MAX_STREAMS} streams, the limit; run 'patchswarm stream delete' first"
@@ -33,9 +37,11 @@ def adopt(home: Home, own: Identity, ca_key: Ed25519PrivateKey, stream: str) -> 
         if key is None:
             key = Ed25519PrivateKey.generate()
             write_key(home.keys / PUBLISHER_KEY, key)
-        epoch = gossip.next_epoch(stream)
-        _bind(catalog, ca_key, {stream: epoch}, key)
-    return epoch
+        main = main_stream(gossip, stream)
+        streams = {stream, *(each for each in gossip.streams if likely_main(gossip, each) == main)}
+        epochs = {each: gossip.next_epoch(each) for each in sorted(streams)}
+        _bind(catalog, ca_key, epochs, key)
+    return epochs[stream]
 
 
 def rotate(home: Home, own: Identity, ca_key: Ed25519PrivateKey) -> dict[str, int]:

@@ -13,7 +13,7 @@ import structlog
 
 from ....protocol.chain.durability import MIRROR
 from ....protocol.gossip.carriers import streams_to_carry
-from ....protocol.gossip.formats import formats_of
+from ....protocol.gossip.formats import formats_of, main_stream
 from ....protocol.gossip.state import MAX_STREAMS
 from ....storage import lookup
 from ....storage.errors import StorageError
@@ -27,6 +27,7 @@ from ...ipc.schemas import ClusterStream, ClusterStreams
 from ...runtime.threads import finish
 from ..admin.copies import Copies
 from ..admin.inventory import StateInventory, delete
+from ..followed_formats import FollowedFormats
 from ..pki.identity import Identity
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
@@ -44,6 +45,7 @@ class StreamHost(Protocol):
     """The node that runs the replicas."""
 
     config: Config
+    formats: FollowedFormats
     replicas: dict[str, Replica]
     unusable: dict[str, str]
 
@@ -94,11 +96,12 @@ class StreamLifecycle:
         while True:
             if due_s <= time.monotonic():
                 carried, due_s = await self._carried(served.live()), time.monotonic() + CARRY_S
-            wanted = set(filter(self._host.config.streams.follows, served.live() | carried))
+            allows = self._host.config.streams.follows
+            wanted = {each for each in served.live() | carried if allows(each, main_stream(self._gossip, each))}
             if new := wanted.difference(self._view.follow):
                 _log.info("following streams", served=sorted(new - carried), for_earlier_releases=sorted(new & carried))
                 self._context.driver.set_follow(tuple(sorted(new.union(self._view.follow))))
-            for stream in served.abandoned(set(self._view.follow) - carried):
+            for stream in served.abandoned(set(self._view.follow) - carried - self._host.formats.needed):
                 await self._unfollow(stream)
             if (follow := self._view.follow) != saved:
                 with contextlib.suppress(HomeError, OSError):  # a full disk is reported elsewhere, and this is retried
@@ -162,13 +165,17 @@ class StreamLifecycle:
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
         catching_up = bool(self._view.unconfirmed())
-        formats = {name: stream_formats(own) for name in sorted(gossip.streams) if (own := formats_of(gossip, name))}
+        formats = {name: own for name in sorted(gossip.streams) if (own := formats_of(gossip, name))}
+        newest = {
+            name: max((each.latest for each in own), key=lambda each: each.version) for name, own in formats.items()
+        }
         return ClusterStreams(
             streams=streams,
             outdated_nodes=outdated,
             deletions=dict(gossip.deleted),
             catching_up=catching_up,
-            formats=formats,
+            formats={name: stream_formats(own) for name, own in formats.items()},
+            format_tags={name: each.format.tags for name, each in newest.items() if each.format},
         )
 
     def _copies(self) -> Copies:

@@ -14,6 +14,7 @@ import structlog
 
 from ....protocol.chain.bootstrap_chain import is_sharded
 from ....protocol.errors import MessageError, SignatureError
+from ....protocol.gossip.formats import likely_main
 from ....protocol.ids import short
 from ....protocol.sharding.records import Grant
 from ....protocol.wire.layout import BLOCK_BYTES
@@ -27,7 +28,7 @@ from ....storage.ram_folder import RamFolder
 from ....storage.shares.baseline import Baseline
 from ....storage.shares.batches import BatchLayout
 from ....storage.shares.encoder import SlotParent
-from ...config.schema import Config, Stream
+from ...config.schema import Config
 from ...errors import ConflictError, RefusedError
 from ...runtime.threads import finish, owned
 from ..publish.baseline import NO_ROOM, NOT_CONFIGURED, ON_DISK
@@ -71,6 +72,7 @@ class TrainerNode:
         self._config = config
         self.may_use_ram = False
         self.upkeep: Maintenance | None = None
+        self.follow_format: Callable[[str], None] = lambda _stream: None
         self.snapshots: Mapping[str, Snapshots] = {}
         """On a head, what keeps each stream within its disk."""
         self._folder = folder
@@ -93,6 +95,16 @@ class TrainerNode:
         if not self._config.keeps_replica(stream):
             self._driver.seed_from_start(stream)
 
+    def follow_shares(self) -> None:
+        """Follow the formats of which this node has a share, which would otherwise be deleted. Call it at start."""
+        for stream in list(self._baselines):
+            if self._keeps_replica(stream):  # `seed_only` did not know the formats yet
+                self._driver.set_seeding(stream, seeding=False)
+            self.follow_format(stream)
+
+    def _keeps_replica(self, stream: str) -> bool:
+        return self._config.keeps_replica(stream, likely_main(self._gossip, stream))
+
     def resume_role(self, replica: Replica, *, is_restored: bool) -> None:
         """Keep the head of a sharded stream from downloading a copy, although no share records its role.
 
@@ -100,7 +112,7 @@ class TrainerNode:
         """
         stream = replica.stream
         is_open = is_restored or not (stream in self._baselines or replica.slots.slots())
-        if is_open and self._gossip.head(stream) is not None and not self._config.keeps_replica(stream):
+        if is_open and self._gossip.head(stream) is not None and not self._keeps_replica(stream):
             if seeding := is_sharded(self._gossip, stream):
                 self._baseline(stream)  # so that the role ends as on any trainer node
             self._driver.set_seeding(stream, seeding=seeding)
@@ -118,6 +130,7 @@ class TrainerNode:
         """Decode a layout, unless it is the one that was used last. Raises LayoutError."""
         known = self._layouts.get(stream)
         if known is None or known.encoded != encoded:
+            self._layouts = {name: each for name, each in self._layouts.items() if name in self._gossip.streams}
             known = self._layouts[stream] = await asyncio.to_thread(BatchLayout, encoded)
         return known
 
@@ -221,6 +234,7 @@ class TrainerNode:
             raise RefusedError(
                 f"stream {grant.stream} already has version {latest.version}", remedy="run one trainer per stream"
             )
+        self.follow_format(grant.stream)
         if not self._driver.view.follows(grant.stream):
             raise RefusedError(f"node {node} does not follow stream {grant.stream}: add it to streams.follow")
         return grant
@@ -271,7 +285,7 @@ class TrainerNode:
             with going_on("no room was made for the share"):
                 await self._context.ram.claim(baseline.place, *baseline.sizes(layout.layout.size, len(grant.nodes)))
         await finish(asyncio.to_thread(prepare))
-        self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._config.keeps_replica(stream))
+        self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
         replica = await self._replica(stream)
         if len(grant.nodes) == 1 and self._may_defer(stream):
             replica.rebuilds.defer()
@@ -294,8 +308,8 @@ class TrainerNode:
 
     def _may_defer(self, stream: str) -> bool:
         """Return whether the configuration lets a head that runs all ranks leave its files behind."""
-        options = self._config.stream.get(stream, Stream())
-        needs_files = self._config.keeps_replica(stream) or (options.always_anchors and options.anchor_every)
+        options = self._context.options(stream)
+        needs_files = self._keeps_replica(stream) or (options.always_anchors and options.anchor_every)
         return self._config.storage.rebuild == "on_demand" and not needs_files
 
     def _lost_race(self, stream: str) -> bool:

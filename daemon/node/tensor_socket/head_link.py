@@ -25,7 +25,7 @@ from typing import Final, NoReturn, TypeVar
 import msgspec
 
 from ....protocol.errors import MessageError
-from ....protocol.ids import Counter, StreamName
+from ....protocol.ids import Counter, FormatName, StreamName
 from ....protocol.sharding.records import Numbering
 from ...ipc import messages
 from ...ipc.errors import ConnectionLostError, LocalError
@@ -56,6 +56,8 @@ class Enter(messages.Message, frozen=True, omit_defaults=True):
     """The job's attempt, which a head of 0.4.0 or earlier ignores."""
     report_bytes: Counter = 0
     """The size of the message that follows at once, if this connection only brings reports."""
+    format: FormatName | None = None
+    """The further format of `stream` that the call is about. A head up to 0.5.0 ignores it."""
 
 
 class Entered(messages.Message, frozen=True, omit_defaults=True):
@@ -71,6 +73,8 @@ class Entered(messages.Message, frozen=True, omit_defaults=True):
     """Whether a publish in which the caller takes part has yet to end."""
     takes_reports: bool = False
     """Whether reports may come ahead of their `Commit`."""
+    has_formats: bool = False
+    """Whether the head heeds the format in `Enter` and `Begin`."""
 
 
 class Frozen(messages.Message, frozen=True):

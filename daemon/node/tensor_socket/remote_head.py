@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NoReturn
@@ -14,6 +14,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from ....protocol.errors import MessageError
+from ....protocol.gossip.formats import SEPARATOR, named_main, possible_main
 from ....protocol.ids import digest, short
 from ....protocol.sharding.records import Mode, Numbering, SignedPart
 from ...ipc import messages
@@ -54,10 +55,14 @@ class RemoteAssembly:
 
 
 class RemoteHead:
-    """The head of the stream in `right`. Its methods run on the event loop, and raise LocalError."""
+    """The head of the stream in `right`, or of one of its formats. Call it on the event loop. It raises LocalError."""
 
-    def __init__(self, driver: SwarmDriver, right: PublishRight) -> None:
-        self.stream = right.stream
+    def __init__(
+        self, driver: SwarmDriver, right: PublishRight, stream: str = "", numbers: dict[str, int] | None = None
+    ) -> None:
+        self.stream = stream or right.stream
+        self._format = stream.rpartition(SEPARATOR)[2] or None
+        self._formats: dict[str, RemoteHead] = {}
         self.probes_disk = False
         """Whether the head that answered last reports a stuck disk."""
         self._driver = driver
@@ -67,8 +72,16 @@ class RemoteHead:
         self._entering = asyncio.Lock()
         self._unreachable: UnavailableError | None = None
         self._publishing = Holders[tuple[str, str]]()
-        self._numbers: dict[str, int] = {}
+        self._numbers = {} if numbers is None else numbers
         self._term = 0
+
+    def of(self, stream: str) -> RemoteHead:
+        """Return the head of what may be a further format, or else this one. All formats share the jobs' numbers."""
+        if stream == self.stream or named_main(stream) != self.stream:
+            return self
+        if stream not in self._formats:
+            self._formats[stream] = RemoteHead(self._driver, self._right, stream, self._numbers)
+        return self._formats[stream]
 
     async def enter(self, stream: str, job: str) -> None:
         """Make a job known to the head, and learn the latest version. It is repeated only after the head was lost."""
@@ -134,8 +147,23 @@ class RemoteHead:
         async with self._connected("") as (link, _):
             return await link.call(messages.Describe(with_rule), messages.Described)
 
-    async def hand_off(self, *, lacks_outcome: bool) -> messages.Stranded:
-        """Say which version would be lost with this node. If that `lacks_outcome`, only the head can tell.
+    async def hand_off(self, lacks_outcome: Callable[[str], bool]) -> messages.Stranded:
+        """Say which version would be lost with this node, in any format."""
+        versions: list[int] = []
+
+        async def ask(stream: str) -> None:
+            if (
+                version := (await self.of(stream).hand_off_format(lacks_outcome=lacks_outcome(stream))).version
+            ) is not None:
+                versions.append(version)
+
+        followed = filter(self._driver.view.follows, self._gossip.streams)
+        streams = {self.stream, *(each for each in followed if possible_main(self._gossip, each) == self.stream)}
+        await together(map(ask, sorted(streams)))
+        return messages.Stranded(min(versions, default=None))
+
+    async def hand_off_format(self, *, lacks_outcome: bool) -> messages.Stranded:
+        """Do as `hand_off` for this stream alone. If this node `lacks_outcome`, only the head can tell.
 
         The last host may be leaving because this node is there. So a good answer counts only once this node has
         withdrawn its parts.
@@ -166,6 +194,8 @@ class RemoteHead:
         self._note_term()
         with self._publishing.holding(identity, leader.give_way):
             async with self._connected(job) as (link, entered):
+                if begin.format and not entered.has_formats:
+                    raise _no_formats()
                 if entered.incarnation:
                     leader.on_frozen = lambda is_frozen: link.send(Frozen(is_frozen))
                 if entered.layout == digest(begin.layout):  # it can be many megabytes
@@ -183,7 +213,8 @@ class RemoteHead:
             with contextlib.suppress(LocalError, MessageError):  # then they go with the commit
                 link = await self._dial(0, is_needed=False)
                 try:
-                    link.send(Enter(self.stream, "", 0, report_bytes=sum(map(len, messages.frame_pieces(message)))))
+                    size_bytes = sum(map(len, messages.frame_pieces(message)))
+                    link.send(Enter(self._right.stream, "", 0, report_bytes=size_bytes, format=self._format))
                     await link.call(message, Received)
                 finally:
                     link.abort()
@@ -205,7 +236,7 @@ class RemoteHead:
     @contextlib.asynccontextmanager
     async def _connected(self, job: str) -> AsyncIterator[tuple[HeadLink, Entered]]:
         name, attempt = self._identify(job)
-        enter, entered = Enter(self.stream, name, self._numbers.get(name, 0), attempt), None
+        enter, entered = Enter(self._right.stream, name, self._numbers.get(name, 0), attempt, 0, self._format), None
         try:
             while entered is None:  # the link may have reached a daemon that has been replaced since
                 link, known = await self._dial(min(_ANSWER_S, silence_limit_s(_LEAST_SILENT_S))), self._incarnation()
@@ -217,6 +248,8 @@ class RemoteHead:
                     except TimeoutError:
                         raise UnavailableError(f"the head did not answer within {_ANSWER_S:g} s") from None
                     if entered is not None:
+                        if self._format and not entered.has_formats:
+                            raise _no_formats()
                         self._remember(name, entered.number)
                         self.probes_disk = bool(entered.incarnation)
                         link.watch = partial(self._watch, link, entered, self._incarnation(), self._known_term())
@@ -307,3 +340,9 @@ class RemoteHead:
         if is_needed:
             self._unreachable = unreachable
         raise unreachable
+
+
+def _no_formats() -> NotPublisherError:
+    return NotPublisherError(
+        "the head runs 0.5.0 or earlier, which has no formats", remedy="upgrade it, or publish without formats"
+    )

@@ -2,6 +2,8 @@
 
 The head takes part as the first trainer node, with no batches. Its part of a patch has only the metadata, so hosts of
 all releases see an ordinary sharded version.
+
+A token, and the order of the jobs, belong to a main stream and hold for all of its formats.
 """
 
 from __future__ import annotations
@@ -20,9 +22,10 @@ import structlog
 from msgspec.structs import replace
 
 from ....protocol.errors import MessageError
-from ....protocol.ids import digest, short
+from ....protocol.gossip.formats import format_stream, main_stream, owner, possible_main
+from ....protocol.ids import check_stream_name, digest, short
 from ....protocol.sharding.records import Mode, Numbering, PartReport, View
-from ....protocol.wire.manifest import MAX_CONTROLLERS
+from ....protocol.wire.manifest import MAX_CONTROLLERS, MAX_FORMATS
 from ...errors import DaemonError
 from ...ipc import messages
 from ...ipc.errors import ConnectionLostError, NotPublisherError, PublishBusyError, UnavailableError
@@ -46,12 +49,15 @@ _LINKS_PER_NODE: Final = 32
 _RECONNECT_S: Final = 120.0
 _RIGHTS_S: Final = 1.0
 _DISK_S: Final = 5.0
+_FORMAT_STREAMS: Final = 2 * MAX_FORMATS
+"""The most further formats that a token creates for its stream, including the dropped ones."""
 
 
 @dataclass
 class _Publish:
     """A stream's running publish. Its `deadline` is there for a later job to end it."""
 
+    main: str
     job: int
     attempt: str
     nodes: Sequence[bytes]
@@ -125,16 +131,21 @@ class RemoteTrainers:
             enter = await link.receive(Enter, _ENTER_BYTES)
         if enter.report_bytes:
             return await self._take_reports(link, node, enter)
-        stream = enter.stream
+        stream = _stream_of(enter)
         await self._barrier.read_for_publish()
-        entitled = await self._require_right(stream, [node])
+        entitled = await self._require_right(enter.stream, [node])
         await wait_for_evidence(self._driver.view)  # the jobs' order follows from the signed patches too
+        if enter.format and self._is_unrelated(stream, enter.stream, entitled):
+            raise NotPublisherError(
+                f"the format {enter.format} needs the name of stream {stream}, which is in use",
+                remedy="give the format another name, or delete that stream",
+            )
         number = await self._number(enter, [node], publishes=False) if enter.job else 0
         self._advertise(entitled)
         root, layout = self._layouts.get(stream, (b"", b""))
         is_publishing = stream in self._running and node in self._running[stream].nodes
         latest, incarnation = self._gossip.head_digest(stream) or b"", self._driver.renewal.incarnation
-        entered = Entered(latest, root, number, incarnation, is_publishing, True)
+        entered = Entered(latest, root, number, incarnation, is_publishing, takes_reports=True, has_formats=True)
         match request := await link.call(entered, messages.Message):
             case messages.Describe():
                 return await self._sessions.describe(stream, with_rule=request.with_rule)
@@ -147,17 +158,22 @@ class RemoteTrainers:
                         await sync_recipe(self._driver.view, self._sessions.context.store, recipe)
                 return messages.Stranded(stranded)
             case messages.Begin() if request.nodes[:1] == [node]:
-                await self._require_right(stream, request.nodes)
+                if owner(stream, request.format) != enter.stream:
+                    raise NotPublisherError(
+                        f"this node's token is for stream {enter.stream} and its formats, and this version of "
+                        f"{stream} is none of them",
+                        remedy="publish with the stream's name and its formats",
+                    )
+                await self._require_right(enter.stream, request.nodes)
                 async with self._turn(enter, request.nodes, partial(self._give_way, link, node)) as job:
-                    if request.layout:
-                        self._layouts[stream] = digest(request.layout), request.layout
+                    self._require_room(stream, enter.stream)
                     return await self._publish(link, stream, replace(request, layout=request.layout or layout), job)
             case _:
                 raise MessageError(f"unexpected {type(request).__name__}")
 
     async def _take_reports(self, link: HeadLink, node: bytes, enter: Enter) -> Received:
         """Keep reports for the publish that this node leads. The commit verifies them."""
-        publish = self._running.get(enter.stream)
+        publish = self._running.get(_stream_of(enter))
         if publish is None or publish.nodes[0] != node:
             raise MessageError("reports came from a node that leads no publish")
         if publish.report_bytes + enter.report_bytes > messages.MAX_MESSAGE_BYTES:
@@ -176,6 +192,8 @@ class RemoteTrainers:
             sessions.assembling(stream, with_head, self._running[stream].give_way) as (assembly, granted),
             sessions.trainer.join(granted.grant, granted.records, begin.layout) as part,
         ):
+            if self._layouts.get(stream, (b"", b""))[0] != assembly.grant.layout:
+                self._layouts[stream] = digest(begin.layout), begin.layout
             due = granted.snapshot_due or sessions.trainer.lost_chunks(stream, assembly.grant.parent)
             request = await link.call(replace(granted, snapshot_due=due, job=job), messages.Message)
             numberings: list[Numbering] = []
@@ -191,7 +209,7 @@ class RemoteTrainers:
             other = PartReport.decode(data)
             await part.start(other.mode, numberings)
             own = await part.seal([0] * (1 + (other.mode is Mode.BOTH)), sessions.node_key, streamed=other.streamed)
-            await self._require_right(stream, begin.nodes)
+            await self._require_right(self._running[stream].main, begin.nodes)
             made = await assembly.commit([own, *parts], job)
         return sessions.done(assembly, made, began, committing)
 
@@ -200,25 +218,25 @@ class RemoteTrainers:
     @contextlib.asynccontextmanager
     async def _turn(self, enter: Enter, nodes: Sequence[bytes], give_way: GiveWay) -> AsyncIterator[int]:
         """Supersede the earlier jobs, and yield this one's number. Raises NotPublisherError once it is superseded."""
-        stream, job = enter.stream, await self._number(enter, nodes, publishes=True)
+        main, stream, job = enter.stream, _stream_of(enter), await self._number(enter, nodes, publishes=True)
 
-        def is_current() -> bool:
-            return job == self._order(stream).publishing and not self._order(stream).is_replaced(job, enter.attempt)
+        def is_current(number: int = job, attempt: str = enter.attempt) -> bool:
+            return number == self._order(main).publishing and not self._order(main).is_replaced(number, attempt)
 
-        while is_current() and (other := self._running.get(stream)):
-            # A node leads one publish of a job at a time, so it has given up its earlier one.
-            if (
-                other.job == job
-                and other.nodes[0] != nodes[0]
-                and not self._order(stream).is_replaced(job, other.attempt)
-                and not other.give_way()
-            ):
+        def in_the_way() -> _Publish | None:
+            formats = (each for each in self._running.values() if each.main == main)
+            return next((each for each in formats if not is_current(each.job, each.attempt)), self._running.get(stream))
+
+        while is_current() and (other := in_the_way()):
+            # A node leads one publish of a job and format at a time, so it has given up its earlier one.
+            is_rival = is_current(other.job, other.attempt) and other.nodes[0] != nodes[0]
+            if other.main != main or (is_rival and not other.give_way()):
                 raise PublishBusyError(f"a publish to stream {stream} is in progress", remedy="wait for it to finish")
             if not other.deadline.expired():
                 other.deadline.reschedule(0)
             await other.ended.wait()
         if is_current():
-            own = self._running[stream] = _Publish(job, enter.attempt, nodes, asyncio.timeout(None), give_way)
+            own = self._running[stream] = _Publish(main, job, enter.attempt, nodes, asyncio.timeout(None), give_way)
             try:
                 async with own.deadline:
                     yield job
@@ -229,13 +247,13 @@ class RemoteTrainers:
             finally:
                 self._running.pop(stream).ended.set()
         _log.warning("refused a superseded job", stream=stream, job=enter.job, node=short(nodes[0]))
-        if job == self._order(stream).publishing and self._order(stream).is_replaced(job, enter.attempt):
+        if job == self._order(main).publishing and self._order(main).is_replaced(job, enter.attempt):
             raise NotPublisherError(
-                f"{enter.attempt} of job {enter.job} is superseded: a later one has begun to publish stream {stream}",
+                f"{enter.attempt} of job {enter.job} is superseded: a later one has begun to publish stream {main}",
                 remedy="stop this one",
             )
         raise NotPublisherError(
-            f"job {enter.job or 'of this node'} is superseded: a later job has begun to publish stream {stream}",
+            f"job {enter.job or 'of this node'} is superseded: a later job has begun to publish stream {main}",
             remedy="stop this one, or start it again with a new name in PATCHSWARM_JOB",
         )
 
@@ -243,7 +261,9 @@ class RemoteTrainers:
         """Return a job's number, once the order is durable."""
         async with self._barrier.lock:
             before = self._order(enter.stream)
-            known = before.with_signed(max((each.job for each in self._gossip.routes(enter.stream)), default=0))
+            streams = (each for each in self._gossip.streams if main_stream(self._gossip, each) == enter.stream)
+            signed = (patch.job for each in streams for patch in self._gossip.routes(each))
+            known = before.with_signed(max(signed, default=0))
             number = known.number(enter.job, nodes[0], enter.number)
             order = known.with_job(enter.job, number, nodes, publishes=publishes)
             if (order := order.with_attempt(number, enter.attempt, publishes=publishes)) != before:
@@ -294,6 +314,22 @@ class RemoteTrainers:
             )
         return entitled
 
+    def _is_unrelated(self, stream: str, main: str, entitled: dict[bytes, str]) -> bool:
+        """Return whether a stream is no format of `main`. Until it has a version, a token of its own says so."""
+        if self._gossip.head_header(stream):
+            return main_stream(self._gossip, stream) != main
+        return stream in entitled.values()
+
+    def _require_room(self, stream: str, main: str) -> None:
+        """Raise NotPublisherError if a running publish would give `main` more streams than a token may create."""
+        known = self._gossip.streams.keys() | self._running.keys()
+        count = sum(each != main and possible_main(self._gossip, each) == main for each in known)
+        if stream != main and stream not in self._gossip.streams and count > _FORMAT_STREAMS:
+            raise NotPublisherError(
+                f"stream {main} has {_FORMAT_STREAMS} further formats, which is the limit for a publish token",
+                remedy=f"remove a dropped one with 'patchswarm stream delete {main}.FORMAT'",
+            )
+
     def _advertise(self, entitled: dict[bytes, str]) -> None:
         """List the current trainer nodes in this node's record, which lets them control generation.
 
@@ -308,3 +344,8 @@ class RemoteTrainers:
         ]
         listed.sort(key=lambda node: (node not in online, not nodes[node].is_router, node))
         self._driver.set_trainers({node: entitled[node] for node in listed[:MAX_CONTROLLERS]})
+
+
+def _stream_of(enter: Enter) -> str:
+    """Return the stream that a call is about. Raises MessageError."""
+    return check_stream_name(format_stream(enter.stream, enter.format)) if enter.format else enter.stream

@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from daemon.node.formats.runs import BOTH, new_step, stream_of
 from daemon.single import Single, head_of
 from safetensors.numpy import load_file
 from support.running.ram import use_as_ram
@@ -87,6 +88,21 @@ async def test_two_live_runs_do_not_displace_each_other(head, runs):
     runs.now_s += 600
     await runs.publish(head, "b")
     assert runs.in_ram(head) == "b"
+
+
+@pytest.mark.extended
+async def test_a_format_gives_way_to_another_only_once_it_is_dropped(root, head, runs):
+    async def step(*names):
+        for name, own in new_step(*names).items():
+            await until(lambda: not any(each.building_lock.locked() for each in head.node.replicas.values()))
+            runs.now_s += 60
+            (root / name).mkdir(exist_ok=True)
+            (root / name / "weights").write_bytes(np.random.default_rng(0).bytes(SIZE))
+            await head.publish(stream_of(name), root / name, format=own)
+        return [each.stream for each in head.node.service.streams() if each.baseline == "ram"]
+
+    assert [await step(*BOTH) for _ in range(2)] == [["qwen"], ["qwen"]]
+    assert [await step("fp8") for _ in range(4)][-1] == ["qwen.fp8"]
 
 
 @pytest.mark.parametrize("obstacle", ["reader", "full disk", "failed copy", "no gain"])
