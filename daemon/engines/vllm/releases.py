@@ -11,6 +11,7 @@ import copy
 import json
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,7 @@ _CONFIGS: Final = ("config.json", "hf_quant_config.json")
 _PACKED: Final = re.compile(r'(?i)pack-quantized"|"quant_(algo|method)":\s*"[^"]*(nvfp4|awq|gptq|auto-round)')
 _NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_note.")
 """Model packages that vLLM 0.33 reloads wrongly. Other models' hooks change no weights, or run in their loaders."""
+_MLA: Final = "vllm.model_executor.layers.attention.mla_attention"
 _REFRESHES_MONOKERNEL: Final = "vllm.models.kimi_k3.nvidia."
 MONOKERNEL: Final = "--monokernel decodes with copies of the weights that no update reaches; leave it out"
 
@@ -57,6 +59,27 @@ def traceable_loaders() -> Iterator[None]:
             undo.callback(setattr, AutoWeightsLoader, name, check)
             setattr(AutoWeightsLoader, name, lambda *_: None)
         yield
+
+
+@contextlib.contextmanager
+def without_warm_ups() -> Iterator[None]:
+    """Keep MLA's post-load hook from running AITER's FP8 product for 1,024 batch sizes. The first load compiled those.
+
+    The loop has no switch. On the first rank it takes its sizes from a progress bar, and nothing else there asks for
+    the rank, so every rank gets an empty bar.
+    """
+    names = vars(sys.modules[_MLA]) if _MLA in sys.modules else {}
+    originals = {name: names[name] for name in ("tqdm", "is_global_first_rank") if name in names}
+
+    def sizes(*args: Any, **options: Any) -> Any:
+        return () if "Pre-compiling" in options.get("desc", "") else originals["tqdm"](*args, **options)
+
+    if "tqdm" in originals and "is_global_first_rank" in originals:
+        names.update(tqdm=sizes, is_global_first_rank=lambda: True)
+    try:
+        yield
+    finally:
+        names.update(originals)
 
 
 def hook_problem(model: Any) -> str:

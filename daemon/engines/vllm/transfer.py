@@ -22,7 +22,7 @@ from ...errors import BadInputError
 from ..in_place import Move, move_in_place
 from ..placement.module_state import fixed_addresses
 from ..refused_options import refusal, vllm_options
-from .releases import hook_problem, model_refusal, monokernel_refusal, run_hooks
+from .releases import hook_problem, model_refusal, monokernel_refusal, run_hooks, without_warm_ups
 
 _NOT_INITIALISED: Final = 'POST /init_weight_transfer_engine with {"init_info": {"stream": NAME}} first'
 
@@ -89,7 +89,7 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
 
     def finish_weight_update(self) -> None:
         """Rebuild the tensors that modules derive from their weights, such as MLA's absorbed projections."""
-        with torch.no_grad(), fixed_addresses(self.model):
+        with torch.no_grad(), fixed_addresses(self.model), without_warm_ups():
             run_hooks(self.model, self.vllm_config)
 
     def shutdown(self) -> None:

@@ -53,7 +53,11 @@ class VllmWorker(Worker):
 
     def handle(self, message: str) -> Reply:
         """Run a command with vLLM's configuration set, as its loaders expect."""
-        with set_current_vllm_config(self._worker.vllm_config), releases.traceable_loaders():
+        with (
+            set_current_vllm_config(self._worker.vllm_config),
+            releases.traceable_loaders(),
+            releases.without_warm_ups(),
+        ):
             return self._drafts.handle(message, partial(super().handle, message))
 
     def working(self, command: Command) -> contextlib.AbstractContextManager[None]:

@@ -13,6 +13,22 @@ from patchswarm.daemon.engines.vllm import releases
 from patchswarm.daemon.gateway.drivers.sglang import SglangEngine
 
 
+@pytest.mark.parametrize("is_first_rank", [True, False])
+def test_mlas_warm_up_is_skipped_only_inside_an_update(monkeypatch, is_first_rank):
+    mla = SimpleNamespace(tqdm=lambda items, **_: items, is_global_first_rank=lambda: is_first_rank)
+    monkeypatch.setitem(sys.modules, releases._MLA, mla)
+
+    def sizes(description="[Aiter Triton] Pre-compiling fp8 BMM kernel"):
+        return list(mla.tqdm([1, 2], desc=description) if mla.is_global_first_rank() else [1, 2])
+
+    with releases.without_warm_ups():
+        assert (sizes(), sizes("Loading")) == ([], [1, 2])
+    assert (sizes(), mla.is_global_first_rank()) == ([1, 2], is_first_rank)
+    del mla.tqdm  # another release
+    with releases.without_warm_ups():
+        assert mla.is_global_first_rank() == is_first_rank
+
+
 def sglang_hooks(monkeypatch, release):
     hooks = SimpleNamespace(HookRegistry=Mock(), HookType=SimpleNamespace(AROUND="around", BEFORE="before"))
     monkeypatch.setitem(sys.modules, "sglang", SimpleNamespace(__version__=release))

@@ -69,7 +69,7 @@ DISPATCHERS = {
 }
 """For each of vLLM's modules: the library that it imports, and a function that builds its dispatcher."""
 _extension = torch.library.Library("_C", "FRAGMENT")
-_current = SimpleNamespace(arguments=[], chosen=[])
+_current = SimpleNamespace(arguments=[], chosen=[], product=None)
 
 
 def prepare(folder, ranks=1):
@@ -118,6 +118,7 @@ def layout(case):
         mock.patch(f"{LAYERS}.fused_moe.hpc_moe.has_hpc", return_value="hpc" in case.flags),  # an optional library
         _on_host(),
         _patched(_dispatcher(case.dispatcher) if case.dispatcher else {}),
+        _patched(_aiter_product() if "VLLM_ROCM_USE_AITER_FP8BMM" in case.environment else {}),
     ):
         yield _current.chosen
 
@@ -159,6 +160,22 @@ def _patched(patches):
         for target, replacement in patches.items():
             stack.enter_context(mock.patch(target, replacement))
         yield
+
+
+def _aiter_product():
+    """Select AITER's FP8 product for MLA, without the rest of that library. Only a start may warm it up."""
+    _current.product, owner = mock.Mock(), "vllm._aiter_ops.rocm_aiter_ops"
+    return {f"{owner}.is_fp8bmm_enabled": lambda: True, f"{owner}.triton_fp8_bmm": _current.product}
+
+
+@contextlib.contextmanager
+def _warming_up():
+    if product := _current.product:
+        product.reset_mock(side_effect=True)
+    yield
+    if product:
+        assert product.call_count >= 2048, "the case tests nothing"
+        product.side_effect = AssertionError("an update has repeated the warm-up")
 
 
 def _dispatcher(name):
@@ -217,6 +234,7 @@ def start(folder, ranks=1):
             kernel_choice, "choose", lambda *args: _current.chosen.extend(c.setting for c in choose(*args))
         ),
         _refusing(),
+        _warming_up(),
         set_current_vllm_config(config),
     ):
         model = WorkerWrapperBase.load_model(SimpleNamespace(vllm_config=config, worker=worker))  # the plugin's hook

@@ -46,6 +46,7 @@ CASES = [
     _case("fp8", "h100", more="--all2all-backend=deepep_low_latency", dispatcher="deepep_ll"),
     _case("fp8_rounded", "b200", more="--all2all-backend=nixl_ep", dispatcher="nixl_ep"),
     _case("fp8", "mi300", family=MLA, dispatcher="mori"),
+    _case("bf16", "mi300", family=MLA, more="VLLM_ROCM_USE_AITER_FP8BMM=1"),
 ]
 REFUSED = {
     "nvfp4_compressed mi300": "Marlin FP4 not available",
@@ -77,7 +78,8 @@ def expectations(case):
     if refusal := _first(REFUSED, case):
         return {"refused": refusal}, None
     reloaded, unchecked, remedy = _first(UNPATCHED, case) or ([0, 0], 0, None)
-    expected = {"reloaded": reloaded, "unchecked": unchecked, "fnuz": case.gpu == "mi300" and case.format[:3] == "fp8"}
+    expected = {"reloaded": reloaded, "unchecked": unchecked}
+    expected["fnuz"] = case.gpu == "mi300" and (case.format[:3] == "fp8" or "FP8BMM" in case.flags)
     expected["scales_changed"] = not case.format.startswith(("bf16", "fp8_online"))
     return expected | {"reload_keeps_tokens": False}, remedy  # a reload builds a new dispatcher
 
