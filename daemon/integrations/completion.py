@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from ..trainer.sample_formats import joined_labels
 from .endpoint import Answer, Endpoint, RolloutError
 from .engines import Experts, Request, SglangResponse, Tokens, TopLogprobs, VllmResponse, VllmTokensResponse
 
@@ -40,19 +41,26 @@ class Completer:
             logging.getLogger("patchswarm").warning(message, *arguments)
 
     async def complete(
-        self, session: str, request: Request, oldest: int, experts: Experts | None = None
+        self,
+        session: str,
+        request: Request,
+        oldest: int,
+        experts: Experts | None = None,
+        demand: Mapping[str, Any] | None = None,
     ) -> Answer[Tokens]:
         """Return a finished turn from version `oldest` or later ones. Raises RolloutError.
 
         The answer has the routed experts from `request.experts_start` on. `experts` are the first of these, if they are
         known, and the engines are asked only for the rest. The answer's text is None if the turn was continued, because
-        a part can end inside a character.
+        a part can end inside a character. `demand` is the result of `demanded`.
         """
         parts: list[Answer[Tokens]] = []
         aborts, first = 0, request.experts_start
         while True:
             request = replace(request, experts_start=first + (0 if experts is None else len(experts)))
-            answer = await self._ask(session, request, parts[-1].end if parts else oldest)
+            constraint = {"min_version": parts[-1].end if parts else oldest, **(demand or {})}
+            prefer = parts[-1].origin.get("weight_format") if parts else None
+            answer = await self._ask(session, request, constraint, prefer)
             tokens = answer.body
             if not answer.is_partial:
                 return _joined([*parts, answer], request, _all_experts(request, answer, experts))
@@ -71,16 +79,18 @@ class Completer:
             parts.append(replace(answer, body=tokens))
             request, aborts = _continued(request, tokens.token_ids), 0
 
-    async def _ask(self, session: str, request: Request, oldest: int) -> Answer[Tokens]:
+    async def _ask(
+        self, session: str, request: Request, constraint: Mapping[str, Any], prefer: str | None
+    ) -> Answer[Tokens]:
         k = request.top_logprobs
         kind = VllmTokensResponse if (request.images or k) and self.kind is VllmResponse else self.kind
-        body = kind.body(request) | {"weight_version": {"min_version": oldest}}
+        body = kind.body(request) | {"weight_version": constraint}
         body |= {"model": self.model} if self.model else {}
         async with self.endpoint.connect() as connection:
             partial = _can_continue(request.sampling)
-            answer = await connection.generate(kind.PATH, lambda: body, kind, session, partial=partial)
+            answer = await connection.generate(kind.PATH, lambda: body, kind, session, partial=partial, prefer=prefer)
         tokens = answer.body.tokens(request.routing or (1, 1))
-        answer.turn(len(tokens.token_ids), oldest, answer.end)
+        answer.turn(len(tokens.token_ids), constraint["min_version"], answer.end)
         if _lacks_logprobs(request, tokens) and not answer.is_partial:
             raise RolloutError(
                 f"{answer.gateway} did not return a logprob for each token", remedy="see the engine's log"
@@ -104,7 +114,7 @@ class Completer:
                 answer.gateway,
                 len(request.prompt_ids) + len(tokens.token_ids),
             )
-        return Answer(tokens, answer.start, answer.end, answer.gateway, answer.is_partial)
+        return Answer(tokens, answer.start, answer.end, answer.gateway, answer.is_partial, answer.origin)
 
 
 def _lacks_logprobs(request: Request, tokens: Tokens) -> bool:
@@ -171,4 +181,4 @@ def _joined(parts: list[Answer[Tokens]], request: Request, experts: Experts | No
         last.body.text if len(parts) == 1 else None,
         top_logprobs=TopLogprobs.joined(tops).first(len(ids)) if tops else None,
     )
-    return Answer(tokens, first.start, last.end, last.gateway)
+    return Answer(tokens, first.start, last.end, last.gateway, origin=joined_labels(each.origin for each in parts))

@@ -10,26 +10,29 @@ import logging
 import os
 import re
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, TypedDict, TypeVar
+from typing import Any, Final, Generic, NotRequired, TypedDict, TypeVar, cast
 from urllib.parse import urlsplit
 
 import aiohttp
 import msgspec
 
 from ...protocol.text import shorten
-from ..errors import DaemonError, Exit, InProcessError
+from ..errors import BadInputError, DaemonError, Exit, InProcessError
+from ..ipc.formats import format_name
 from ..runtime.keepalive import CONNECT_S, keep_alive
 from ..runtime.trust import client_tls
 from ..trainer.outage import Outage, outage_limit_s
+from ..trainer.sample_formats import LABELS, joined_labels
 from .router_watch import RouterFrozenError, RouterWatch
 from .settings import global_rank, is_set
 
 T = TypeVar("T")
 
 SESSION_HEADER: Final = "X-Session-Id"
+PREFER_FORMAT_HEADER: Final = "X-Patchswarm-Prefer-Format"
 MAX_SHOWN: Final = 1500
 """How many characters of an error response are shown. A gateway's may quote its engine's."""
 _PARTIAL_HEADER: Final = "X-Patchswarm-Partial"
@@ -49,22 +52,40 @@ class RolloutError(InProcessError):
 
 
 class Turn(TypedDict):
-    """One generation of an episode: its length, the versions at its first and last token, and who answered."""
+    """One generation of an episode: its length, the versions at its first and last token, and who answered.
+
+    Only a stream with formats has the last two.
+    """
 
     tokens: int
     weight_version: int
     weight_version_end: int
     gateway: str
+    weight_format: NotRequired[str]
+    device_kind: NotRequired[str]
 
 
 def columns(episodes: Sequence[Sequence[Turn]]) -> dict[str, list[Any]]:
     """Return what reward functions are told about each episode. Each must have a turn."""
+    origins = [joined_labels(turns) for turns in episodes]
     return {
         "weight_version": [min(turn["weight_version"] for turn in turns) for turns in episodes],
         "weight_version_end": [max(turn["weight_version_end"] for turn in turns) for turns in episodes],
         "gateway": [turns[-1]["gateway"] for turns in episodes],
         "fleet_turns": [list(turns) for turns in episodes],
+        **{key: [each.get(key) for each in origins] for key in LABELS if any(origins)},
     }
+
+
+def demanded(formats: str | Sequence[str] | None, published: Collection[str] = ()) -> dict[str, list[str]]:
+    """Return the part of a request's `weight_version` that demands these formats, if any. Raises BadInputError."""
+    if formats is None:
+        return {}
+    names = [format_name(each) for each in (formats.split(",") if isinstance(formats, str) else formats)]
+    if not names or (published and not set(names) <= set(published)):
+        remedy = f"name some of {', '.join(published) or 'the formats of the stream'}"
+        raise BadInputError(f"no host could answer a request for the formats {formats!r}", remedy=remedy)
+    return {"formats": names}
 
 
 class _Reason(msgspec.Struct):
@@ -80,6 +101,8 @@ class _Labels(msgspec.Struct):
 
     weight_version_start: int | None = None
     weight_version_end: int | None = None
+    weight_format: str | None = None
+    device_kind: str | None = None
     choices: tuple[_Choice, ...] = ()
     finish_reason: _Reason | None = None
 
@@ -94,13 +117,17 @@ class _SglangLabels(msgspec.Struct):
 
 @dataclass(frozen=True)
 class Answer(Generic[T]):
-    """A decoded response, with the versions at its first and last token."""
+    """A decoded response, with the versions at its first and last token.
+
+    `origin` has its `weight_format` and `device_kind`, as far as it names them.
+    """
 
     body: T
     start: int
     end: int
     gateway: str
     is_partial: bool = False
+    origin: Mapping[str, str] = field(default_factory=dict)
 
     def turn(self, tokens: int, low: int, high: int) -> Turn:
         """Return the labels. Raises RolloutError unless the versions lie between `low` and `high`."""
@@ -109,7 +136,8 @@ class Answer(Generic[T]):
                 f"a rollout used versions {self.start} to {self.end}, outside {low} to {high}",
                 remedy="check that the router forwards the weight_version field, and that nobody else publishes",
             )
-        return Turn(tokens=tokens, weight_version=self.start, weight_version_end=self.end, gateway=self.gateway)
+        turn = Turn(tokens=tokens, weight_version=self.start, weight_version_end=self.end, gateway=self.gateway)
+        return cast("Turn", {**turn, **self.origin})
 
 
 @functools.cache
@@ -246,13 +274,22 @@ class Connection:
         await self.retrying("/health", lambda url: self._send("GET", f"{url}/health"))
 
     async def generate(
-        self, path: str, body: Callable[[], Any], kind: type[T], session_id: str = "", *, partial: bool = False
+        self,
+        path: str,
+        body: Callable[[], Any],
+        kind: type[T],
+        session_id: str = "",
+        *,
+        partial: bool = False,
+        prefer: str | None = None,
     ) -> Answer[T]:
         """POST what `body` returns at each attempt. Requests with one `session_id` stay on one host.
 
         An aborted request is sent again. With `partial`, its answer is returned instead, for the caller to continue.
+        The router uses the format `prefer` if that has a host.
         """
         headers = {_PARTIAL_HEADER: str(partial).lower()} | ({SESSION_HEADER: session_id} if session_id else {})
+        headers |= {PREFER_FORMAT_HEADER: prefer} if prefer else {}
         is_sglang = path == "/generate"
 
         def foreign(problem: object) -> RolloutError:
@@ -269,7 +306,8 @@ class Connection:
                     raise _TryAgainError(f"{gateway} aborted the request")
                 if start is None or end is None:
                     raise foreign("the response has no version labels")
-                return Answer(decode(data, type=kind), start, end, gateway, labels.is_aborted)
+                origin = {key: value for key in LABELS if (value := getattr(labels, key))}
+                return Answer(decode(data, type=kind), start, end, gateway, labels.is_aborted, origin)
             except msgspec.DecodeError as error:
                 raise foreign(error) from None
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from ..client.client import Client
 from ..errors import BadInputError
+from ..ipc.formats import Formats, Recipe, read_formats
 from ..trainer.collective import distributed
 from ..trainer.outage import seconds_in
 from ..trainer.publisher import Publisher, patience_of
@@ -35,9 +36,9 @@ class Settings:
         """Return a client of the daemon. If `socket` is not set, `Client` finds the daemon in its usual way."""
         return Client(self.socket)
 
-    def publisher(self) -> Publisher:
+    def publisher(self, formats: Formats | None = None) -> Publisher:
         """A publisher of the stream."""
-        return publisher_for(Publisher(self.stream, client=self.client(), staging=self.staging))
+        return publisher_for(Publisher(self.stream, client=self.client(), staging=self.staging, **_kw(formats)))
 
     def root(self) -> Path:
         """The staging folder."""
@@ -64,12 +65,36 @@ def settings_of(args: Any = None) -> Settings:
     )
 
 
-def publisher_for(stream: str | Publisher | None, *, awaits_copy: bool = False) -> Publisher:
+def _kw(formats: Any) -> Any:
+    return {"formats": formats} if formats else {}
+
+
+def formats_for(stream: str | Publisher | None, formats: Formats | None, **single: Any) -> dict[str, Recipe]:
+    """Return the formats in which a hook publishes: its own setting, or its Publisher's. Raises BadInputError.
+
+    `single` has the hook's settings for one format, such as `quantize_like`.
+    """
+    own = dict(getattr(stream, "formats", {}))
+    found = own if formats is None else read_formats(formats, stream if isinstance(stream, str) else "")
+    if isinstance(stream, Publisher) and found != own:
+        raise BadInputError("the hook names other formats than its Publisher", remedy="pass formats to the Publisher")
+    if found and (given := [name for name, value in single.items() if value is not None]):
+        raise BadInputError(f"{given[0]} cannot be used with formats", remedy="make its value that of a format")
+    return found
+
+
+def publisher_for(
+    stream: str | Publisher | None, *, awaits_copy: bool = False, formats: Formats | None = None
+) -> Publisher:
     """Return the given publisher, one for a stream's name, or the environment's, and let it wait out outages.
 
     A hook whose next rollouts need the very version that it publishes sets `awaits_copy`; see `Attempts.is_lost`.
+    `formats` is the result of `formats_for`.
     """
-    publisher = stream if isinstance(stream, Publisher) else Publisher(stream) if stream else settings_of().publisher()
+    if isinstance(stream, Publisher):
+        publisher = stream
+    else:
+        publisher = Publisher(stream, **_kw(formats)) if stream else settings_of().publisher(formats)
     patience = patience_of(publisher)
     patience.use_hook_default()
     patience.awaits_copy |= awaits_copy

@@ -15,13 +15,14 @@ from typing import Any
 
 from ...storage import lookup
 from ..errors import BadInputError, DaemonError
+from ..ipc.formats import Formats
 from ..trainer import collective
 from ..trainer.export.side_files import base_directory
 from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of
 from ..trainer.scale_rule import check_power_of_two
 from .host_settings import Choice, declare
 from .releases import warn_if_untested
-from .settings import publisher_for
+from .settings import formats_for, publisher_for
 from .trl_logging import calling_handler, log_metrics_of, on_head
 from .trl_requirements import ignored_defaults
 from .trl_rollout import FleetRollout, RolloutError
@@ -44,11 +45,12 @@ class PatchswarmCallback:
         label: The versions' label, in which {step} is replaced.
         quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
         fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
-        fp8_power_of_two: See `Publisher.publish`. Needs `quantize_like` or `fp8_block`.
+        fp8_power_of_two: See `Publisher.publish`. Needs `quantize_like`, `fp8_block` or `formats`.
         blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
         layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
         engine_settings: A mapping of settings that the hosts must have. True binds them to those of a FleetRollout,
             which are otherwise advisory, and False declares none.
+        formats: Publish each step in several formats; see `Publisher`. It replaces `quantize_like` and `fp8_block`.
 
     Attributes:
         version: The latest version published. Ranks other than 0 know it only for a blocking publish of the live model.
@@ -68,17 +70,20 @@ class PatchswarmCallback:
         blocking: bool = True,
         layout_change: bool = False,
         engine_settings: Choice = None,
+        formats: Formats | None = None,
     ) -> None:
         if "trl" in sys.modules:
             warn_if_untested("trl")
         if every_steps is not None and every_steps < 1:
             raise BadInputError(f"every_steps={every_steps}: give a number of steps, or None for saved checkpoints")
-        if fp8_block is not None and every_steps is None:
+        self._formats = formats_for(stream, formats, quantize_like=quantize_like, fp8_block=fp8_block)
+        if every_steps is None and any(isinstance(each, int) for each in (fp8_block, *self._formats.values())):
             raise BadInputError(
-                "fp8_block needs every_steps: saved checkpoints are not quantized",
-                remedy="pass every_steps, or use quantize_like",
+                "fp8_block needs every_steps, as does a format's block size: saved checkpoints are not quantized",
+                remedy="pass every_steps, or name a quantized checkpoint, as in quantize_like",
             )
-        check_power_of_two(fp8_power_of_two, fp8_block, quantize_like)
+        if not any(self._formats.values()):
+            check_power_of_two(fp8_power_of_two, fp8_block, quantize_like)
         try:
             label.format(step=0)
         except (LookupError, ValueError, AttributeError):
@@ -107,7 +112,7 @@ class PatchswarmCallback:
     def publisher(self) -> Publisher:
         """The publisher. It is made on first use, because the callback may be sent to another host."""
         if self._publisher is None:
-            self._publisher = publisher_for(self._stream)
+            self._publisher = publisher_for(self._stream, formats=self._formats)
         patience_of(self._publisher).awaits_copy |= self._awaits_copy
         return self._publisher
 

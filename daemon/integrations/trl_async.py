@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import json
 import os
 import threading
 import time
@@ -19,25 +20,30 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
+import torch
 from transformers import TrainerCallback
 from trl.trainer import async_grpo_trainer as upstream
 
 from ..errors import BadInputError
 from ..trainer import collective
+from ..trainer.metrics import TrainerMetrics
 from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of, suits_background
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Choice
 from .patching import replaced, require, require_reached
 from .trl import PatchswarmCallback
+from .trl_logging import merge_ranks
 from .trl_requirements import check_adapter, check_candidates, check_known, engine_settings_of
 from .trl_rollout import TOKENS
 
 _OVERRIDDEN: Final = {
-    upstream: "WeightTransferClient",
+    upstream: "WeightTransferClient DataCollatorForRollout",
     upstream.AsyncGRPOTrainer: "_init_lora_sync _sync_weight _inner_training_loop _rollout_loop_kwargs",
     upstream.AsyncRolloutLoop: "_run_loops _check_sampling_replay _init_kv_cap _control_loop _post _score_group",
 }
 _POLL_S: Final = 0.1
+_FORMATS: Final = "fleet_formats"
+"""The key of a batch whose row for each rank has the formats of its samples, as JSON. Only tensors reach a rank."""
 
 
 @dataclasses.dataclass
@@ -61,6 +67,12 @@ class _LabelledIds(list[int]):
     """A rollout's completion IDs. They carry its turns to the scorer, because TRL keeps no other field for them."""
 
     turns: list[Turn]
+
+
+class _LabelledMetrics(dict[str, float]):
+    """A sample's metrics. They carry its format to the collator, for the same reason."""
+
+    weight_format: str | None
 
 
 _EPISODE: Final[ContextVar[_Episode]] = ContextVar("episode")
@@ -145,7 +157,27 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
         labels = columns([ids.turns for ids in group.completions_ids])
         group.reward_kwargs.update(labels)
         group.model_version = min(labels["weight_version"])  # TRL keeps or drops a group as a whole
-        return await super()._score_group(group)
+        samples = await super()._score_group(group)
+        if samples and "weight_format" in labels:  # an episode has a sample for each of its sequences
+            episodes = zip(labels["weight_format"], group.completions_sequences, strict=True)
+            for sample, name in zip(samples, (name for name, rows in episodes for _ in rows), strict=True):
+                sample.metrics = _LabelledMetrics(sample.metrics)
+                sample.metrics.weight_format = name
+        return samples
+
+
+def _labelling(collator: Any) -> type:
+    """Return a subclass of TRL's collator that adds `_FORMATS` to a batch, if a sample has one."""
+
+    def torch_call(self: Any, examples: list[Any]) -> dict[str, Any]:
+        batch: dict[str, Any] = collator.torch_call(self, examples)
+        rows = [[getattr(each["metrics"], "weight_format", None) for each in row.samples] for row in examples[0]]
+        if any(map(any, rows)):
+            texts = [json.dumps(row).encode() for row in rows]
+            batch[_FORMATS] = torch.tensor([list(each.ljust(max(map(len, texts)))) for each in texts])
+        return batch
+
+    return type(collator.__name__, (collator,), {"torch_call": torch_call})
 
 
 class _Flush(TrainerCallback):
@@ -209,6 +241,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self.publisher = self._publish.publisher
         self._blocking = options.get("blocking", True)
         self._has_published = False
+        self._by_format, self._has_formats = TrainerMetrics(), False
         self._versions: deque[int] = deque(maxlen=args.max_staleness + 1)
         self._counting = threading.RLock()
         endpoint = Endpoint.of(args.vllm_server_base_url, token, ca_file, args.vllm_server_timeout).checked()
@@ -221,12 +254,34 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         if self._chooses_mode:
             self.callback_handler.callbacks.insert(0, _Flush(self.publisher))
 
-    def log(self, *args: Any, **kwargs: Any) -> None:
-        """Log as TRL does, with the lag of the samples that it has taken since the last call."""
+    def get_train_dataloader(self) -> Any:
+        """Return TRL's loader. Its batches also name their samples' formats."""
+        with replaced(upstream, "DataCollatorForRollout", _labelling(upstream.DataCollatorForRollout)):
+            return super().get_train_dataloader()
+
+    def compute_loss(self, model: Any, inputs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        """Compute TRL's loss, and compare the logprobs of its forward pass with each format's."""
+        if _FORMATS not in inputs:
+            return super().compute_loss(model, inputs, *args, **kwargs)
+        passes: list[Any] = []
+        with model.register_forward_hook(lambda _model, _inputs, output: passes.append(output.log_probs)):
+            loss = super().compute_loss(model, inputs, *args, **kwargs)
+        formats, trained = json.loads(bytes(inputs[_FORMATS][0].tolist())), inputs["token_index"] >= 0
+        lengths = inputs["segment_id"][trained].bincount(minlength=len(formats)).tolist()
+        both = inputs["old_log_probs"][trained], passes[0].flatten()[inputs["token_index"][trained]]
+        self._by_format.add_formats(formats)
+        self._by_format.add_logprobs(formats, *(each.detach().cpu().split(lengths) for each in both))
+        self._has_formats = True
+        return loss
+
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Log as TRL does, with the lag and the formats of the samples that it has taken since the last call."""
+        if self._has_formats and "loss" in logs:
+            merge_ranks(self.publisher, self._by_format)
         if self.model.training and self.accelerator.is_main_process:
             lags, version = self._metrics["train"].get("sample/staleness_mean", ()), self.model_version
             metrics_of(self.publisher).add_samples([version - int(lag) for lag in lags], version)
-        super().log(*args, **kwargs)
+        super().log(logs, *args, **kwargs)
 
     def _init_lora_sync(self, model: Any) -> bool:
         check_adapter(model, self._fleet.served_model)
@@ -299,7 +354,9 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         with self._counting:
             publisher, counted = self.publisher, self.model_version
             if (last := publisher.last) and last.version > counted:
-                known = patience_of(publisher).call(partial(publisher.client.versions, publisher.stream))
+                streams = {publisher.stream, *(each.stream for each in getattr(publisher, "results", {}).values())}
+                ask = patience_of(publisher).call
+                known = [each for stream in streams for each in ask(partial(publisher.client.versions, stream))]
                 if all(each.label == last.label for each in known if counted <= each.version < last.version):
                     self._versions.pop()
                     self._set_version(last.version)

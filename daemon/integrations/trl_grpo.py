@@ -17,19 +17,24 @@ from trl.generation import vllm_client, vllm_generation
 from trl.trainer import grpo_trainer as upstream
 
 from ..errors import BadInputError
+from ..trainer.metrics import TrainerMetrics
 from .host_settings import Choice
 from .patching import replaced, require, require_reached
 from .trl import PatchswarmCallback
+from .trl_logging import merge_ranks
 from .trl_requirements import check_adapter, check_known, engine_settings_of
 from .trl_rollout import COMPLETIONS, TOKENS, Batch, FleetRollout
 
 _OVERRIDDEN: Final = {
     upstream: "VLLMGeneration is_vllm_available",
-    upstream.GRPOTrainer: "_generate _tool_call_loop _calculate_rewards",
+    upstream.GRPOTrainer: "_generate _tool_call_loop _calculate_rewards _generate_and_score_completions _compute_loss "
+    "_get_per_token_logps_and_entropies",
     vllm_generation: "gather_object broadcast_object_list",
     vllm_generation.VLLMGeneration: "_init_vllm sync_weights generate",
     vllm_client.VLLMClient: "_post _generate_from_token_ids get_server_info",
 }
+_FORMATS: Final = "fleet_formats"
+"""The key under which TRL shuffles and splits the formats with their samples."""
 
 
 class _Client(vllm_client.VLLMClient):
@@ -92,7 +97,8 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
 
     Args:
         stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
-        publish_options: Keyword arguments of PatchswarmCallback. `every_steps` defaults to 1, and `dtype` to "auto".
+        publish_options: Keyword arguments of PatchswarmCallback, such as `formats`. `every_steps` defaults to 1, and
+            `dtype` to "auto".
         max_lag: Also accept this many versions before the last published one, but none from an earlier run.
         hosts: Before each batch, wait until so many hosts serve an accepted version (see `wait_fleet`), or None.
         served_model: The served model's name, if requests need one. For a PEFT model, the gateways' adapter name.
@@ -100,6 +106,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         ca_file: The CA of an https endpoint. The default is the system's.
         concurrency: The most requests in flight per trainer process.
         timeout_s: The limit for the wait, and for each turn with its retries. An outage does not count.
+        eval_formats: The formats that may answer in an evaluation, such as "bf16". By default any may.
         rollout_func: A script's existing FleetRollout. With its callback, it replaces the URL and the arguments above.
         engine_settings: A mapping adds to the settings or overrides them. None makes them advisory, False drops them.
 
@@ -126,6 +133,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         engine_settings: Choice = True,
         rollout_func: Any = None,
         callbacks: Sequence[Any] | None = None,
+        eval_formats: str | Sequence[str] | None = None,
         **kwargs: Any,
     ) -> None:
         require("trl", *_OVERRIDDEN.items())
@@ -136,6 +144,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
             raise BadInputError("the trainer's arguments do not name the fleet", remedy=remedy)
         options: dict[str, Any] = {"max_lag": max_lag, "hosts": hosts, "model": served_model, "token": token}
         options |= {"ca_file": ca_file, "concurrency": concurrency, "timeout_s": timeout_s}
+        options |= {"eval_formats": eval_formats}
         if rollout_func is None:
             publishing: dict[str, Any] = {"every_steps": 1, "dtype": "auto", **(publish_options or {})}
             rollout_func = FleetRollout(args.vllm_server_base_url, PatchswarmCallback(stream, **publishing), **options)
@@ -145,6 +154,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
             raise BadInputError("both FleetRollout and the trainer have fleet settings", remedy="remove FleetRollout")
         self._rollout, self._publish = rollout_func, rollout_func._callback  # noqa: SLF001
         self.publisher = self._publish.publisher
+        self._differences, self._has_formats = TrainerMetrics(), False
         callbacks = list(callbacks or ())
         if self._publish not in callbacks:
             if any(isinstance(each, PatchswarmCallback) for each in callbacks):
@@ -163,6 +173,34 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         if engine_settings is not True or self._publish._engine_settings is None:  # noqa: SLF001
             self._publish._engine_settings = engine_settings  # noqa: SLF001
 
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Log as TRL does. A training step's entry gets all ranks' logprob differences by format."""
+        if self._has_formats and "loss" in logs:
+            merge_ranks(self.publisher, self._differences)
+        super().log(logs, *args, **kwargs)
+
+    def _generate_and_score_completions(self, inputs: Any) -> Any:
+        batch = super()._generate_and_score_completions(inputs)
+        is_labelled = self._has_formats and self.model.training
+        return batch | {_FORMATS: self._batch.formats()} if is_labelled else batch
+
+    def _compute_loss(self, model: Any, inputs: dict[str, Any]) -> Any:
+        """Compare the logprobs that TRL's correction compares, also if that is off."""
+        if _FORMATS not in inputs:
+            return super()._compute_loss(model, inputs)
+        forward, passes = self._get_per_token_logps_and_entropies, []
+
+        def noted(*args: Any, **kwargs: Any) -> Any:
+            passes.append(result := forward(*args, **kwargs))
+            return result
+
+        with replaced(self, "_get_per_token_logps_and_entropies", noted):
+            loss = super()._compute_loss(model, inputs)
+        own = inputs.get("old_per_token_logps", passes[0][0])
+        mask = inputs["completion_mask"] * inputs.get("tool_mask", 1)
+        self._differences.add_logprobs(inputs[_FORMATS], inputs["sampling_per_token_logps"], own, mask)
+        return loss
+
     def _generate(self, prompts: list[Any]) -> Any:
         if (published := self._publish._step) != self.state.global_step:  # noqa: SLF001 - such as in `evaluate`
             event = (self.args, self.state, self.control)
@@ -174,7 +212,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         self._batch = self._rollout._begin(prompts, self, self.args.max_completion_length)  # noqa: SLF001
         self.vllm_generation.vllm_client.batch = self._batch
         result = super()._generate(prompts)
-        self._batch.record_lag()
+        self._has_formats |= self._batch.record()
         return result
 
     def _tool_call_loop(self, *arguments: Any) -> Any:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from ..trainer import collective
-from ..trainer.metrics import PREFIX
+from ..trainer.metrics import PREFIX, TrainerMetrics
 from ..trainer.publisher import Publisher, declarer_of, metrics_of
 from .settings import global_rank
 
@@ -60,10 +61,25 @@ def on_head(publisher: Publisher, step: Callable[[], T]) -> T:
     return result
 
 
-def add_samples(publisher: Publisher, versions: list[int], current: int) -> None:
-    """Record every rank's samples on rank 0, or only its own beside older ranks. All ranks must call it."""
-    parts = [versions] * (1 if collective.has_older_ranks() else collective.world_size())
+def add_samples(publisher: Publisher, versions: list[int], current: int, formats: Sequence[str | None] = ()) -> bool:
+    """Record every rank's samples on rank 0, or only its own beside older ranks. All ranks must call it.
+
+    Return whether they may also call `merge_ranks`, because a sample names its format and all of them know formats.
+    """
+    own = [*versions, json.dumps(formats)]  # a rank of 0.5.0 skips a text among the versions
+    parts: list[list[Any]] = [own] * (1 if collective.has_older_ranks() else collective.world_size())
     if len(parts) > 1:
-        collective.distributed().all_gather_object(parts, versions)
+        collective.distributed().all_gather_object(parts, own)
+    texts = [each for part in parts for each in part if isinstance(each, str)]
+    formats = [name for text in texts for name in json.loads(text)]
     if global_rank() == 0:
         metrics_of(publisher).add_samples([version for part in parts for version in part], current)
+        metrics_of(publisher).add_formats(formats)
+    return any(formats) and len(texts) == collective.world_size()
+
+
+def merge_ranks(publisher: Publisher, own: TrainerMetrics) -> None:
+    """Move what each rank has recorded in `own` to the metrics of rank 0. All ranks must call it."""
+    for values in collective.from_all_ranks(own.collect()):
+        if global_rank() == 0:
+            metrics_of(publisher).merge(values)

@@ -9,7 +9,7 @@ import os
 import secrets
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol
@@ -19,7 +19,7 @@ import msgspec
 from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import Publisher, metrics_of
-from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
+from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, demanded, run_blocking
 from .patching import replaced, require
 from .settings import global_rank
 from .trl_logging import add_samples, on_head
@@ -29,6 +29,7 @@ __all__ = ["FleetRollout", "RolloutError"]
 
 COMPLETIONS: Final = "/v1/completions"
 TOKENS: Final = "/inference/v1/generate"
+_CORRECTION: Final = "vllm_importance_sampling_correction"
 
 
 class _Callback(Protocol):
@@ -73,6 +74,7 @@ class Batch:
     high: int
     room: int | None
     """How many tokens may follow an episode's prompt."""
+    demand: dict[str, Any]
     completions: list[Any] = field(default_factory=list)
     """Each episode's messages, which TRL's tool loop extends."""
     _episodes: list[_Episode] = field(default_factory=list)
@@ -100,10 +102,18 @@ class Batch:
         """Return the columns for reward functions."""
         return columns([episode.turns for episode in self._episodes])
 
-    def record_lag(self) -> None:
-        """Count a finished training batch in the metrics. All ranks must call it."""
-        if _is_training(self.trainer):
-            add_samples(self.publisher, self.labels()["weight_version"], self.high)
+    def formats(self) -> list[str | None]:
+        """Return each episode's `weight_format`."""
+        return self.labels().get("weight_format") or [None] * len(self._episodes)
+
+    def record(self) -> bool:
+        """Count a finished training batch in the metrics, as `add_samples` does. All ranks must call it."""
+        if not _is_training(self.trainer):
+            return False
+        has_formats = add_samples(self.publisher, self.labels()["weight_version"], self.high, self.formats())
+        if remedy := _missing_correction(self.trainer.args):
+            metrics_of(self.publisher).warn_if_mixed(remedy)
+        return has_formats
 
     def wait_for_ranks(self) -> None:
         """Give the other ranks the time that the training group would, and that of an outage."""
@@ -143,7 +153,7 @@ class Batch:
                 empty: dict[str, Any] = {"token_logprobs": [], "content": []}
                 return {"prompt_token_ids": ids, "token_ids": [], "logprobs": empty, "sampling_mask": []}
             sampling |= {name: min(sampling[name], room) for name in ("max_tokens", "min_tokens") if sampling.get(name)}
-        body: dict[str, Any] = {"weight_version": {"min_version": self.low, "max_version": self.high}}
+        body: dict[str, Any] = {"weight_version": {"min_version": self.low, "max_version": self.high, **self.demand}}
         body |= {"token_ids": ids, "sampling_params": sampling} if path == TOKENS else sampling | {"prompt": ids}
         body |= {"model": self.model} if self.model else {}
         answer = await connection.generate(path, lambda: body, _Completion, episode.session_id)
@@ -163,6 +173,7 @@ class FleetRollout:
     With `tools` or an `environment_factory`, TRL runs the tools and masks their output, and every turn comes from the
     fleet. Reward functions also get the columns `weight_version` (the oldest of any token), `weight_version_end` (the
     newest), `gateway` (of the last turn), and `fleet_turns`, which has these three and `tokens` for each turn.
+    If the stream has formats, `weight_format` and `device_kind` are columns too, and keys of each turn.
 
     Args:
         endpoint: The URL of `patchswarm route`, or of one gateway. Separate several routers by commas.
@@ -174,6 +185,7 @@ class FleetRollout:
         ca_file: The CA of an https endpoint. The default is the system's.
         concurrency: The most requests in flight per trainer process.
         timeout_s: The limit for the wait, and for each turn with its retries. An outage does not count.
+        eval_formats: The formats that may answer in an evaluation, such as "bf16". By default any may.
 
     Attributes:
         waited_s: How long the last batch waited for the hosts.
@@ -191,12 +203,14 @@ class FleetRollout:
         ca_file: str | os.PathLike[str] | None = None,
         concurrency: int = 256,
         timeout_s: float = 1800.0,
+        eval_formats: str | Sequence[str] | None = None,
     ) -> None:
         if max_lag < 0 or concurrency < 1:
             raise BadInputError(f"{max_lag=}, {concurrency=}: give a max_lag from 0 and a concurrency from 1")
         self.waited_s = 0.0
         self._endpoint = Endpoint.of(endpoint, token, ca_file, timeout_s).checked()
         self._callback = callback
+        self._eval_demand = demanded(eval_formats, getattr(callback, "_formats", ()))
         callback._settings_of = engine_settings_of  # noqa: SLF001
         if not max_lag:  # with a lag, the next step's version replaces one that is lost
             callback._awaits_copy = True  # noqa: SLF001
@@ -229,7 +243,7 @@ class FleetRollout:
         if has_tools:
             trainer._tool_call_loop = partial(_tool_call_loop, trainer, batch, labels)  # noqa: SLF001
         else:
-            batch.record_lag()
+            batch.record()
         return {"prompt_ids": prompt_ids, "completion_ids": completion_ids, "logprobs": logprobs, **labels}
 
     def _begin(self, prompts: list[Any], trainer: Any, room: int | None) -> Batch:
@@ -239,7 +253,8 @@ class FleetRollout:
         with metrics_of(publisher).waiting():  # only the rank on the head knows the versions of saved checkpoints
             low, high = on_head(publisher, self._wait_for_hosts)
         self.waited_s = time.monotonic() - start_s
-        return Batch(trainer, publisher, self._endpoint, self._model, self._concurrency, low, high, room)
+        demand = {} if _is_training(trainer) else self._eval_demand
+        return Batch(trainer, publisher, self._endpoint, self._model, self._concurrency, low, high, room, demand)
 
     def _wait_for_hosts(self) -> tuple[int, int]:
         """Return the accepted range of versions once enough hosts serve one of them."""
@@ -262,9 +277,9 @@ def _tool_call_loop(trainer: Any, batch: Batch, labels: dict[str, list[Any]], *a
     with replaced(trainer, "_generate_single_turn", lambda ids, *_, **__: (*_complete(batch, ids), None)):
         result = trainer._tool_call_loop(*arguments)  # noqa: SLF001
     batch.wait_for_ranks()
-    batch.record_lag()
+    batch.record()
     for name, values in batch.labels().items():
-        labels[name][:] = values  # TRL hands these lists to the reward functions later
+        labels.get(name, [])[:] = values  # TRL hands these lists to the reward functions later
     return result
 
 
@@ -277,9 +292,18 @@ def _is_training(trainer: Any) -> bool:
     return not hasattr(trainer, "model") or bool(trainer.model.training)
 
 
+def _missing_correction(args: Any) -> str:
+    """Return how to make the loss use the sampler's logprobs, or "" if it does."""
+    if getattr(args, "off_policy_mask_threshold", None) is not None:
+        return ""
+    if not args.use_vllm:
+        return f"replace GRPOTrainer by patchswarm.integrations.trl_grpo.FleetGRPOTrainer, with {_CORRECTION}=True"
+    return "" if getattr(args, _CORRECTION) else f"set {_CORRECTION}=True in GRPOConfig"
+
+
 def _warn_of_loss(trainer: Any) -> None:
     ignored = {
-        "vllm_importance_sampling_correction": "applies no importance-sampling correction, logs no sampling/ metrics",
+        _CORRECTION: "applies no importance-sampling correction, logs no sampling/ metrics",
         "vllm_structured_outputs_regex": "ignores vllm_structured_outputs_regex",
     }
     effects = [effect for name, effect in ignored.items() if getattr(trainer.args, name, None)]

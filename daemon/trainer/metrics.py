@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final
 
+from ..errors import BadInputError
 from ..ipc.fleet import FleetStatus
 from ..ipc.schemas import PublishResult
 from . import collective
 from .fleet_monitor import FleetMonitor
 from .retry import first_number
+from .sample_formats import FormatTally, differences
 
 PREFIX: Final = "patchswarm/"
 _TIMES: Final = ("publish_seconds", "wait_seconds")
@@ -38,6 +41,7 @@ class TrainerMetrics:
         self._lock = threading.RLock()
         self._values: dict[str, float] = {}
         self._seconds: dict[str, float] = {}
+        self._formats, self._has_warned = FormatTally(), False
         self._depths = dict.fromkeys(_TIMES, 0)
         self._counted_s = self._began_s = time.monotonic()
 
@@ -71,6 +75,42 @@ class TrainerMetrics:
         if lags:
             self._add_lags(len(lags), sum(lags) / len(lags), max(lags))
 
+    def add_formats(self, formats: Iterable[str | None]) -> None:
+        """Record the `weight_format` of each sample that the trainer learns from, or None if it has none.
+
+        Join the names with "+" for a sample whose parts came from several formats.
+        """
+        with self._lock:
+            for name in formats:
+                self._formats.add(name, 1)
+
+    def add_logprobs(self, formats: Sequence[str | None], sampler: Any, trainer: Any, mask: Any = None) -> None:
+        """Record how far the sampler's logprobs are from the trainer's, for samples of these formats.
+
+        The other arguments have a row for each sample, and equal shapes. They are tensors on any device, arrays or
+        lists, and rows may differ in length. A token counts unless `mask` is 0 or a logprob is not finite.
+        Raises BadInputError.
+        """
+        if not any(formats):  # a stream without formats must not cost a copy from the device
+            return
+        if len(rows := differences(sampler, trainer, mask)) != len(formats):
+            raise BadInputError(f"{len(formats)} formats are given for {len(rows)} rows of logprobs")
+        with self._lock:
+            for name, row in zip(formats, rows, strict=True):
+                self._formats.add(name, 0, *row)
+
+    def warn_if_mixed(self, remedy: str) -> None:
+        """Log one warning in this object's life, if it has recorded several formats. For a loss without correction."""
+        with self._lock:
+            if self._has_warned or not self._formats.is_mixed:
+                return
+            self._has_warned = True
+        logging.getLogger("patchswarm").warning(
+            "this run trains on samples from several formats, but its loss does not correct for their distance from "
+            "the trainer's policy, so training may collapse: %s",
+            remedy,
+        )
+
     def merge(self, collected: Mapping[str, float] | None) -> None:
         """Add what `collect` returned in another process. Times add up, so pass the result of one rank only."""
         values = {key.removeprefix(PREFIX): each for key, each in (collected or {}).items() if key.startswith(PREFIX)}
@@ -79,7 +119,7 @@ class TrainerMetrics:
                 self._seconds[name] = self._seconds.get(name, 0.0) + values.pop(name)
             if "samples" in values:
                 self._add_lags(values.pop("samples"), values.pop("sample_lag_mean"), values.pop("sample_lag_max"))
-            self._update(values)
+            self._update(self._formats.merge(values))
 
     def collect(self) -> dict[str, float]:
         """Return the metrics since the last call, without those that are unknown. It waits for 0.25 s at most."""
@@ -87,7 +127,7 @@ class TrainerMetrics:
         fleet = self._monitor.collect() if self._monitor else {}
         with self._lock:
             self._count_time()
-            values = self._values | fleet | self._seconds
+            values = self._values | fleet | self._seconds | self._formats.collect()
             if self._seconds:
                 values["blocked_seconds"] = sum(self._seconds.values())
             self._values, self._seconds = {}, dict.fromkeys(self._seconds, 0.0)

@@ -26,6 +26,7 @@ task = pytest.importorskip("demo_rl.tool_task")
 
 BOS = "<|endoftext|>"
 CALL = '<c>{"name": "spell", "arguments": {"n": 1}}</c><|endoftext|>'
+DEVICES = {"bf16": "A100", "fp8": "H100"}
 TRANSPORT = {"model", "request_id", "features", "cache_salt", "weight_version", "prompt", "token_ids", "n"}
 
 
@@ -49,7 +50,11 @@ class Vllm(BaseHTTPRequestHandler):
         ]
         self.server.samples += samples
         choices = [self.choice(**each) for each in samples]
-        self.answer({"choices": choices, "weight_version_start": version, "weight_version_end": version})
+        labels = {"weight_version_start": version, "weight_version_end": version}
+        if formats := body.get("weight_version", {}).get("formats", self.server.formats):
+            labels |= {"weight_format": (name := formats[body["seed"] % len(formats)]), "device_kind": DEVICES[name]}
+            self.server.sampled.setdefault(name, []).append(choices[0])
+        self.answer({"choices": choices, **labels})
 
     def choice(self, path, prompt, seed, max_tokens, **_):
         tokenizer, rng = self.server.tokenizer, random.Random(f"{prompt} {seed}")
@@ -79,7 +84,7 @@ class Vllm(BaseHTTPRequestHandler):
 
 
 class Server(ThreadingHTTPServer):
-    request_queue_size, calls_tools, has_masks = 64, False, True
+    request_queue_size, calls_tools, has_masks, formats = 64, False, True, ()
 
     def take(self):
         samples, self.samples = self.samples, []
@@ -91,6 +96,7 @@ def server(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
     with Server(("127.0.0.1", 0), Vllm) as server:
         server.model, server.samples = str(task.write_tool_model(tmp_path / "model")), []
+        server.sampled = {}
         server.tokenizer = tokenizer = transformers.AutoTokenizer.from_pretrained(server.model, bos_token=BOS)
         tokenizer.backend_tokenizer.post_processor = tokenizers.processors.TemplateProcessing(
             f"{BOS} $A", special_tokens=[(BOS, tokenizer.bos_token_id)]
@@ -221,6 +227,52 @@ def test_a_released_script_keeps_its_uncorrected_loss_and_is_told_once(head, ser
     assert (declared.binding, declared.settings.fp32_head) == (False, True)
 
 
+def true_differences(server):
+    """Return each format's mean distance per token from the logprobs of the model that training began with."""
+    model, found = transformers.AutoModelForCausalLM.from_pretrained(server.model, dtype=torch.float32), {}
+    for name, choices in server.sampled.items():
+        gaps = []
+        for each in choices:
+            prompt, ids = each["prompt_token_ids"], each["token_ids"]
+            own = model(torch.tensor([prompt + ids])).logits[0, len(prompt) - 1 : -1].log_softmax(-1)
+            gaps += (own[range(len(ids)), ids] - torch.tensor(each["logprobs"]["token_logprobs"])).abs().tolist()
+        found[f"patchswarm/format/{name}/logprob_diff"] = np.mean(gaps)
+    return pytest.approx(found, rel=1e-3)
+
+
+def named(ending, log):
+    return {key: value for key, value in log.items() if key.startswith("patchswarm/format/") and key.endswith(ending)}
+
+
+@pytest.mark.parametrize("corrects", [True, False])
+def test_each_format_has_its_share_and_distance_and_the_loss_stays_trls(head, server, caplog, corrects):
+    config = {"vllm_importance_sampling_correction": corrects, "num_generations": 3, "max_steps": 2}
+    config |= {"per_device_train_batch_size": 3, "gradient_accumulation_steps": 2, "logging_steps": 2}
+    config |= {"learning_rate": 1e-9}
+    theirs, _ = train_on_own_vllm(server, config)
+    server.formats = "bf16", "fp8"  # the seeds of a group are 7, 8 and 9
+    ours = train(trainer := grpo(trl_grpo.FleetGRPOTrainer, server, config, hosts=None))
+    assert_same((ours["gradients"], ours["logs"]), (theirs["gradients"], theirs["logs"]))
+    log = trainer.state.log_history[0]
+    assert named("share", log) == {"patchswarm/format/bf16/share": 1 / 3, "patchswarm/format/fp8/share": 2 / 3}
+    assert named("diff", log) == true_differences(server)
+    assert caplog.text.count("set vllm_importance_sampling_correction=True") == (not corrects)
+
+
+def test_rewards_see_the_formats_and_an_evaluation_demands_its_own(head, server, caplog):
+    server.formats, seen = ("bf16", "fp8"), []
+    config = {"eval_strategy": "steps", "eval_steps": 1, "per_device_eval_batch_size": 4}
+    publish = PatchswarmCallback(every_steps=1)
+    rollout = FleetRollout(server.url, publish, hosts=None, eval_formats="BF16")
+    trainer = grpo(trl.GRPOTrainer, server, config, callbacks=[publish], rollout_func=rollout)
+    trainer.reward_funcs[0] = lambda **columns: seen.append(columns) or reward(**columns)
+    trainer.train()
+    assert [each["weight_format"] for each in seen] == [["fp8", "bf16"] * 2, ["bf16"] * 4]
+    assert seen[0]["device_kind"] == [turn["device_kind"] for (turn,) in seen[0]["fleet_turns"]] == ["H100", "A100"] * 2
+    assert trainer.state.log_history[0]["patchswarm/format/fp8/share"] == 0.5
+    assert caplog.text.count("several formats") == 1
+
+
 def test_max_tokens_limits_a_released_scripts_whole_episode(head, server, caplog):
     server.calls_tools, config = True, {"max_completion_length": 200, "generation_kwargs": {"max_tokens": 70}}
     released(trl.GRPOTrainer, server, config, [task.PROMPTS[1]] * 2).train()
@@ -306,7 +358,7 @@ def test_a_method_that_is_missing_or_that_a_subclass_hides_is_refused(server, mo
         trl_async.FleetAsyncGRPOTrainer(server.model)
 
 
-async def async_step(trainer):
+async def async_step(trainer, collate):
     """Generate and score one group as the rollout process does, and return its batch, loss and metrics."""
     upstream, worker = trl.trainer.async_grpo_trainer, trainer.rollout_worker
     unused = "rollout_buffer token_allowance heartbeat_value failed_event exception_info_queue metrics_queue"
@@ -333,12 +385,29 @@ async def async_step(trainer):
     row = upstream.TreeRow()
     for sample in await loop._score_group(group):
         row.add({name: getattr(sample, name) for name in sample.__slots__})
-    batch = upstream.DataCollatorForRollout(0)([[row]])
+    batch = collate([[row]])
     trainer.current_gradient_accumulation_steps = 1
     loss = trainer.compute_loss(trainer.model.train(), batch, num_items_in_batch=batch["global_n_tokens"][0])
     gradients = torch.autograd.grad(loss, list(trainer.model.parameters()))
     assert any(each.any() for each in gradients)
     return batch, loss, gradients, {k: v for k, v in trainer._metrics["train"].items() if "perf/" not in k}
+
+
+def collator_of(trainer):
+    return trainer.get_train_dataloader().collate_fn
+
+
+async def test_the_async_trainer_logs_each_formats_share_and_distance(head, server):
+    server.formats, config = ("bf16", "fp8"), server.config | {"token_budget": 1024, "max_steps": 1}
+    rows = datasets.Dataset.from_dict({"prompt": task.PROMPTS})
+    with task.without_cuda():
+        trainer = trl_async.FleetAsyncGRPOTrainer(server.model, reward, trl.AsyncGRPOConfig(**config), rows)
+    with mock.patch("random.getrandbits", side_effect=range(9)):
+        await async_step(trainer, collator_of(trainer))
+    trainer.log({"loss": 0.0})
+    log = trainer.publisher.metrics.collect()
+    assert named("share", log) == {"patchswarm/format/bf16/share": 0.5, "patchswarm/format/fp8/share": 0.5}
+    assert named("diff", log) == true_differences(server)
 
 
 @pytest.mark.parametrize("top_k", [0, 9])
@@ -349,7 +418,7 @@ async def test_async_requests_batches_and_loss_equal_trls(server, top_k):
     for kind, options in ((trl.AsyncGRPOTrainer, {}), (trl_async.FleetAsyncGRPOTrainer, {"stream": "qwen"})):
         with task.without_cuda(), mock.patch("trl.trainer.async_grpo_trainer.WeightTransferClient"):
             trainer = kind(server.model, reward, trl.AsyncGRPOConfig(**config), rows, tools=[task.spell], **options)
-        results.append(await async_step(trainer))
+        results.append(await async_step(trainer, collator_of(trainer)))
         sent.append(server.take())
     assert_same(*results)
     assert sent[0] == sent[1]
