@@ -239,9 +239,9 @@ STEP_RUNS = {
         f"--no-gil --size-mib 16 --against {ROOT}",
         {"step", "on_read", "threads = 2", "step at 1.00%", "catch-up", "this checkout at 1%"},
     ),
-    "gil,sharded,terabyte,trainer,project": (
+    "gil,sharded,terabyte,trainer,launches,project": (
         "--size-mib 64 --layers 7",
-        {"gil", "sharded", "sharded on_read", "terabyte", "projection"},
+        {"gil", "sharded", "sharded on_read", "terabyte", "launches", "projection"},
     ),
     "disk,large": ("--disk-mib 16 --cycle-steps 2 --large-gib 0.04", {"disk, each_step", "disk, on_demand", "large"}),
     "one-machine,background": ("--disk-mib 16", set(step.CASES)),
@@ -260,6 +260,7 @@ def test_step(run, monkeypatch, rank_server, rows):
     monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
     monkeypatch.setattr("benchmarks.step.fleet.WARM_UP_STEPS", 0)
     monkeypatch.setattr(step, "MISSED_STEPS", 2)
+    monkeypatch.setattr(step, "LAUNCH_PLAN", {"experts": 2})
     monkeypatch.setattr(step, "OTHER_SHARES", (0.01,))
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)
     monkeypatch.setattr(measurement, "LAYER", Moe(1, experts=2, hidden=256, inner=128))

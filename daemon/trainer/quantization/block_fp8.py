@@ -13,7 +13,8 @@ from typing import Any, Final
 import torch
 
 from ..tensors.boxes import Box
-from .blocks import bands_of, peaks_of, torch_dtype, trimmed
+from .blocks import bands_of, peaks_of, torch_dtype, trimmed, unpadded
+from .weights import NOT_FINITE
 
 FP8: Final = "F8_E4M3"
 
@@ -25,6 +26,7 @@ SMALLEST_TENSOR_SCALE: Final = 2.0**-14
 """Engines pass per-tensor FP8 through FP16 when they load it, which changes the values under a smaller scale."""
 SPARE_EXPONENTS: Final = 6
 """If a scale is this many powers of two too large, the smaller of its FP8 numbers begin to lose bits."""
+_TOO_LARGE: Final = "has a value that is too large for scales in {}"
 
 
 class _Fp8:
@@ -60,14 +62,16 @@ class BlockFp8(_Fp8):
         return FP8, self.scales_dtype
 
     def factors(self, peaks: torch.Tensor, /, *_: object) -> torch.Tensor:
-        """Return the gains that map these peaks into FP8. Raises OverflowError if a scale does not fit its dtype."""
+        """Return the gains that map these peaks into FP8."""
         gain = _power_of_two_gain(peaks) if self.power_of_two else _LARGEST / peaks
-        if self.scales_dtype == "F16" and self.scales(gain).isinf().any():
-            raise OverflowError("has a value that is too large for scales in FP16")
         return gain.where(~gain.isinf(), 1.0)  # a block of zeros
 
+    def faults(self, _: torch.Tensor, gain: torch.Tensor, /) -> dict[str, torch.Tensor]:
+        """Return the blocks whose scale does not fit its dtype."""
+        return {_TOO_LARGE.format("FP16"): self.scales(gain).isinf()} if self.scales_dtype == "F16" else {}
+
     def values(
-        self, part: torch.Tensor, box: Box, dtype: torch.dtype, gain: torch.Tensor, _: float | None = None, /
+        self, part: torch.Tensor, box: Box, dtype: torch.dtype, gain: torch.Tensor, _: object = None, /
     ) -> torch.Tensor:
         """Quantize a part of a matrix, given the gains of the blocks that it touches."""
         return _scaled(part, box, self.block, dtype, gain, torch.Tensor.mul_)
@@ -95,22 +99,21 @@ class ServedFp8(_Fp8):
         """The safetensors dtypes of the values and of the scales."""
         return FP8, self.scales_dtype
 
-    def factors(self, peaks: torch.Tensor, _: float | None, served: torch.Tensor, /) -> torch.Tensor:
-        """Return the scales of blocks with these peaks. Raises ArithmeticError unless both are finite."""
+    def factors(self, peaks: torch.Tensor, _: object, served: torch.Tensor, /) -> torch.Tensor:
+        """Return the scales of blocks with these peaks."""
         served = self.decoded_scales(served)
         mantissa = served.frexp().mantissa
         is_usable = mantissa == 0.5 if self.power_of_two else served.isfinite() & (served >= 0)
         mantissa = mantissa.where(is_usable & (served > 0), 1.0)
         moved = self.decoded_scales(self.scales(mantissa / _power_of_two_gain(peaks / mantissa)))
-        scales = served.where(is_usable & fits_fp8(peaks, served), moved)
-        if (scales.isinf() | ~peaks.isfinite()).any():  # waits for the device only once
-            if not peaks.isfinite().all():
-                raise ArithmeticError("has NaN or infinite values")
-            raise OverflowError(f"has a value that is too large for scales in {self.scales_dtype}")
-        return scales
+        return served.where(is_usable & fits_fp8(peaks, served), moved)
+
+    def faults(self, peaks: torch.Tensor, scales: torch.Tensor, /) -> dict[str, torch.Tensor]:
+        """Return the blocks whose peak or scale is not finite."""
+        return {NOT_FINITE: ~(peaks < torch.inf), _TOO_LARGE.format(self.scales_dtype): scales.isinf()}
 
     def values(
-        self, part: torch.Tensor, box: Box, dtype: torch.dtype, scales: torch.Tensor, _: float | None, /
+        self, part: torch.Tensor, box: Box, dtype: torch.dtype, scales: torch.Tensor, _: object, /
     ) -> torch.Tensor:
         """Quantize a part of a matrix, given the scales of the blocks that it touches."""
         return _scaled(part, box, self.block, dtype, scales.where(scales != 0, 1.0), torch.Tensor.div_)
@@ -127,13 +130,9 @@ class TensorFp8(ServedFp8):
     block: tuple[int, int] = (1, 1)
     keeps_scales = False
 
-    def values(
-        self, part: torch.Tensor, box: Box, dtype: torch.dtype, _: Any, global_gain: float | None, /
-    ) -> torch.Tensor:
+    def values(self, part: torch.Tensor, box: Box, dtype: torch.dtype, _: Any, gains: Any, /) -> torch.Tensor:
         """Quantize a part of a matrix."""
-        assert global_gain is not None
-        scale = part.new_full((1, 1), 1 / global_gain, dtype=torch.float32)
-        return _scaled(part, box, (box.stop[0], box.stop[1]), dtype, scale, torch.Tensor.div_)
+        return _scaled(part, box, (box.stop[0], box.stop[1]), dtype, gains.scales, torch.Tensor.div_)
 
 
 def fits_fp8(peaks: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
@@ -170,11 +169,10 @@ def _scaled(
 ) -> torch.Tensor:
     """Apply each block's factor to a part of a matrix, and round the result to FP8."""
     box, block = trimmed(box, block)
-    (rows, columns), above, left = box.shape, box.start[0] % block[0], box.start[1] % block[1]
-    values = part.new_empty(box.shape, dtype=torch.float8_e4m3fn)
-    by_row = factors.repeat_interleave(block[0], 0)[above : above + rows, :, None]
+    values = part.new_empty(part.shape, dtype=torch.float8_e4m3fn)
+    by_row = factors.repeat_interleave(block[0], -2).narrow(-2, box.start[0] % block[0], box.shape[0])
     for band, tiles in bands_of(part, box, block, dtype):
-        values[band] = apply(tiles, by_row[band]).clamp_(-_LARGEST, _LARGEST).flatten(1)[:, left : left + columns]
+        values[band] = unpadded(apply(tiles, by_row[band][..., None]).clamp_(-_LARGEST, _LARGEST), box, block)
     return values
 
 

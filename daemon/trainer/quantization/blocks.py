@@ -1,9 +1,11 @@
-"""Split a part of a matrix into the blocks that share a scale, and find their largest magnitudes."""
+"""Split a part of a matrix into the blocks that share a scale, and find their largest magnitudes.
+
+A part may have leading dimensions, for a batch of parts that lie alike in their blocks.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 import torch
@@ -32,10 +34,9 @@ def as_torch(tensor: Any) -> torch.Tensor:
     return flat.reshape(tensor.shape)
 
 
-def device_of(tensor: torch.Tensor) -> AbstractContextManager[object]:
-    """Make a tensor's device the current one of this thread. Triton launches there, wherever its arguments are."""
-    guard = getattr(getattr(torch, tensor.device.type, None), "device", nullcontext)
-    return guard(tensor.device)
+def elements_at_once(tensor: Any) -> int:
+    """Return how many elements may be converted to FP32 at once on a tensor's device."""
+    return _CACHE_ELEMENTS * torch.get_num_threads() if getattr(tensor, "is_cpu", True) else _DEVICE_ELEMENTS
 
 
 def trimmed(box: Box, block: tuple[int, int]) -> tuple[Box, tuple[int, int]]:
@@ -47,31 +48,46 @@ def trimmed(box: Box, block: tuple[int, int]) -> tuple[Box, tuple[int, int]]:
     return Box.at((row, column), box.shape), (rows, columns)
 
 
+def padded_columns(box: Box, block: tuple[int, int]) -> int:
+    """Return the length of a row in `bands_of`."""
+    return box.blocks(block).shape[1] * trimmed(box, block)[1][1]
+
+
 def peaks_of(part: torch.Tensor, box: Box, block: tuple[int, int], dtype: torch.dtype) -> torch.Tensor:
     """Return the largest magnitude that a part of a matrix has in each block that it touches, once cast to `dtype`."""
     box, block = trimmed(box, block)
-    tiles = _in_blocks(part, box, block, 1)
-    by_row = torch.maximum(tiles.amax(2).abs(), tiles.amin(2).abs())  # without a copy of the part
-    return _in_blocks(by_row, box, block, 0).amax(1).to(dtype).float()  # rounding keeps the order of values
+    tiles = _in_blocks(part, box, block, -1)
+    peaks = torch.maximum(tiles.amax(-1).abs(), tiles.amin(-1).abs())  # without a copy of the part
+    if block[0] > 1:
+        peaks = _in_blocks(peaks, box, block, -2).amax(-2)
+    return peaks.to(dtype).float()  # rounding keeps the order of values
 
 
 def bands_of(
     part: torch.Tensor, box: Box, block: tuple[int, int], dtype: torch.dtype
-) -> Iterator[tuple[slice, torch.Tensor]]:
-    """Yield a few rows of a part at a time, and their FP32 copy after a cast to `dtype`.
+) -> Iterator[tuple[tuple[Any, ...], torch.Tensor]]:
+    """Yield the index of a few rows of a part at a time, and their FP32 copy after a cast to `dtype`.
 
-    The copy has the shape (rows, blocks, columns of a block). Zeros fill the blocks that the part cuts.
+    The copy has the shape (..., rows, blocks, columns of a block). Zeros fill the blocks that the part cuts.
     """
-    step = max((_CACHE_ELEMENTS * torch.get_num_threads() if part.is_cpu else _DEVICE_ELEMENTS) // box.shape[1], 1)
+    box, block = trimmed(box, block)
+    step = max(elements_at_once(part) * box.shape[0] // part.numel(), 1)
     for first in range(0, box.shape[0], step):
-        band = part[first : first + step].to(dtype).to(torch.float32, copy=True, memory_format=torch.contiguous_format)
-        yield slice(first, first + step), _in_blocks(band, box, block, 1)
+        rows = ..., slice(first, first + step), slice(None)
+        band = part[rows].to(dtype).to(torch.float32, copy=True, memory_format=torch.contiguous_format)
+        yield rows, _in_blocks(band, box, block, -1)
+
+
+def unpadded(tiles: torch.Tensor, box: Box, block: tuple[int, int]) -> torch.Tensor:
+    """Return the part's own columns of a tensor that has the shape of a band."""
+    box, block = trimmed(box, block)
+    return tiles.flatten(-2).narrow(-1, box.start[1] % block[1], box.shape[1])
 
 
 def _in_blocks(matrix: torch.Tensor, box: Box, block: tuple[int, int], axis: int) -> torch.Tensor:
-    """Split one dimension of a part into blocks, and pad the partial blocks at its ends with zeros."""
+    """Split the dimension -1 or -2 of a part into blocks, and pad the partial blocks at its ends with zeros."""
     side = block[axis]
     padding = box.start[axis] % side, -box.stop[axis] % side
     if any(padding):
-        matrix = torch.nn.functional.pad(matrix, padding if axis else (0, 0, *padding))
-    return matrix.reshape(*matrix.shape[:axis], -1, side, *matrix.shape[axis + 1 :])
+        matrix = torch.nn.functional.pad(matrix, padding if axis == -1 else (0, 0, *padding))
+    return matrix.unflatten(axis, (-1, side))

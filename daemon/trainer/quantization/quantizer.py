@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial, reduce
+from functools import lru_cache, partial, reduce
 from itertools import chain
+from operator import mod
 from typing import Any, Final
 
 import numpy as np
@@ -25,11 +27,12 @@ from ..tensors.arrays import Spec
 from ..tensors.boxes import Box
 from ..tensors.description import Export, Group, gathered
 from .basis import BasisCheck
+from .batches import Job, download, in_batches, stacked, upload
 from .block_fp8 import ROUNDS_TO_LARGEST, SMALLEST_TENSOR_SCALE, SPARE_EXPONENTS
-from .blocks import as_torch, peaks_of, torch_dtype
+from .blocks import as_torch, padded_columns, peaks_of, torch_dtype
 from .row_groups import ServedGroups
 from .served import ServedTensors
-from .weights import Weight
+from .weights import NOT_FINITE, GlobalGains, Part, Weight
 
 _NVFP4_LIMIT: Final = 7 * 448
 """The largest peak that fits. Clipping it to NVFP4's maximum, 6 * 448, errs no more than rounding 5 * 448 does."""
@@ -72,7 +75,6 @@ class Quantizer:
         self.served = served or ServedTensors({})
         self.has_global_scales = any(each.global_scale for each in weights.values())
         self.stored_blocks = {each.stored_block for each in weights.values()}
-        self._uploaded: tuple[object, Any] = None, None
         self._exponents: Mapping[int, int] | None = None
 
     def view(self) -> Export:
@@ -83,7 +85,7 @@ class Quantizer:
             outputs = {key: spec for name in group.outputs for key, spec in self._specs(name).items()}
             specs |= outputs
             is_plain = not any(name in self.weights for name in group.outputs)
-            groups.append(group if is_plain else Group(group.inputs, list(outputs), partial(self._convert, group)))
+            groups.append(group if is_plain else self._group(group, list(outputs)))
         return replace(self.source, groups=groups, specs=specs, quantization=self)
 
     def rebound(self, view: Export, source: Export) -> Export:
@@ -92,10 +94,10 @@ class Quantizer:
         The result has a quantizer of its own, because global scales are fitted to the values of one publish.
         """
         own, groups = copy.copy(self), list(view.groups)
-        own.source, own._uploaded, own._exponents = source, (None, None), None  # noqa: SLF001
+        own.source, own._exponents = source, None  # noqa: SLF001
         for at, (before, now) in enumerate(zip(self.source.groups, source.groups, strict=True)):
             is_plain = groups[at] is before
-            groups[at] = now if is_plain else Group(now.inputs, groups[at].outputs, partial(own._convert, now))  # noqa: SLF001
+            groups[at] = now if is_plain else own._group(now, groups[at].outputs)  # noqa: SLF001
         return replace(view, groups=groups, quantization=own)
 
     # -- parts of a weight ------------------------------------------------------------------------------------
@@ -105,47 +107,77 @@ class Quantizer:
         weight = self.weights.get(name)
         return weight.scales if weight and weight.format.keeps_scales else None
 
-    def served_scales(self, name: str, box: Box, device: torch.device | str = "cpu") -> Any:
+    def served_scales(self, name: str, box: Box) -> Any:
         """Return the served scales of the blocks that a box touches, or None if the format keeps none."""
         if not self.kept_scales(name):
             return None
-        key, scales = self._uploaded  # `peaks` and `factors` need the same ones in turn
-        if key != (name, box, device):
-            scales = self.served.scales(self.weights[name], self.source.specs[name].shape, box).to(device)
-            self._uploaded = (name, box, device), scales
-        return scales
+        return self.served.scales(self.weights[name], self.source.specs[name].shape, box)
 
     def peaks_per_block(self, name: str) -> int:
         """Return how many numbers `peaks` gives for each block."""
         return 1 + isinstance(self.weights[name].format, ServedGroups)
 
-    def peaks(self, name: str, part: Any, box: Box) -> torch.Tensor | None:
-        """Return the largest magnitudes that a part of a weight has in the blocks that it touches, if it has blocks.
+    def peaks(self, parts: Iterable[Part]) -> Iterator[NDArray[np.float32]]:
+        """Yield the largest magnitudes that each part has in the blocks that it touches, as a flat array.
 
         Those of a whole block are the maximum of those of its parts.
         """
-        weight, dtype = self.weights[name], self._dtype(name)
-        if weight.scales is None:
-            return None
-        peaks = peaks_of(part, box, weight.format.block, dtype)
-        if not isinstance(weight.format, ServedGroups):
+
+        def start(batch: Sequence[Part]) -> Callable[[], Any]:
+            served = self._served(batch) if self.peaks_per_block(batch[0].name) > 1 else None
+            peaks = download(self._peaks(batch[0], _matrices(batch), served, self._gains(batch)))
+            return lambda: peaks.flatten(1).numpy()
+
+        return in_batches(map(self._job, parts), start)
+
+    def quantized(self, parts: Iterable[Part]) -> Iterator[tuple[torch.Tensor, ...]]:
+        """Yield in host memory each part's stored values, and the scales of the blocks that it touches, if any.
+
+        Raises BadTensorError for values that the format cannot hold, possibly before it yields earlier parts.
+        """
+        return in_batches(map(self._job, parts), self._quantize)
+
+    def _job(self, part: Part) -> Job[Part]:
+        weight, values = self.weights[part.name], part.values
+        box, elements = _placed(part.box, weight.format.block)
+        kind: Hashable = weight.format, weight.global_scale is None, self.source.specs[part.name].dtype, box
+        return Job((kind, values.dtype, values.device, part.peaks is None), part, values, elements)
+
+    def _quantize(self, batch: Sequence[Part]) -> Callable[[], Iterable[tuple[torch.Tensor, ...]]]:
+        """Launch the work on a batch, and return the function that checks and splits its results."""
+        first, matrices, served, gains = batch[0], _matrices(batch), self._served(batch), self._gains(batch)
+        form, names = self.weights[first.name].format, [each.name for each in batch]
+        box, factors, scales, faults = _placed(first.box, form.block)[0], None, [], {}
+        if self.weights[first.name].scales is not None:
+            if first.peaks is None:
+                peaks = self._peaks(first, matrices, served, gains)
+            else:
+                peaks = upload([torch.from_numpy(np.stack([each.peaks for each in batch]))], matrices.device)
+                peaks = peaks.view(len(batch), *box.blocks(form.block).shape, -1).squeeze(-1)
+            factors = form.factors(peaks, gains, served)
+            faults = {text: download(mask.flatten(1).any(1)) for text, mask in form.faults(peaks, factors).items()}
+            scales = [download(form.scales(factors))]
+        values = download(form.values(matrices, box, self._dtype(first.name), factors, gains))
+
+        def finish() -> Iterable[tuple[torch.Tensor, ...]]:
+            for name, *found in zip(names, *(each.tolist() for each in faults.values()), strict=True):
+                if any(found):
+                    raise BadTensorError(f"tensor {name!r} {list(faults)[found.index(True)]}", remedy=_DIVERGED)
+            return zip(*(each.unbind() for each in (values, *scales)), strict=True)
+
+        return finish
+
+    def _peaks(self, first: Part, matrices: torch.Tensor, served: Any, gains: GlobalGains | None) -> torch.Tensor:
+        form, dtype = self.weights[first.name].format, self._dtype(first.name)
+        peaks = peaks_of(matrices, first.box, form.block, dtype)
+        if not isinstance(form, ServedGroups):
             return peaks
-        served = self.served_scales(name, box, part.device)
-        return torch.stack([peaks, weight.format.errors(part, box, dtype, served, self._global_gain(name))], 2)
+        return torch.stack([peaks, form.errors(matrices, first.box, dtype, served, gains)], -1)
 
-    def factors(self, name: str, box: Box, peaks: torch.Tensor | None) -> Any:
-        """Return the `Format.factors` of a box's blocks. Raises BadTensorError for values that it cannot hold."""
-        if peaks is None:
+    def _served(self, batch: Sequence[Part]) -> torch.Tensor | None:
+        if not self.kept_scales(batch[0].name):
             return None
-        served = self.served_scales(name, box, peaks.device)
-        try:
-            return self.weights[name].format.factors(peaks, self._global_gain(name), served)
-        except ArithmeticError as error:
-            raise BadTensorError(f"tensor {name!r} {error}", remedy=_DIVERGED) from None
-
-    def values(self, name: str, part: Any, box: Box, factors: Any) -> Any:
-        """Return the stored values of a part of a weight."""
-        return self.weights[name].format.values(part, box, self._dtype(name), factors, self._global_gain(name))
+        return upload([self.served_scales(each.name, each.box) for each in batch], batch[0].values.device)
 
     def small_tensors(self, name: str, *, is_fitted: bool = True) -> dict[str, torch.Tensor]:
         """Return a weight's tensors other than its values and block scales, with or without the fitted global scale."""
@@ -166,14 +198,26 @@ class Quantizer:
         """Return by family the least power of two that makes the global scale fit these tensors, or parts of them."""
         families = 1 + max(each.global_scale.family for each in self.weights.values() if each.global_scale)
         exponents = np.full(families, _UNKNOWN, np.int16)
-        for name, part in parts:
-            if name not in self.weights or (scale := self.weights[name].global_scale) is None:
-                continue
-            low, high = as_torch(part).aminmax()
-            peak = float(torch.maximum(-low, high).to(self._dtype(name)))
+
+        def jobs() -> Iterator[Job[tuple[str, torch.Tensor]]]:
+            for name, part in parts:
+                if name in self.weights and self.weights[name].global_scale:
+                    values = as_torch(part)
+                    kind = values.shape, values.dtype, values.device, self.source.specs[name].dtype
+                    yield Job(kind, (name, values), values, values.numel())
+
+        def start(batch: Sequence[tuple[str, torch.Tensor]]) -> Callable[[], Iterable[tuple[str, float]]]:
+            names, values = [name for name, _ in batch], stacked([each for _, each in batch])
+            rest = tuple(range(1, values.ndim))
+            peaks = download(torch.maximum(-values.amin(rest), values.amax(rest)).to(self._dtype(names[0])))
+            return lambda: zip(names, peaks.tolist(), strict=True)
+
+        for name, peak in in_batches(jobs(), start):
+            scale = self.weights[name].global_scale
+            assert scale is not None
             is_fp8 = self.weights[name].scales is None
-            if is_fp8 and not math.isfinite(peak):  # in NVFP4, `factors` refuses it
-                raise BadTensorError(f"tensor {name!r} has NaN or infinite values", remedy=_DIVERGED)
+            if is_fp8 and not math.isfinite(peak):  # in NVFP4, `faults` has it
+                raise BadTensorError(f"tensor {name!r} {NOT_FINITE}", remedy=_DIVERGED)
             if 0 < peak < math.inf:
                 needed = max(peak / ROUNDS_TO_LARGEST, SMALLEST_TENSOR_SCALE) if is_fp8 else peak / _NVFP4_LIMIT
                 exponent = math.ceil(math.log2(needed * scale.value if scale.divides else needed / scale.value))
@@ -198,12 +242,58 @@ class Quantizer:
             self._exponents = self.changed_exponents([self.exponents_for(chain.from_iterable(whole))])
         return self._exponents.get(family, 0)
 
-    def _global_gain(self, name: str) -> float | None:
-        if (scale := self.weights[name].global_scale) is None:
+    def _gains(self, batch: Sequence[Part]) -> GlobalGains | None:
+        scales = filter(None, (self.weights[each.name].global_scale for each in batch))
+        gains = [math.ldexp(s.value if s.divides else 1 / s.value, -self._exponent(s.family)) for s in scales]
+        if not gains:
             return None
-        return math.ldexp(scale.value if scale.divides else 1 / scale.value, -self._exponent(scale.family))
+        both = torch.tensor([gains, [1 / each for each in gains]], dtype=torch.float32, device="cpu")
+        return GlobalGains(*upload([both], batch[0].values.device).view(2, -1, 1, 1).unbind())
 
     # -- whole weights ----------------------------------------------------------------------------------------
+
+    def outputs(self, groups: Iterable[tuple[Group, Mapping[str, Any]]]) -> Iterator[tuple[str, Any]]:
+        """Yield the outputs of groups of the `view`, given each one's whole inputs. Raises BadTensorError."""
+        waiting: deque[tuple[str, Any, int | None]] = deque()
+        """For each job, a name and either the tensor as it is, or nothing and the number of its matrix."""
+
+        def jobs() -> Iterator[Job[Part]]:
+            for group, whole in groups:
+                for name, tensor in (group.source or group).convert(whole):
+                    if group.source is None or (weight := self.weights.get(name)) is None:
+                        waiting.append((name, tensor, None))
+                        yield Job(None, None, tensor, math.prod(tensor.shape))
+                        continue
+                    if kept := self.kept_scales(name):
+                        self.served.tensor(kept)  # only whole tensors can pass to another rank
+                    live = as_torch(tensor)
+                    for at, matrix in enumerate((live.mT if weight.transposed else live) if weight.stacked else [live]):
+                        waiting.append((name, None, at))
+                        yield self._job(Part(name, matrix, Box.at((at * len(matrix), 0), matrix.shape)))
+
+        stacks: list[torch.Tensor] = []
+        for stored in in_batches(jobs(), self._quantize):
+            name, tensor, expert = waiting.popleft()
+            if expert is None:
+                yield name, tensor
+                continue
+            weight, shape = self.weights[name], self.source.specs[name].shape
+            if weight.stacked:
+                stacks = stacks or [each.new_empty((shape[0], *each.shape)) for each in stored]
+                for stack, each in zip(stacks, stored, strict=True):
+                    stack[expert] = each
+                if expert + 1 < shape[0]:
+                    continue
+            for key, each in zip(filter(None, (weight.values, weight.scales)), stacks or stored, strict=True):
+                yield key, each.reshape(weight.specs(shape)[key].shape)
+            stacks = []
+            yield from self.small_tensors(name).items()
+
+    def _group(self, source: Group, outputs: Sequence[str]) -> Group:
+        return Group(source.inputs, outputs, partial(self._convert, source), source=source)
+
+    def _convert(self, source: Group, whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        return self.outputs([(self._group(source, ()), whole)])
 
     def _dtype(self, name: str) -> torch.dtype:
         return torch_dtype(self.source.specs[name].dtype)
@@ -219,21 +309,12 @@ class Quantizer:
             )
         return weight.specs(spec.shape)
 
-    def _convert(self, group: Group, whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-        for name, tensor in group.convert(whole):
-            if (weight := self.weights.get(name)) is None:
-                yield name, tensor
-                continue
-            if kept := self.kept_scales(name):
-                self.served.tensor(kept)  # only whole tensors can pass to another rank
-            live, values, scales = as_torch(tensor), [], []
-            for expert, matrix in enumerate((live.mT if weight.transposed else live) if weight.stacked else [live]):
-                box = Box.at((expert * len(matrix), 0), matrix.shape)
-                factors = self.factors(name, box, self.peaks(name, matrix, box))
-                values.append(self.values(name, matrix, box, factors))
-                scales += [weight.format.scales(factors)] if weight.scales else []
-            specs = weight.specs(live.shape)
-            for key, each in ((weight.values, values), (weight.scales, scales)):
-                if key is not None:
-                    yield key, (torch.stack(each) if weight.stacked else each[0]).reshape(specs[key].shape)
-            yield from self.small_tensors(name).items()
+
+@lru_cache(4096)
+def _placed(box: Box, block: tuple[int, int]) -> tuple[Box, int]:
+    """Return a box that lies alike in its blocks but begins in the first, and its elements with their padding."""
+    return Box.at(tuple(map(mod, box.start, block)), box.shape), box.shape[0] * padded_columns(box, block)
+
+
+def _matrices(batch: Sequence[Part]) -> torch.Tensor:
+    return stacked([each.values for each in batch]).flatten(2)

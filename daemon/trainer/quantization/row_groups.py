@@ -1,4 +1,4 @@
-"""Quantize to the formats with one scale per group of neighbours in a row, with compressed-tensors' quantizer.
+"""Quantize to the formats with one scale per group of neighbours in a row.
 
 | format | values | group | scale |
 |---|---|---|---|
@@ -6,30 +6,28 @@
 | MXFP4 | E2M1, two to a byte | 32 | the same |
 | NVFP4 | E2M1, two to a byte | 16 | E4M3, times a global scale |
 | INT4 | eight to an int32, offset by 8 | any | a float |
+
+The bytes are those of compressed-tensors. Its quantizer is not used, because it waits for the device at each call,
+takes only one global scale, and has an INT4 kernel that does not compile for ROCm.
 """
 
 from __future__ import annotations
 
-import importlib
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, Final
 
 import torch
 
-from ...errors import BadInputError
 from ..tensors.boxes import Box
 from .block_fp8 import fits_fp8
-from .blocks import bands_of, device_of, torch_dtype
+from .blocks import bands_of, torch_dtype, unpadded
+from .weights import NOT_FINITE, GlobalGains
 
-_LIBRARY: Final = "compressed_tensors"
-_FORMATS: Final = {
-    "MXFP8": ("MXFP8A16", "mxfp8-quantized", 1),
-    "MXFP4": ("MXFP4A16", "mxfp4-pack-quantized", 2),
-    "NVFP4": ("NVFP4A16", "nvfp4-pack-quantized", 2),
-    "INT4": ("W4A16", "pack-quantized", 8),
-}
-"""The library's preset and compressor for each format, and the values in a stored element."""
+_PACKING: Final = {"MXFP8": 1, "MXFP4": 2, "NVFP4": 2, "INT4": 8}
+_LARGEST_EXPONENT: Final = {"MXFP8": 8, "MXFP4": 2}
+_LARGEST_FP8: Final = 448.0
+_EMPTY_NVFP4_SCALE: Final = 0.125
+"""Replaces a scale that rounds to zero."""
 _SMALLEST_PEAK: Final = 2.0**-100
 """Keeps the power-of-two scale of a group of zeros a normal FP32 number."""
 _SMALLEST_INT4_SCALE: Final = 2.0**-24
@@ -45,7 +43,7 @@ _FP4_ERROR: Final = 1 / 32
 
 @dataclass(frozen=True)
 class RowGroups:
-    """A `Format` whose factors are the stored scales. Creating it raises BadInputError without the library."""
+    """A `Format` whose factors are the stored scales."""
 
     name: str
     size: int
@@ -53,15 +51,6 @@ class RowGroups:
     int4_peak: float = 7.5
     """The INT4 value to which a group's peak is scaled."""
     keeps_scales = False
-
-    def __post_init__(self) -> None:
-        try:
-            _ = self._scheme, self._compressor
-        except (ImportError, LookupError, AttributeError) as error:
-            raise BadInputError(
-                f"quantizing to {self.name} needs a recent compressed-tensors: {error}",
-                remedy="install patchswarm[quantize] where the weights are published",
-            ) from error
 
     @property
     def block(self) -> tuple[int, int]:
@@ -71,37 +60,48 @@ class RowGroups:
     @property
     def packing(self) -> int:
         """How many neighbours in a row share a stored element."""
-        return _FORMATS[self.name][2]
+        return _PACKING[self.name]
 
-    def factors(self, peaks: torch.Tensor, global_gain: float | None, _: Any = None, /) -> torch.Tensor:
-        """Return the scales of the groups that have these peaks. Raises ArithmeticError unless all are finite."""
-        if not peaks.isfinite().all():
-            raise ArithmeticError(f"has NaN or infinite values, which {self.name} cannot hold")
+    def factors(self, peaks: torch.Tensor, gains: GlobalGains | None, _: Any = None, /) -> torch.Tensor:
+        """Return the scales of the groups that have these peaks."""
         dtype = torch_dtype(self.dtypes[1])
         if self.name == "INT4":
             return (peaks / self.int4_peak).clamp(_SMALLEST_INT4_SCALE).to(dtype)
-        peaks, gain = peaks.clamp(_SMALLEST_PEAK), _on_device(global_gain, peaks)
-        calculate = importlib.import_module(f"{_LIBRARY}.quantization.utils").calculate_qparams
-        with device_of(peaks):
-            scales: torch.Tensor = calculate(-peaks, peaks, self._scheme.weights, gain)[0].float()
+        peaks = peaks.clamp(_SMALLEST_PEAK)
         if self.name == "NVFP4":
-            return scales.to(dtype)
-        return (scales.view(torch.int32) >> 23).to(torch.uint8).view(dtype)  # E8M0 is the exponent field of FP32
+            scales = peaks.div_(peaks.new_full((1,), _E2M1[-1]))  # CUDA would multiply by a number's reciprocal
+            scales = (scales.mul_(gains.gains) if gains else scales).clamp_(max=_LARGEST_FP8).to(dtype).float()
+            return scales.masked_fill_(scales == 0, _EMPTY_NVFP4_SCALE).to(dtype)
+        # E8M0 is the exponent field of FP32. A mantissa from 1.75 rounds up, and an overflow remains one.
+        exponents = (peaks.view(torch.int32) + (1 << 21)) >> 23
+        return exponents.where(exponents == 255, exponents - _LARGEST_EXPONENT[self.name]).to(torch.uint8).view(dtype)
+
+    def faults(self, peaks: torch.Tensor, _: torch.Tensor, /) -> dict[str, torch.Tensor]:
+        """Return the groups whose peak is not finite."""
+        return {f"{NOT_FINITE}, which {self.name} cannot hold": ~(peaks < torch.inf)}
 
     def values(
-        self, part: torch.Tensor, box: Box, dtype: torch.dtype, scales: torch.Tensor, global_gain: float | None, /
+        self, part: torch.Tensor, box: Box, dtype: torch.dtype, stored: torch.Tensor, gains: GlobalGains | None, /
     ) -> torch.Tensor:
         """Quantize a part of a matrix, given the scales of the groups that it touches."""
-        left, columns = box.start[1] % self.size // self.packing, box.shape[1] // self.packing
-        values = part.new_empty((box.shape[0], columns), dtype=torch_dtype(self.dtypes[0]))
-        common = {} if global_gain is None else {"weight_global_scale": _on_device(global_gain, part)}
+        values = part.new_empty((*part.shape[:-1], box.shape[1] // self.packing), dtype=torch_dtype(self.dtypes[0]))
         for band, groups in bands_of(part, box, self.block, dtype):
-            state = self._state(groups, self.decoded_scales(scales[band]), global_gain) | common
-            with device_of(part):
-                stored = self._compressor.compress(state, self._scheme)
-            values[band] = stored.get("weight_packed", stored.get("weight")).view(values.dtype)[
-                :, left : left + columns
-            ]
+            scales = self.decoded_scales(stored[band])
+            scales = scales.masked_fill(scales == 0, 1.0)
+            scales = (scales / gains.gains if gains else scales)[..., None]
+            if self.keeps_scales and self.name != "INT4":  # zeros keep their sign, as the served checkpoint's may
+                torch.copysign(groups.abs().clamp_(min=scales * 2.0**-16), groups, out=groups)
+            scaled = groups.div_(scales)
+            if self.packing == 1:
+                values[band] = unpadded(scaled.clamp_(-_LARGEST_FP8, _LARGEST_FP8), box, self.block)
+                continue
+            if self.name == "INT4":
+                codes = scaled.clamp_(-8, 7).round_().add_(8).to(torch.uint8)
+            else:
+                signs = scaled < 0
+                codes = _e2m1_codes(scaled.abs_()).add_(signs.view(torch.uint8), alpha=8)
+            codes = unpadded(codes, box, self.block)
+            torch.add(codes[..., ::2], codes[..., 1::2], alpha=16, out=values.view(torch.uint8)[band])
         return values
 
     def scales(self, factors: torch.Tensor, /) -> torch.Tensor:
@@ -124,22 +124,6 @@ class RowGroups:
             return (scales.view(torch.uint8).int() << 23).view(torch.float32)
         return scales.float()
 
-    def _state(self, groups: torch.Tensor, scales: torch.Tensor, _: float | None, /) -> dict[str, Any]:
-        return {"weight": groups.flatten(1), "weight_scale": scales}
-
-    @cached_property
-    def _scheme(self) -> Any:
-        library = importlib.import_module(f"{_LIBRARY}.quantization")
-        scheme = library.preset_name_to_scheme(_FORMATS[self.name][0], ["Linear"])
-        scheme.weights.group_size = self.size
-        return scheme
-
-    @cached_property
-    def _compressor(self) -> Any:
-        compressors = importlib.import_module(f"{_LIBRARY}.compressors")
-        _ = compressors.PackedQuantizationCompressor.can_compress  # older releases have another interface
-        return compressors.BaseCompressor.get_value_from_registry(_FORMATS[self.name][1])
-
 
 @dataclass(frozen=True)
 class ServedGroups(RowGroups):
@@ -152,21 +136,22 @@ class ServedGroups(RowGroups):
     keeps_scales = True
 
     def errors(
-        self, part: torch.Tensor, box: Box, dtype: torch.dtype, served: torch.Tensor, global_gain: float | None
+        self, part: torch.Tensor, box: Box, dtype: torch.dtype, served: torch.Tensor, gains: GlobalGains | None
     ) -> torch.Tensor:
         """Return the largest rounding error that its served scale gives each group of a part, in a format of 4 bits."""
         errors = part.new_zeros(served.shape, dtype=torch.float32)
         for band, groups in bands_of(part, box, self.block, dtype) if self.packing > 1 else ():
-            scales = self.decoded_scales(served[band])[..., None] * (1 / (global_gain or 1))
-            scaled = groups / scales.where(scales != 0, 1.0)
+            scales = self.decoded_scales(served[band])
+            scales = (scales * gains.scales if gains else scales)[..., None]
+            scaled = groups / scales.masked_fill(scales == 0, 1.0)
             rounded = scaled.round_().clamp_(-8, 7) if self.name == "INT4" else _round_to_e2m1(scaled)
-            errors[band] = groups.sub_(rounded.mul_(scales).to(dtype)).abs_().amax(2)
+            errors[band] = groups.sub_(rounded.mul_(scales).to(dtype)).abs_().amax(-1)
         return errors
 
-    def factors(self, pairs: torch.Tensor, global_gain: float | None, served: Any = None, /) -> torch.Tensor:
-        """Return the scales of the groups with these peaks and errors. Raises ArithmeticError unless all are finite."""
-        peaks, errors = pairs.unbind(2)
-        fresh = super().factors(peaks, global_gain)
+    def factors(self, pairs: torch.Tensor, gains: GlobalGains | None, served: Any = None, /) -> torch.Tensor:
+        """Return the scales of the groups with these peaks and errors."""
+        peaks, errors = pairs.unbind(-1)
+        fresh = super().factors(peaks, gains)
         if self.name == "MXFP8":
             fits = fits_fp8(peaks, self.decoded_scales(served))
         elif self.name != "INT4":
@@ -180,12 +165,19 @@ class ServedGroups(RowGroups):
         bits = torch.uint8 if fresh.itemsize == 1 else fresh.dtype  # torch has few operations for FP8
         return torch.where(fits, served.view(bits), fresh.view(bits)).view(fresh.dtype)
 
-    def _state(self, groups: torch.Tensor, scales: torch.Tensor, global_gain: float | None, /) -> dict[str, Any]:
-        scales = scales.where(scales != 0, 1.0)
-        if self.name != "INT4":  # the library drops the sign of a zero, but not that of a number which rounds to zero
-            tiny = scales[..., None] * (2.0**-16 / (global_gain or 1))
-            groups = torch.maximum(groups.abs(), tiny).copysign_(groups)
-        return super()._state(groups, scales, global_gain)
+    def faults(self, pairs: torch.Tensor, scales: torch.Tensor, /) -> dict[str, torch.Tensor]:
+        """Return the groups whose peak is not finite."""
+        return super().faults(pairs[..., 0], scales)
+
+
+def _e2m1_codes(magnitudes: torch.Tensor) -> torch.Tensor:
+    """Return the index of the nearest entry of `_E2M1`, or the even one of two. This overwrites the argument.
+
+    The entries are 0.5, 1 and then 2 apart, so the index is the least of three lines.
+    """
+    codes = magnitudes.clamp_(max=6).mul(2).round_()
+    torch.minimum(codes, magnitudes.round().add_(2), out=codes)
+    return torch.minimum(codes, magnitudes.mul_(0.5).round_().add_(4), out=codes).to(torch.uint8)
 
 
 def _round_to_e2m1(values: torch.Tensor) -> torch.Tensor:
@@ -197,7 +189,3 @@ def _round_to_e2m1(values: torch.Tensor) -> torch.Tensor:
 def _coarse(scales: torch.Tensor) -> torch.Tensor:
     """Round FP32 scales to three bits of mantissa, so that they rarely change."""
     return ((scales.view(torch.int32) + (1 << 19)) & -(1 << 20)).view(torch.float32)
-
-
-def _on_device(gain: float | None, like: torch.Tensor) -> torch.Tensor | None:
-    return None if gain is None else like.new_full((1,), gain, dtype=torch.float32)

@@ -5,17 +5,37 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import prod
-from typing import Any, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from ....protocol.dtypes import WIDTHS
 from ..tensors.arrays import Raw, Spec, shared_spec
 from ..tensors.boxes import Box
+
+NOT_FINITE: Final = "has NaN or infinite values"
+
+
+class Part(NamedTuple):
+    """A box of a weight's matrix. The torch tensor with its values may have its columns in several dimensions."""
+
+    name: str
+    values: Any
+    box: Box
+    peaks: Any = None
+    """If other parts share its blocks, the maximum of their `Quantizer.peaks`."""
+
+
+class GlobalGains(NamedTuple):
+    """The reciprocals of a batch's global scales, and the scales. Each is FP32 in the shape (parts, 1, 1)."""
+
+    gains: Any
+    scales: Any
 
 
 class Format(Protocol):
     """A number format in which each block of a matrix has one scale, which follows from the block's peak.
 
     A *peak* is a largest magnitude. Blocks start at the first row and column, so the last ones may be partial.
+    The first dimension of each tensor numbers the parts of a batch. No method may wait for the device.
     """
 
     @property
@@ -34,10 +54,13 @@ class Format(Protocol):
     def keeps_scales(self) -> bool:
         """Whether `factors` needs the served checkpoint's scales."""
 
-    def factors(self, peaks: Any, global_gain: float | None, served: Any, /) -> Any:
+    def factors(self, peaks: Any, gains: GlobalGains | None, served: Any, /) -> Any:
         """Return what `values` and `scales` need to know about blocks with these FP32 peaks and served scales."""
 
-    def values(self, part: Any, box: Box, dtype: Any, factors: Any, global_gain: float | None, /) -> Any:
+    def faults(self, peaks: Any, factors: Any, /) -> Mapping[str, Any]:
+        """Return a mask of the blocks that the format cannot hold, by what is wrong with their tensor."""
+
+    def values(self, part: Any, box: Box, dtype: Any, factors: Any, gains: GlobalGains | None, /) -> Any:
         """Quantize a part of a matrix after a cast to `dtype`. `factors` are those of the blocks that it touches."""
 
     def scales(self, factors: Any, /) -> Any:

@@ -2,15 +2,16 @@
 
 Boxes are cast and quantized where they are, so they travel in the checkpoint's dtype. If a border between two boxes
 cuts a quantized block, the ranks swap only their largest magnitudes and rounding errors in that block.
+Quantized boxes reach host memory in batches, a little before they are needed.
 """
 
 from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from math import prod
 from operator import add
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -22,7 +23,6 @@ from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ....protocol.sharding.records import padded
 from ...errors import BadInputError
 from ...runtime.progress import note_progress
-from ..quantization.weights import Weight
 from ..tensors.arrays import Cast, Raw, Reader, Spec
 from ..tensors.boxes import Box, boxes_of_run, flat_index
 from ..tensors.description import Export
@@ -30,6 +30,7 @@ from ..transport.ranges import Scattered
 from .assignment import Piece
 from .group import PeerFailedError, RankGroup
 from .parts import INPUT, Parts, cut_from
+from .quantized_cuts import QuantizedCuts
 from .schedule import Cut, RankInventory, Schedule, Task
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ T = TypeVar("T")
 _Bytes = NDArray[np.uint8]
 
 _SAMPLE_ELEMENTS: Final = 16
-_PEAKS: Final = Spec("F32", (), 4, 4)
+_BYTES: Final = Spec("U8", (), 1, 1)
 _STATUS_BYTES: Final = 8
 """The size of the status that begins each message. A nonzero status means that the sender failed: ignore the rest."""
 _APART_BYTES: Final = 1024 * 1024
@@ -103,7 +104,9 @@ class Exchange:
         self._values = {
             cut: cut_from(parts.boxes[cut.name], cut.box) for cut in schedule.reads if cut.name in parts.boxes
         }
-        self._factors: dict[Cut, Any] = {}
+        self._quantized_names: Container[str] = ()
+        self._quantized: Iterator[tuple[Cut, Any]] = iter(())
+        """The cuts that have those names, in the order in which this rank reads them."""
         self._outbox, self._inbox, self._slab, self._download = Buffer(), Buffer(), Buffer(), Buffer()
         self._failure: Exception | None = None
         self._rounds: Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]] = iter(())
@@ -154,11 +157,16 @@ class Exchange:
     def _inspect(self, look: Callable[[Iterator[tuple[str, Any, Box | None]]], T]) -> T:
         """Call `look` with an iterator over the unquantized cuts and their boxes, then whole conversion outputs."""
         names, rounds = self._parts.weights, self._swap_rounds(only_conversions=True)
+        quantizer = self._quantization
+        assert quantizer is not None
 
         def parts() -> Iterator[tuple[str, Any, Box | None]]:
             for cut, value in self._values.items():
                 note_progress()
-                yield self._unquantized(cut) if cut.name in names else (cut.name, value, cut.box)
+                if name := names.get(cut.name):
+                    yield name, value.flatten(1), quantizer.weights[name].unpacked(cut.box)
+                else:
+                    yield cut.name, value, cut.box
             for tasks, received in rounds:
                 self._raise_failure()
                 for task in (each for each in tasks if each.converts and each.needs):
@@ -185,9 +193,10 @@ class Exchange:
     def copy_into(self, buffer: Buffer, *, quantize: bool) -> None:
         """Copy every cut that this rank's schedule reads to host memory. The trainer may then change its tensors."""
         if quantize:
-            self._find_scales()
+            self._start_quantizing(self._schedule.reads)
             self._raise_failure()
-        specs, cuts = self._schedule.specs if quantize else self._parts.specs, list(self._values)
+        specs = self._schedule.specs if quantize else self._parts.specs
+        cuts = list(dict.fromkeys(self._schedule.reads) if quantize else self._values)
         shapes = [cut.box.shape if quantize else self._values[cut].shape for cut in cuts]
         sizes = [prod(shape) * specs[cut.name].width_bytes for cut, shape in zip(cuts, shapes, strict=True)]
         outs = _values_in(buffer.take(_message_bytes(sizes)), sizes)
@@ -197,7 +206,7 @@ class Exchange:
         copies = zip(cuts, outs, shapes, strict=True)
         self._values = {cut: _tensor(out, specs[cut.name], shape) for cut, out, shape in copies}
         if quantize:
-            self._quantization, self._factors = None, {}
+            self._quantization, self._quantized_names, self._quantized = None, (), iter(())
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -206,11 +215,12 @@ class Exchange:
         If the block fails or stops early, the remaining rounds still run, so that no other rank hangs.
         """
         self._failure, self._rounds = None, self._swap_rounds()
-        self._find_scales()
+        self._start_quantizing(self._reads_in_order())
         with self._noting_failure():
             yield
         for _ in self._rounds:
             pass
+        self._quantized = iter(())
         self._raise_failure()
 
     def sources(self) -> Iterator[tuple[Piece, Any, int]]:
@@ -291,18 +301,16 @@ class Exchange:
 
     def _value(self, cut: Cut) -> Any:
         """Return this rank's slice of a tensor, quantized if the plan says so."""
-        if cut not in self._factors:
+        if cut.name not in self._quantized_names:
             return self._values[cut]
-        assert self._quantization is not None
-        return self._quantization.values(*self._unquantized(cut), self._factors[cut])
+        return next(value for each, value in self._quantized if each == cut)  # tasks may have been skipped
 
-    def _unquantized(self, cut: Cut) -> tuple[str, Any, Box]:
-        """Return the name, the values and the box that a cut of a quantized weight has before quantization."""
-        return self._parts.weights[cut.name], self._values[cut].flatten(1), self._weight(cut).unpacked(cut.box)
-
-    def _weight(self, cut: Cut) -> Weight:
-        assert self._quantization is not None
-        return self._quantization.weights[self._parts.weights[cut.name]]
+    def _reads_in_order(self) -> Iterator[Cut]:
+        """Yield the cuts that the rounds pass to `_value`."""
+        for each in self._schedule.rounds:
+            yield from chain.from_iterable(each.sends.values())
+            for cut, sources in chain.from_iterable(task.needs.items() for task in each.tasks):
+                yield from (Cut(cut.name, box) for rank, box in sources if rank == self._group.rank)
 
     # -- talking to other ranks -------------------------------------------------------------------------------
 
@@ -322,58 +330,32 @@ class Exchange:
             yield each.tasks, dict(pairs)
             self._group.release()
 
-    def _find_scales(self) -> None:
-        """Compute the factors of the blocks that this rank's cuts touch, and the scales that this rank supplies."""
+    def _start_quantizing(self, reads: Iterable[Cut]) -> None:
+        """Swap the peaks of the blocks on borders, and prepare to quantize these cuts in turn."""
         if self._quantization is None:
             return
-        torch, quantizer, own = sys.modules["torch"], self._quantization, self._group.rank
-        borders, names = self._schedule.borders, self._parts.weights
-        on_border = {cut for each in borders.values() for cut, _ in each}
-        peaks: dict[Cut, Any] = {}
-
-        def shared(cut: Cut, blocks: Box) -> Any:
-            return peaks[cut][blocks.within(cut.box.blocks(self._weight(cut).stored_block))]
-
-        def factors_of(cut: Cut) -> Any:
-            note_progress()
-            return quantizer.factors(names[cut.name], self._weight(cut).unpacked(cut.box), peaks.pop(cut))
-
+        own = self._group.rank
+        cuts = QuantizedCuts(self._quantization, self._parts.weights, self._values, self._schedule.borders)
         with self._noting_failure():
-            for cut in (each for each in self._values if each.name in names):
-                note_progress()
-                peaks[cut] = quantizer.peaks(*self._unquantized(cut))
-                if cut not in on_border:  # the FP32 peaks of small groups would take an eighth of the weights' memory
-                    self._factors[cut] = factors_of(cut)
-        sizes = {
-            rank: [4 * quantizer.peaks_per_block(names[cut.name]) * box.elements for cut, box in each]
-            for rank, each in borders.items()
-            if rank != own
-        }
-        received = self._swap(sizes, sizes, (("", shared(*each), _PEAKS) for rank in sizes for each in borders[rank]))
-        received = {rank: [each.copy() for each in values] for rank, values in received.items()}
+            cuts.find_peaks()
+        sizes = {rank: _merged(each) for rank, each in cuts.sizes.items() if rank != own}
+
+        def values() -> Iterator[tuple[str, Raw, Spec]]:
+            for rank, each in sizes.items():
+                for data in _values_in(cuts.message(rank).view(np.uint8), each, first=0):
+                    yield "", Raw("U8", data.shape, data), _BYTES
+
+        received = self._swap(sizes, sizes, values())
+        if self._failure is None:
+            with self._noting_failure():
+                for rank, pieces in received.items():
+                    padding = (np.zeros(padded(len(each)) - len(each), np.uint8) for each in pieces)
+                    message = np.concatenate([*chain.from_iterable(zip(pieces, padding, strict=True))])
+                    cuts.merge(rank, message.view(np.float32))
+                cuts.merge_own(own)
         self._group.release()
-        if self._failure is not None:
-            return
-        with self._noting_failure():
-            for rank, each in borders.items():
-                for number, (cut, blocks) in enumerate(each):
-                    ours = shared(cut, blocks)
-                    theirs = (
-                        shared(*each[number ^ 1])
-                        if rank == own
-                        else _tensor(received[rank][number], _PEAKS, ours.shape)
-                    )
-                    ours.copy_(torch.maximum(ours, theirs.to(ours.device)))
-            self._factors |= {cut: factors_of(cut) for cut in list(peaks)}
-            scales: dict[str, dict[Box, Any]] = {}
-            for cut, factors in self._factors.items():
-                if (weight := self._weight(cut)).scales is None:
-                    continue
-                corners, blocks = cut.box.corners(weight.stored_block), cut.box.blocks(weight.stored_block)
-                scales.setdefault(weight.scales, {})[corners] = weight.format.scales(factors[corners.within(blocks)])
-            self._values |= {
-                cut: cut_from(scales[cut.name], cut.box) for cut in self._schedule.reads if cut.name in scales
-            }
+        self._quantized_names = cuts.names
+        self._quantized = cuts.in_order([cut for cut in reads if cut.name in cuts.names])
 
     def _swap(
         self,
@@ -438,6 +420,17 @@ def _sizes(cuts: Iterable[Cut], specs: Mapping[str, Spec]) -> list[int]:
     return [box.elements * specs[name].width_bytes for name, box in cuts]
 
 
+def _merged(sizes: Iterable[int]) -> list[int]:
+    """Return the sizes of fewer values that give the same message and the same transfers."""
+    merged: list[int] = []
+    for size in sizes:
+        if merged and padded(merged[-1]) + size < _APART_BYTES:
+            merged[-1] = padded(merged[-1]) + size
+        else:
+            merged.append(size)
+    return merged
+
+
 def _message_bytes(sizes: Sequence[int]) -> int:
     return _STATUS_BYTES + sum(map(padded, sizes))
 
@@ -448,8 +441,8 @@ def _messages(memory: _Bytes, sizes: Mapping[int, Sequence[int]]) -> dict[int, _
     return {rank: memory[start:end] for rank, (start, end) in zip(sizes, bounds, strict=True)}
 
 
-def _values_in(message: _Bytes, sizes: Sequence[int]) -> list[_Bytes]:
-    starts = accumulate(map(padded, sizes), initial=_STATUS_BYTES)
+def _values_in(message: _Bytes, sizes: Sequence[int], first: int = _STATUS_BYTES) -> list[_Bytes]:
+    starts = accumulate(map(padded, sizes), initial=first)
     return [message[start : start + size] for start, size in zip(starts, sizes, strict=False)]
 
 

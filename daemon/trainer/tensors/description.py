@@ -53,6 +53,8 @@ class Group:
     """Turns the whole inputs into the outputs, in order. `Export.cast` is still to be applied to them."""
     views: Mapping[str, View] | None = None
     """Set when there is one input and each output is a part of it, so that shards need no gather."""
+    source: Group | None = None
+    """The group before quantization, if this one has quantized outputs."""
 
     @classmethod
     def of_views(cls, name: str, tensor: Any, views: Mapping[str, View]) -> Group:
@@ -104,8 +106,20 @@ class Export:
 
     def tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield each output. DTensors are gathered one group at a time, so every rank must iterate to the end."""
-        for group in self.groups:
-            yield from group.convert({name: gathered(tensor) for name, tensor in group.inputs.items()})
+        return self.outputs(self.groups, gathered)
+
+    def outputs(self, groups: Iterable[Group], whole: Callable[[Any], Any]) -> Iterator[tuple[str, Any]]:
+        """Yield the outputs of some groups in order. `whole` turns an input into a whole tensor.
+
+        Small weights of successive groups are quantized together. Quantized outputs are in host memory.
+        """
+        inputs = ((group, {name: whole(tensor) for name, tensor in group.inputs.items()}) for group in groups)
+        if self.quantization:
+            yield from self.quantization.outputs(inputs)
+            return
+        for group, tensors in inputs:
+            yield from group.convert(tensors)
+            tensors.clear()  # before the next group is gathered
 
 
 def export_tensors(tensors: Mapping[str, Any], cast: Cast) -> Export:

@@ -83,7 +83,7 @@ class Downloads:
         self._wait_for_direct()
         if self._deliveries and self._queue and self._queue[1] is not None and self._pinned != []:
             size = self._deliveries[-1][3]
-            if pinned := _pin(size, 1):
+            if pinned := pin(size, 1):
                 arrival = self._copy(pinned[0])
                 return lambda: _complete(arrival)
         self.flush()
@@ -113,7 +113,7 @@ class Downloads:
         assert self._queue is not None
         stream = self._queue[1]
         if stream is not None and self._pinned is None:
-            self._pinned = _pin(self._buffer_bytes, 2)
+            self._pinned = pin(self._buffer_bytes, 2)
         if stream is None or not self._pinned:
             deliveries, self._deliveries = self._deliveries, []
             with contextlib.nullcontext() if stream is None else torch.cuda.stream(stream):
@@ -152,7 +152,8 @@ def sink_of(out: memoryview) -> Sink:
     return put
 
 
-def _pin(size_bytes: int, count: int) -> list[Any]:
+def pin(size_bytes: int, count: int) -> list[Any]:
+    """Return `count` pinned uint8 tensors, or none if the memory cannot be locked."""
     torch = sys.modules["torch"]
     try:
         with torch.inference_mode(False):  # a later publish outside it could not write to an inference tensor

@@ -6,7 +6,6 @@ import shutil
 import pytest
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("compressed_tensors")
 
 # ruff: noqa: E402
 from safetensors.torch import save_file

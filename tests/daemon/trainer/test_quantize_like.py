@@ -3,18 +3,14 @@
 import copy
 import json
 import shutil
-import sys
 
 import pytest
-from support.daemons.local_service import STREAM
-from support.daemons.trainer_head import tensors_of
-from support.trainers.hf_models import torch
-
-pytest.importorskip("compressed_tensors")
-
 import transformers
 from click.testing import CliRunner
 from safetensors.torch import save_file
+from support.daemons.local_service import STREAM
+from support.daemons.trainer_head import tensors_of
+from support.trainers.hf_models import torch
 from workloads.quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_quantized
 
 from patchswarm import BadTensorError, Publisher
@@ -414,10 +410,6 @@ def test_mistakes_are_named_and_publish_nothing(publisher, head, model, served, 
             publisher.publish(source, **{"quantize_like": reference} | options)
     with pytest.raises(BadInputError, match="both choose a format"):
         publisher.publish_model(copy.deepcopy(model), quantize_like=reference, fp8_block=128)
-    monkeypatch.setitem(sys.modules, "compressed_tensors.quantization", None)
-    with pytest.raises(BadInputError, match="MXFP4 needs a recent compressed-tensors") as raised:
-        Reference(reference)
-    assert "patchswarm[quantize]" in raised.value.remedy
     assert publisher.publish_model(model, quantize_like=served("fp8")) == 1
     with pytest.raises(BadInputError, match="That version is quantized"):
         publisher.publish_model(model)

@@ -4,14 +4,11 @@ import json
 import pickle
 
 import pytest
-from support.daemons.trainer_head import tensors_of
-from support.trainers.hf_models import torch
-
-pytest.importorskip("compressed_tensors")
-
 import transformers
 from safetensors.torch import save_file
+from support.daemons.trainer_head import tensors_of
 from support.ranks.rank_threads import Job, bytes_of, export_of, shard
+from support.trainers.hf_models import torch
 from workloads import deepseek_v4_checkpoint as deepseek
 from workloads.quantized_checkpoints import FORMATS, encode, read_tensors, write_like
 

@@ -1,21 +1,16 @@
 """Versions keep the served checkpoint's scales while the weights fit them, and a stream keeps its rule."""
 
-import contextlib
 import hashlib
 import json
 import shutil
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
+from safetensors.torch import save_file
 from support.daemons.local_service import STREAM
 from support.daemons.trainer_head import tensors_of
 from support.trainers.hf_models import torch
-
-pytest.importorskip("compressed_tensors")
-
-from click.testing import CliRunner
-from safetensors.torch import save_file
 from workloads.quantized_checkpoints import FORMATS, read_dequantized, read_tensors, write_like, write_quantized
 
 from patchswarm import Publisher
@@ -24,7 +19,7 @@ from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.ipc.errors import UnavailableError
 from patchswarm.daemon.ipc.scale_rule import NoRule, Rule
 from patchswarm.daemon.trainer.export.reference import Reference
-from patchswarm.daemon.trainer.quantization import blocks, row_groups, scaling
+from patchswarm.daemon.trainer.quantization import scaling
 from patchswarm.storage.checkpoint.completeness import check_complete
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.patch.diagnosis import explain_large_patch
@@ -250,21 +245,3 @@ def test_powers_of_two_are_a_lasting_choice_whose_cost_is_told_once(restarted, h
     for other in (None, write_quantized(plain, tmp_path / "int4", "int4")):
         with pytest.raises(BadInputError, match="fp8_power_of_two needs"):
             publisher.publish(plain, quantize_like=other, fp8_power_of_two=True)
-
-
-def test_the_library_runs_with_the_weight_s_device_as_the_current_one(publisher, served, monkeypatch):
-    current, seen, second = [], [], torch.device("cuda:1")
-
-    @contextlib.contextmanager
-    def guard(device):
-        current.append(device)
-        yield
-        current.pop()
-
-    compressor = row_groups.RowGroups("MXFP4", 32, ("U8", "U8"))._compressor
-    compress = compressor.compress
-    monkeypatch.setattr(compressor, "compress", lambda *arguments: seen.extend(current) or compress(*arguments))
-    monkeypatch.setattr(torch.cuda, "device", guard)
-    monkeypatch.setattr(row_groups, "device_of", lambda _: blocks.device_of(SimpleNamespace(device=second)))
-    publisher.publish({WEIGHT: weights(0)}, quantize_like=served("mxfp4"))
-    assert (seen, current) == ([second], [])

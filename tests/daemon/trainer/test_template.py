@@ -37,7 +37,6 @@ def base(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def nvfp4(base, tmp_path_factory):
-    pytest.importorskip("compressed_tensors")
     from workloads.quantized_checkpoints import write_quantized
 
     return write_quantized(base, tmp_path_factory.mktemp("served") / "nvfp4", "nvfp4")

@@ -17,11 +17,12 @@ rows:
   background   a background publish from one process
   terabyte     a host and one of eight ranks, with real steps of a synthetic model of 1 TB
   trainer      one of 16 trainer nodes and the head, with that model's number of tensors
-  project      the time until an engine serves 1 TB, from terabyte, trainer, and sharded at two sizes
+  launches     a trainer rank's kernel launches and waits for a pretend GPU in each format, and an engine's in the pause
+  project      the time until an engine serves 1 TB, from terabyte, trainer, launches, and sharded at two sizes
   large        a model of --large-gib from end to end, with real bytes
   against      step with 1% changed, for this checkout and the one that --against names
 
-With --against, the rows one-machine and background also run on the other checkout.
+With --against, the rows one-machine, background and launches also run on the other checkout.
 Needs free memory for four times the model, or seven times with two slots. Measuring the GIL needs a C compiler.
 The row terabyte needs up to 20 GB of disk, and the row large twice its model.
 """
@@ -29,8 +30,10 @@ The row terabyte needs up to 20 GB of disk, and the row large twice its model.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -48,7 +51,7 @@ from patchswarm.storage.files import Files
 from . import on_disk
 from .fleet import Figures, Setup, Training, training
 from .model import TENSOR_BYTES
-from .projection import TRAINERS, Projection, host_stages
+from .projection import TRAINERS, Projection, device_table, host_stages
 from .terabyte import measurement
 from .trainer_side import measurement as trainer_side
 
@@ -66,6 +69,7 @@ ROWS = (
     *CASES,
     "terabyte",
     "trainer",
+    "launches",
     "project",
     "large",
     "against",
@@ -75,6 +79,10 @@ OTHER_SHARES = (0.0005, 0.01)
 MISSED_STEPS = 10
 SIDE_STEPS = 5
 """The steps of most rows. With the warm-up, they end before the head makes its first cumulative patch."""
+LAUNCH_TARGETS = {"launches": 100_000, "waits": 500}
+"""For each rank, quantized format and step of 1 TB."""
+LAUNCH_PLAN: dict[str, object] = {}
+"""The arguments of `launches.measure`."""
 
 DISK_TARGETS = {
     "written per step, between rebuilds": (0.015, "x"),
@@ -166,6 +174,19 @@ class Report:
             limit_s = 5 if "EPYC" in Path("/proc/cpuinfo").read_text() else 10
             for name, seconds in stages.items():
                 self.targets.append(Target(f"projection, {name}", sum(seconds.values()), limit_s, unit=" s"))
+
+    def launches(self, build: tuple[str, ...] | None) -> None:
+        """Count in a process of its own, because the pretend device patches torch."""
+        plan = json.dumps(LAUNCH_PLAN | {"paths": [str(releases.ROOT / each) for each in ("tests", "scripts/lib")]})
+        for title, python in {"launches, other checkout": build, "launches": (sys.executable, "-P")}.items():
+            if python:
+                command = [*python, str(Path(__file__).with_name("launches.py")), plan]
+                if (done := subprocess.run(command, stdout=subprocess.PIPE, check=False)).returncode:
+                    raise SystemExit(f"error: {title}: counting failed")
+                counts = self.document[title] = json.loads(done.stdout)
+                print(f"{title}\n{device_table(counts)}", flush=True)
+        for name in (each for each in counts if not each.startswith(("BF16", "pause"))):
+            self.targets += [Target(f"{name}: {key}", counts[name][key], most) for key, most in LAUNCH_TARGETS.items()]
 
     def trainer(self, layers: int) -> None:
         """Run a trainer node's encoder, and the start and the commit of the synthetic model's publish."""
@@ -368,7 +389,11 @@ def parse() -> argparse.Namespace:
         (arguments.no_gil, {"gil", "trainer", "project"}, "cannot run with --no-gil"),
         (arguments.size_mib << 20 < 4 * TENSOR_BYTES, {"gil", "trainer", "project"}, "needs --size-mib 64 or more"),
         (not arguments.against, {"against"}, "needs --against"),
-        (not find_spec("torch"), {"sharded", "disk", "terabyte", "trainer", "project", *CASES}, "needs torch"),
+        (
+            not find_spec("torch"),
+            {"sharded", "disk", "terabyte", "trainer", "launches", "project", *CASES},
+            "needs torch",
+        ),
         (not arguments.large_gib, {"large"}, "needs --large-gib"),
         (
             not is_disk(arguments.disk),
@@ -379,7 +404,7 @@ def parse() -> argparse.Namespace:
         if applies and asked & unusable:
             parser.error(f"the row {min(asked & unusable)} {reason}")
         rows = rows - unusable if applies else rows
-    arguments.only = rows | {"against"} if arguments.against and not rows & set(CASES) else rows
+    arguments.only = rows | {"against"} if arguments.against and not rows & {"launches", *CASES} else rows
     return arguments
 
 
@@ -417,4 +442,6 @@ def main() -> int:
             report.trainer(arguments.layers)
         if rows & {"sharded", "project"}:
             report.sharded()
+        if rows & {"launches", "project"}:
+            report.launches(build)
     return close(report.document, report.targets, arguments.json)

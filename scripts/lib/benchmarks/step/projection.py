@@ -20,6 +20,8 @@ RANKS_PER_NODE = 8
 LINK_BYTES_PER_S = 10e9 / 8
 MEMORY_BYTES_PER_S = 200e9
 NODES = 16
+LAUNCH_S = 5e-6, 10e-6
+"""The range of the host's time for one launch on a GPU. A wait takes twice that."""
 TRAINERS = {
     "whole tensors": (1, 0.0),
     "a third in columns": (1, 1 / 3),
@@ -124,6 +126,15 @@ class Projection:
         slope = (self.large[name] - self.small[name]) / (self.large["bytes"] - self.small["bytes"])
         slope = min(max(slope, 0.0), self.large[name] / self.large["bytes"])
         return self.large[name] + slope * (size_bytes - self.large["bytes"])
+
+
+def device_table(counts: Mapping[str, Figures]) -> str:
+    """Return a Markdown table of the row `launches`, with the time that they would add to the copy or to the pause."""
+    lines = ["| 1 TB, one rank | launches | waits | projected time |", "|---" * 4 + "|"]
+    for name, each in counts.items():
+        low_s, high_s = (launch_s * (each["launches"] + 2 * each["waits"]) for launch_s in LAUNCH_S)
+        lines.append(f"| {name} | {each['launches']:,} | {each['waits']:,} | {low_s:.2g} to {high_s:.2g} s |")
+    return "\n".join(lines)
 
 
 def job_bytes(size_bytes: float, patch_bytes: float) -> int:

@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import pytest
 
 torch = pytest.importorskip("torch")
-pytest.importorskip("compressed_tensors")
 
 # ruff: noqa: E402
 from safetensors.torch import save_file
@@ -70,8 +69,7 @@ def test_shards_that_cut_groups_and_outgrow_a_global_scale(whole, served, name, 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", ["fp8", "mxfp8", "nvfp4", "mxfp4", "int4"])
-def test_shards_on_a_device_are_quantized_there(whole, served, name, monkeypatch):
-    monkeypatch.setattr("compressed_tensors.utils.impl_backend.ENFORCE_EAGER", True)  # Triton needs a real device
+def test_shards_on_a_device_are_quantized_there(whole, served, name):
     reference = served(name)
     with pretend_cuda():
         held = {key: tiles(whole[key].cuda(), 2, random.Random(3)) for key in (QUERY, KEY)}
