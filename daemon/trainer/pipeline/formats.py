@@ -20,7 +20,7 @@ from ....protocol.wire.manifest import STEP_BYTES, Format
 from ...errors import BadInputError, DaemonError
 from ...ipc.errors import LocalError, PublishBusyError
 from ...ipc.formats import Recipe, formats_in
-from ...ipc.schemas import PublishResult
+from ...ipc.schemas import ClusterStreams, PublishResult
 from ..errors import DaemonUnavailableError
 from ..outage import TRANSIENT, Patience
 from ..retry import first_number, repeating
@@ -74,18 +74,26 @@ class Formats:
     def find_main(self, stream: str) -> str:
         """Ask which format the stream itself holds. If none yet, that is the first. Raises LocalError."""
 
-        def ask() -> dict[str, str]:
+        def ask() -> ClusterStreams:
             self._patience.require_caught_up()
-            return {each.name: each.stream for each in formats_in(self._patience.client.cluster_streams(), stream)}
+            return self._patience.client.cluster_streams()
 
-        known = self._patience.call(ask)
+        cluster = self._patience.call(ask)
+        known = {each.name: each.stream for each in formats_in(cluster, stream)}
         own = (name for name, each in known.items() if name and each == stream)
-        if main := next(own, None) or next((name for name in self.recipes if name not in known), None):
-            return main
-        raise BadInputError(
-            f"stream {stream} has no version with a format of its own, and all of these formats have other streams",
-            remedy="also name the format that the stream itself is to hold",
-        )
+        if not (main := next(own, None) or next((name for name in self.recipes if name not in known), None)):
+            raise BadInputError(
+                f"stream {stream} has no version with a format of its own, and these formats have other streams",
+                remedy="also name the format that the stream itself is to hold",
+            )
+        used = {each.stream for each in cluster.streams if each.version is not None and not each.deleted}
+        for name in self.recipes.keys() - {main, *known}:
+            if (further := format_stream(stream, name)) in used:
+                raise BadInputError(
+                    f"the format {name} needs the name of stream {further}, which is in use",
+                    remedy="give the format another name, or delete that stream",
+                )
+        return main
 
     def outputs(self, asked: Output) -> list[Output]:
         """Return the outputs of one call, with the main stream's first. Set `main` before. Raises BadInputError."""

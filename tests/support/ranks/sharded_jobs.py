@@ -67,16 +67,31 @@ def train(job):
     job.optimizer.zero_grad()
 
 
-def save(job, folder):
-    """Write the reference: `save_pretrained` of an unsharded model with the same weights."""
+def whole(job):
+    """Return an unsharded model with the same weights, on rank 0."""
     state = {
         key: each.full_tensor() if isinstance(each, DTensor) else each for key, each in job.model.state_dict().items()
     }
-    if job.rank == 0:
-        with torch.random.fork_rng():
-            whole = new_model(job.kind)
-        whole.load_state_dict(state)
-        whole.to(torch.bfloat16).save_pretrained(folder)
+    if job.rank:
+        return None
+    with torch.random.fork_rng():
+        model = new_model(job.kind)
+    model.load_state_dict(state)
+    return model
+
+
+def save(job, folder):
+    """Write the reference: `save_pretrained` of an unsharded model with the same weights."""
+    if model := whole(job):
+        model.to(torch.bfloat16).save_pretrained(folder)
+
+
+def results(job):
+    return dict(job.publisher.results)
+
+
+def publish_with_own_label(job):
+    return publish(job, label=f"rank {job.rank}")
 
 
 def publish(job, **options):

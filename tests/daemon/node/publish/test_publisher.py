@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import ConflictError, NotRisingError, RefusedError, UnreachableError
 from patchswarm.daemon.node.publish.publisher import Publisher
 from patchswarm.protocol.wire.manifest import Header, StreamRecord, Subject
@@ -41,7 +42,9 @@ class Head:
             signed_before=SimpleNamespace(get=lambda _: self.claimed),
             catalog={},
         )
-        context = SimpleNamespace(driver=self.driver, mark=lambda _: self.committed and Mark(*self.committed, b""))
+        context = SimpleNamespace(
+            driver=self.driver, config=Config, mark=lambda _: self.committed and Mark(*self.committed, b"")
+        )
         identity = SimpleNamespace(keys=home / "keys", publisher_key=KEY, ca_key=None)
         self.publisher = Publisher(identity, context, None, None)
 

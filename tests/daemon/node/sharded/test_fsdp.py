@@ -687,3 +687,28 @@ def test_snapshots_serve_late_joiners_repair_and_the_mirror(running_cluster, fou
     alone.start()
     cluster.check_result(results[-1], alone)
     alone.stop()
+
+
+@pytest.mark.extended
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize(("call", "gather"), [("publish_async", False), ("publish", False), ("publish", True)])
+def test_all_ranks_publish_each_format_under_one_number(cluster, two, call, gather):
+    stream, options = f"formats-{call}-{gather}", {"gather": True} if gather else {}
+    alone = Publisher(f"{stream}-alone", client=cluster.head.client)
+    for version, formats in enumerate(("bf16,fp8=4", "fp8=4"), 1):  # the second job drops the stream's own format
+        two.run(jobs.start, stream, formats=formats)
+        two.run(jobs.train)
+        last = two.run(getattr(jobs, call), **options)
+        assert [each.version for each in last] == [version] * 2
+        two.run(jobs.save, saved := cluster.folder())
+        results = two.run(jobs.results)[0]
+        if version == 1:
+            cluster.check_result(results["bf16"], reference=saved)
+        assert results["fp8"].stream == f"{stream}.fp8"
+        alone.publish_model(two.run(jobs.whole)[0], dtype="bfloat16", fp8_block=4)
+        with alone.client.lease(alone.stream) as lease:
+            cluster.check_result(results["fp8"], reference=lease.path)
+    assert "drops bf16" in "".join(last[1].warnings)
+
+    outcomes = two.attempt(jobs.publish_with_own_label)
+    assert_failed(outcomes, "ShardedPublishError", "may hold different steps")
