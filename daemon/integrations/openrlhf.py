@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from ..errors import BadInputError
 from ..ipc.errors import VersionNotReadyError
+from ..ipc.formats import Formats
 from ..trainer import collective
 from ..trainer.metrics import TrainerMetrics
 from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of
@@ -26,10 +27,10 @@ from .endpoint import Endpoint
 from .engines import VllmResponse
 from .host_settings import Choice, declare
 from .known_settings import flags_of, refuse_unknown
-from .openrlhf_engine import SAMPLE_VERSION, FleetEngine
+from .openrlhf_engine import SAMPLE_FORMATS, SAMPLE_VERSION, FleetEngine, format_in
 from .patching import replaced, require, require_reached
 from .releases import warn_if_untested
-from .settings import global_rank, publisher_for, wait_s
+from .settings import formats_for, formats_of, global_rank, publisher_for, wait_s
 
 ATTRIBUTE: Final = "patchswarm_version"
 """The strategy's attribute that holds the latest version published."""
@@ -63,6 +64,7 @@ def train_on_fleet(
     ca_file: _Name | None = None,
     timeout_s: float = 1800.0,
     engine_settings: Choice = None,
+    formats: Formats | None = None,
 ) -> None:
     """Run `openrlhf.cli.train_ppo_ray` with this process's command line, and generate on vLLM hosts outside Ray.
 
@@ -78,13 +80,14 @@ def train_on_fleet(
         timeout_s: The limit for each request with its retries.
         engine_settings: True binds the hosts to the settings of OpenRLHF's own vLLM, and a mapping adds to those.
             By default, a host that differs only gets a warning.
+        formats: Publish each update in several formats; see `Publisher`. It replaces `quantize_like`.
 
     Raises:
         BadInputError: The command line asks for images, LoRA or an unknown rollout setting, or this release of OpenRLHF
             is not supported. Errors of rollouts and publishes arrive through Ray.
     """
     warn_if_untested("openrlhf")
-    publisher = publisher_for(stream)
+    publisher = publisher_for(stream, formats=formats_for(stream, formats, quantize_like=quantize_like))
     completer = Completer(Endpoint.of(endpoint, token, ca_file, timeout_s).checked(), VllmResponse, model)
     utils, actors = map(importlib.import_module, ("openrlhf.utils", "openrlhf.trainer.ray"))
     require("openrlhf", (utils, "get_strategy"), (actors, "create_vllm_engines"), (_trainer_class(), _REPLACED))
@@ -112,7 +115,8 @@ def train_on_fleet(
         declared = declarer_of(publisher).declaration
         max_logprobs = (declared.settings.max_logprobs if declared else None) or 0
         make_executor = partial(_executor, agent_func_path, remote_rm_url)
-        return [actor.remote(completer, max_length, make_executor, max_logprobs) for _ in range(count)]
+        names = tuple(formats_of(publisher))
+        return [actor.remote(completer, max_length, make_executor, max_logprobs, names) for _ in range(count)]
 
     with replaced(utils, "get_strategy", get_fleet_strategy), replaced(actors, "create_vllm_engines", create_engines):
         runpy.run_module(_SCRIPT, run_name="__main__")
@@ -138,16 +142,18 @@ def publish_saves(
     keep: Sequence[str] = (),
     quantize_like: _Name | None = None,
     fp8_power_of_two: bool = False,
+    formats: Formats | None = None,
 ) -> Any:
     """Publish each model that `strategy` saves, except the critic, with its directory's name as the label.
 
-    `stream` defaults to $PATCHSWARM_STREAM. Returns the strategy. See `Publisher.publish` for the other arguments and
-    for the errors that a save may raise.
+    `stream` defaults to $PATCHSWARM_STREAM. Returns the strategy. See `Publisher` and its `publish` for the other
+    arguments, and for the errors that a save may raise.
     """
     warn_if_untested("openrlhf")
     if not isinstance(strategy.save_model, PublishingSave):
+        publisher = publisher_for(stream, formats=formats_for(stream, formats, quantize_like=quantize_like))
         strategy.save_model = PublishingSave(
-            strategy, publisher_for(stream), dtype, keep, quantize_like, fp8_power_of_two=fp8_power_of_two
+            strategy, publisher, dtype, keep, quantize_like, fp8_power_of_two=fp8_power_of_two
         )
     return strategy
 
@@ -235,12 +241,12 @@ class PublishingSetup:
         else:
             version = publisher.publish_model(model, label=label, **self._format)
         setattr(trainer.strategy, ATTRIBUTE, version)
-        log.version = version
+        log.version, log.formats = version, tuple(formats_of(publisher))
         with metrics_of(publisher).waiting():
             collective.on_rank_zero(lambda: self._announce(trainer.vllm_engines, version))
 
     def _publish(self, pairs: Iterator[tuple[str, Any]], label: str) -> int:
-        if self._format["quantize_like"] is None:
+        if self._format["quantize_like"] is None and not formats_of(self._publisher):
             return self._publisher.publish(pairs, label=label, **self._format)
         with metrics_of(self._publisher).publishing():
             tensors = {name: tensor.to("cpu", copy=True) for name, tensor in pairs}  # a quantizer needs all at once
@@ -277,6 +283,8 @@ class _StepLog:
     def __init__(self) -> None:
         self.metrics: TrainerMetrics | None = None
         self.version: int | None = None
+        self.formats: tuple[str, ...] = ()
+        self._total = TrainerMetrics()
 
     @classmethod
     def installed(cls) -> _StepLog:
@@ -301,12 +309,19 @@ class _StepLog:
         own = self.metrics or TrainerMetrics()
         if self.version is None:  # only saves are published, by rank 0, so the job may have no link between ranks
             return own.collect()
-        total, settings = TrainerMetrics(), trainer.strategy.args.ds
-        versions = [int(each.info.pop(SAMPLE_VERSION, -1)) for each in trainer.replay_buffer.items]
+        total, settings, items = self._total, trainer.strategy.args.ds, trainer.replay_buffer.items
+        versions = [int(each.info.pop(SAMPLE_VERSION, -1)) for each in items]
+        formats = [format_in(int(each.info.pop(SAMPLE_FORMATS, 0)), self.formats) for each in items]
         if global_rank() % (settings.ring_attn_size * settings.tensor_parallel_size) == 0:  # the others have copies
             own.add_samples((each for each in versions if each >= 0), self.version)
+            own.add_formats(formats)
+            if any(formats) and items[0].rollout_log_probs is not None:  # OpenRLHF asks for them only to correct
+                names = "rollout_log_probs", "action_log_probs", "action_mask"
+                own.add_logprobs(formats, *([getattr(each, name) for each in items] for name in names))
         for values in collective.from_all_ranks(own.collect()):
             total.merge(values)
+        if self.formats and global_rank() == 0 and trainer.strategy.args.algo.advantage.is_correction_level == "off":
+            total.warn_if_mixed("pass --algo.advantage.is_correction_level token")
         return total.collect()
 
 

@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import secrets
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial
@@ -14,13 +14,16 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from ..errors import BadInputError
+from ..trainer.sample_formats import label_of, names_in
 from .completion import Completer
-from .endpoint import RolloutError
+from .endpoint import Answer, RolloutError
 from .engines import Request, Tokens
 
 SAMPLE_VERSION: Final = "patchswarm_version"
 """The entry of an episode's `extra_logs` that has its oldest version, or -1. All samples must have the same entries."""
-_STARTS: Final[ContextVar[list[int]]] = ContextVar("starts")
+SAMPLE_FORMATS: Final = "patchswarm_formats"
+"""The entry that a job with formats adds. Entries are numbers, so it has a bit for each of the job's formats."""
+_TURNS: Final[ContextVar[list[Answer[None]]]] = ContextVar("turns")
 _SESSION: Final[ContextVar[str]] = ContextVar("session", default="")
 
 _ALWAYS_SENT: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
@@ -38,15 +41,22 @@ class FleetEngine:
     """A Ray actor. Executors call `generate`, some of them from a thread with its own event loop.
 
     `max_logprobs` is the job's engine setting of that name, or 0. Executors get at most that many top logprobs.
+    `formats` has the names of the job's formats.
     """
 
     def __init__(
-        self, completer: Completer, max_length: int, make_executor: Callable[[], Any], max_logprobs: int = 0
+        self,
+        completer: Completer,
+        max_length: int,
+        make_executor: Callable[[], Any],
+        max_logprobs: int = 0,
+        formats: Sequence[str] = (),
     ) -> None:
         self.executor = make_executor()
         self._completer = completer
         self._max_length = max_length
         self._max_logprobs = max_logprobs
+        self._formats = formats
         self._tokenizer: Any = None
         self._versions: list[int] = []
         self._update: Future[None] | None = None
@@ -82,15 +92,18 @@ class FleetEngine:
 
         async def run() -> Any:
             _SESSION.set(uuid.uuid4().hex)
-            _STARTS.set([])
+            _TURNS.set([])
             self._episodes += 1
             try:
                 result = await self.executor.execute(llm_engine=self, **episode)
             finally:
                 self._episodes -= 1
             if isinstance(result, dict):
-                oldest = {SAMPLE_VERSION: min(_STARTS.get(), default=-1)}
-                result["extra_logs"] = {**(result.get("extra_logs") or {}), **oldest}
+                labels = {SAMPLE_VERSION: min((each.start for each in _TURNS.get()), default=-1)}
+                if self._formats:
+                    used = {name for each in _TURNS.get() for name in names_in(each.origin.get("weight_format"))}
+                    labels[SAMPLE_FORMATS] = sum(1 << at for at, name in enumerate(self._formats) if name in used)
+                result["extra_logs"] = {**(result.get("extra_logs") or {}), **labels}
             return result
 
         return await asyncio.gather(*(run() for _ in range(num_samples)))
@@ -120,7 +133,7 @@ class FleetEngine:
                 f"a rollout used version {min(foreign)}, which this job did not publish",
                 remedy="check that the endpoint serves this job's stream, and that nobody else publishes to it",
             )
-        _STARTS.get([]).append(answer.start)
+        _TURNS.get([]).append(Answer(None, answer.start, answer.end, answer.gateway, origin=answer.origin))
         tokens, logprobs = answer.body, None
         if tokens.text is None:
             tokens = dataclasses.replace(tokens, text=self._text(tokens, sampling_params))
@@ -133,7 +146,7 @@ class FleetEngine:
         output = SimpleNamespace(
             token_ids=tokens.token_ids, text=tokens.text, finish_reason=tokens.finish_reason, logprobs=logprobs
         )
-        return SimpleNamespace(prompt_token_ids=request.prompt_ids, outputs=[output])
+        return SimpleNamespace(prompt_token_ids=request.prompt_ids, outputs=[output], **answer.origin)
 
     def _top_logprobs(self, wanted: int) -> int:
         """Return how many top logprobs to ask for. Without the job's setting, its hosts may be unable to give them."""
@@ -157,6 +170,11 @@ class FleetEngine:
         if has_stopped and (ends := [text.rfind(stop) + len(stop) * is_included for stop in stops if stop in text]):
             return text[: max(ends)]
         return decode(tokens.token_ids[:-1]) if has_stopped and not is_included else text
+
+
+def format_in(bits: int, formats: Sequence[str]) -> str | None:
+    """Return the `weight_format` for a value of `SAMPLE_FORMATS`."""
+    return label_of(name for at, name in enumerate(formats) if bits >> at & 1) or None
 
 
 def _sampling(given: Any) -> dict[str, Any]:

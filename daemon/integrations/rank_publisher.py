@@ -14,7 +14,7 @@ from ..trainer.collective import from_all_ranks
 from ..trainer.export.precision import HALVES, is_auto, main_dtype, tensors_in
 from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of
 from ..trainer.retry import first_number
-from .settings import global_rank, publisher_for
+from .settings import formats_of, global_rank, publisher_for
 
 Report = tuple[range, dict[str, float]]
 """The numbers of the latest finished publish, and the metrics since the last report."""
@@ -38,14 +38,17 @@ class RankPublisher:
             metrics_of(publisher).watch()
         # The frameworks round their master weights once, to the engines' dtype.
         served = declaration.settings.dtype
-        if served and is_auto(options.get("dtype", "auto")) and not options.get("quantize_like"):
+        recipes = formats_of(publisher).values() or [options.get("quantize_like")]
+        has_own_dtype = [bool(each) and not isinstance(each, int) for each in recipes]
+        if served and is_auto(options.get("dtype", "auto")) and not all(has_own_dtype):
             stored = main_dtype(tensors_in(base)) or ""
             if stored in HALVES and TORCH[stored] != served:
-                if declaration.binding:
+                if declaration.binding and not any(has_own_dtype):
                     self.options["dtype"] = served
                 elif self._is_first:
+                    setting = "dtype, which applies to all formats" if any(has_own_dtype) else opt_in
                     message = "the weights are rounded to the base checkpoint's %s, although the engines use %s: set %s"
-                    logging.getLogger("patchswarm").warning(message, TORCH[stored], served, opt_in)
+                    logging.getLogger("patchswarm").warning(message, TORCH[stored], served, setting)
 
     def report(self) -> Report:
         """Return what the driver needs after a publish. Only one rank has metrics."""

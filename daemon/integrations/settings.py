@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +18,8 @@ from ..trainer.staging import root_of
 
 STREAM: Final = "PATCHSWARM_STREAM"
 REGISTER_BASE: Final = "PATCHSWARM_REGISTER_BASE"
+FORMATS: Final = "PATCHSWARM_FORMATS"
+EVAL_FORMATS: Final = "PATCHSWARM_EVAL_FORMATS"
 WAIT_S: Final = "PATCHSWARM_WAIT_S"
 _FALSE: Final = ("", "0", "false", "no", "off")
 _DEFAULT_WAIT_S: Final = 600.0
@@ -38,7 +41,9 @@ class Settings:
 
     def publisher(self, formats: Formats | None = None) -> Publisher:
         """A publisher of the stream."""
-        return publisher_for(Publisher(self.stream, client=self.client(), staging=self.staging, **_kw(formats)))
+        return publisher_for(
+            Publisher(self.stream, client=self.client(), staging=self.staging, formats=formats or None)
+        )
 
     def root(self) -> Path:
         """The staging folder."""
@@ -65,8 +70,14 @@ def settings_of(args: Any = None) -> Settings:
     )
 
 
-def _kw(formats: Any) -> Any:
-    return {"formats": formats} if formats else {}
+def setting_of(args: Any, variable: str) -> Any:
+    """Return the attribute of `args` that has an environment variable's name in lower case, the variable, or None."""
+    return getattr(args, variable.lower(), None) or os.environ.get(variable) or None
+
+
+def formats_of(publisher: object) -> Mapping[str, Recipe]:
+    """Return a publisher's formats. A user's subclass or stand-in may have no `formats`, or its own."""
+    return getattr(getattr(publisher, "_formats", None), "recipes", {})
 
 
 def formats_for(stream: str | Publisher | None, formats: Formats | None, **single: Any) -> dict[str, Recipe]:
@@ -74,7 +85,7 @@ def formats_for(stream: str | Publisher | None, formats: Formats | None, **singl
 
     `single` has the hook's settings for one format, such as `quantize_like`.
     """
-    own = dict(getattr(stream, "formats", {}))
+    own = dict(formats_of(stream))
     found = own if formats is None else read_formats(formats, stream if isinstance(stream, str) else "")
     if isinstance(stream, Publisher) and found != own:
         raise BadInputError("the hook names other formats than its Publisher", remedy="pass formats to the Publisher")
@@ -94,7 +105,7 @@ def publisher_for(
     if isinstance(stream, Publisher):
         publisher = stream
     else:
-        publisher = Publisher(stream, **_kw(formats)) if stream else settings_of().publisher(formats)
+        publisher = Publisher(stream, formats=formats or None) if stream else settings_of().publisher(formats)
     patience = patience_of(publisher)
     patience.use_hook_default()
     patience.awaits_copy |= awaits_copy

@@ -15,8 +15,10 @@ import logging
 import os
 import secrets
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial, wraps
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -25,20 +27,22 @@ import numpy as np
 
 from ..errors import BadInputError
 from ..ipc.engine_settings import Declaration
+from ..ipc.formats import Formats
 from ..trainer.collective import distributed
 from ..trainer.export.megatron import MegatronModel
 from ..trainer.export.side_files import local_copy
 from ..trainer.metrics import TrainerMetrics
 from ..trainer.publisher import Publisher, declarer_of, metrics_of
+from ..trainer.sample_formats import joined_labels
 from .completion import Completer
-from .endpoint import Answer, Endpoint, RolloutError
+from .endpoint import Answer, Endpoint, RolloutError, demanded
 from .engines import Request, Tokens, VllmResponse
 from .host_settings import OPT_IN, Choice, declare
 from .known_settings import Setting, fields_of, framework_class, refuse_unknown
 from .patching import require
 from .rank_publisher import RankPublisher, Report, combined
 from .releases import warn_if_untested
-from .settings import settings_of
+from .settings import formats_for, settings_of
 
 T = TypeVar("T")
 
@@ -48,7 +52,7 @@ _REFUSED: Final = {
     "trainer.policy.model.lora.rank": "train without LoRA",
     "trainer.fully_async.simulate_training": "set it to false",
     "generator.vision_language_generator": "train on text",
-    f"{_ENGINE}.fp8_weight_sync_mode": "remove it, and pass quantize_like= the checkpoint that the engines serve",
+    f"{_ENGINE}.fp8_weight_sync_mode": "remove it, and pass quantize_like= or formats= with the engines' checkpoint",
 }
 _FOR_HOSTS: Final = ("speculative_config", "enable_pd", "served_model_name")
 _SAMPLING: Final = (
@@ -80,8 +84,29 @@ _INPUTS: Final = """
     prompts prompt_token_ids sampling_params session_ids mm_features cache_salt routed_experts_prompt_starts
     return_sample_support
 """
-_OLDEST: Final[ContextVar[dict[str, int]]] = ContextVar("oldest")
-"""The oldest version that has answered each session of the running `generator.generate`."""
+_REMEDY: Final = "set trainer.algorithm.off_policy_correction.tis_ratio_type=token, or policy_loss_type=dppo"
+
+
+@dataclass
+class _Generation:
+    """What one call of `generator.generate` demands of its requests, and what has answered them.
+
+    `oldest` and `origins` are by session. In `origins`, a request without one is under its place in its batch.
+    """
+
+    demand: Mapping[str, Any] = field(default_factory=dict)
+    oldest: dict[str, int] = field(default_factory=dict)
+    origins: dict[object, list[Mapping[str, str]]] = field(default_factory=dict)
+
+    def format_of(self, session: str, place: tuple[int, int]) -> str | None:
+        """Return a trajectory's format. If its requests cannot be told apart, that is known only if all had one."""
+        if own := self.origins.get(session) or self.origins.get(place):
+            return joined_labels(own).get("weight_format")
+        names = {each.get("weight_format") for parts in self.origins.values() for each in parts}
+        return names.pop() if len(names) == 1 else None
+
+
+_GENERATION: Final[ContextVar[_Generation]] = ContextVar("generation")
 
 
 def use_fleet(
@@ -93,6 +118,8 @@ def use_fleet(
     token: str | None = None,
     ca_file: str | os.PathLike[str] | None = None,
     timeout_s: float = 1800.0,
+    formats: Formats | None = None,
+    eval_formats: str | Sequence[str] | None = None,
     **publish_options: Any,
 ) -> T:
     """Make an experiment publish each weight update, and generate on vLLM hosts outside Ray. Returns the experiment.
@@ -106,6 +133,8 @@ def use_fleet(
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
         timeout_s: The limit for each request with its retries, and for a rank's response during a publish.
+        formats: Publish each update in several formats; see `Publisher`.
+        eval_formats: The formats that may answer in an evaluation, such as "bf16". By default any may.
         **publish_options: Arguments of `Publisher.publish_model`, such as `dtype` and `quantize_like`.
 
     Raises:
@@ -116,7 +145,8 @@ def use_fleet(
     _check(target.cfg, publish_options)
     require("skyrl", (type(target), "get_trainer get_inference_client"))
     stream = stream or settings_of().stream
-    options = {**publish_options, "timeout_s": timeout_s}
+    formats = formats_for(stream, formats, **{key: publish_options.get(key) for key in ("quantize_like", "fp8_block")})
+    options = {**publish_options, "timeout_s": timeout_s, **({"formats": formats} if formats else {})}
     get_trainer, engine = target.get_trainer, target.cfg.generator.inference_engine
     name = engine.served_model_name or (stream if isinstance(stream, str) else stream.stream)
     per_engine = importlib.import_module("skyrl.env_vars").SKYRL_GENERATE_CONCURRENCY_PER_ENGINE
@@ -125,6 +155,7 @@ def use_fleet(
     )
     limit, declaration = per_engine * engine.num_engines, _declaration(target.cfg.generator, stream, engine_settings)
     client = FleetClient(completer, name, target.tokenizer, target.cfg.generator, limit, declaration)
+    client.eval_demand = demanded(eval_formats, formats)
     if engine.enable_return_sample_support_set:
         client.has_support_logprobs = bool(target.cfg.trainer.algorithm.enable_score_centering)
 
@@ -192,7 +223,7 @@ def _build_models(
     build(importlib.import_module("ray").remote(num_gpus=1)(worker), *other_workers)
     require("skyrl", (type(trainer.dispatch), "init_weight_sync_state save_weights_for_sampler"))
     metrics = TrainerMetrics()
-    _record_lag(trainer, client, metrics)
+    _record_samples(trainer, client, metrics)
 
     async def publish() -> int:
         arguments = stream, options, client.declaration, trainer.global_step
@@ -206,30 +237,73 @@ def _build_models(
     trainer.dispatch.save_weights_for_sampler = partial(client.update, publish)
 
 
-def _record_lag(trainer: Any, client: FleetClient, metrics: TrainerMetrics) -> None:
-    """Note each trajectory's oldest version, and count it once SkyRL trains on its prompt's group."""
+def _record_samples(trainer: Any, client: FleetClient, metrics: TrainerMetrics) -> None:
+    """Note each trajectory's oldest version and format, and count them once SkyRL trains on its prompt's group."""
     generate, convert = trainer.generator.generate, trainer.convert_to_training_input
-    groups: dict[str, dict[int, int | None]] = {}
+    groups: dict[str, dict[int, tuple[int | None, str | None]]] = {}
+    rows: list[str | None] = []
 
     @wraps(generate)
     async def generate_and_note(input_batch: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
-        oldest: dict[str, int] = {}
-        before = _OLDEST.set(oldest)
+        is_training = getattr(input_batch.get("batch_metadata"), "training_phase", "train") == "train"
+        before = _GENERATION.set(own := _Generation({} if is_training else client.eval_demand))
         try:
             output = await generate(input_batch, *args, **kwargs)
         finally:
-            _OLDEST.reset(before)
-        if getattr(input_batch.get("batch_metadata"), "training_phase", "train") == "train":
-            of_batch = min(oldest.values(), default=None)  # for a generator that does not name its sessions so
-            for each in input_batch.get("trajectory_ids") or ():
-                groups.setdefault(each.instance_id, {})[each.repetition_id] = oldest.get(each.to_string(), of_batch)
+            _GENERATION.reset(before)
+        if is_training:
+            of_batch = min(own.oldest.values(), default=None)  # for a generator that does not name its sessions so
+            for at, each in enumerate(ids := input_batch.get("trajectory_ids") or ()):
+                labels = own.oldest.get(each.to_string(), of_batch), own.format_of(each.to_string(), (at, len(ids)))
+                groups.setdefault(each.instance_id, {})[each.repetition_id] = labels
         return output
 
     def convert_and_count(generator_output: Any, uids: list[str], *args: Any, **kwargs: Any) -> Any:
-        metrics.add_samples([each for uid in uids for each in groups.pop(uid, {}).values()], client.weight_version)
+        trained = {uid: groups.pop(uid, {}) for uid in dict.fromkeys(uids)}
+        samples = [each for group in trained.values() for each in group.values()]
+        metrics.add_samples([version for version, _ in samples], client.weight_version)
+        metrics.add_formats(name for _, name in samples)
+        rows.clear()
+        if any(name for _, name in samples):
+            rows.extend(_row_formats(trained, uids, generator_output.get("trajectory_ids")))
+            if generator_output.get("rollout_logprobs") is None or not _corrects(trainer.cfg.trainer.algorithm):
+                metrics.warn_if_mixed(_REMEDY)
         return convert(generator_output, uids, *args, **kwargs)
 
+    def forward_and_compare(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        batch = forward(*args, **kwargs)
+        columns = [batch.get(name) for name in ("rollout_logprobs", "action_log_probs", "loss_mask")] if rows else []
+        if columns and all(each is not None for each in columns):  # some losses skip the policy's forward pass
+            metrics.add_logprobs(rows, *(each[: len(rows)] for each in columns))  # padding follows
+        return batch
+
     trainer.generator.generate, trainer.convert_to_training_input = generate_and_note, convert_and_count
+    if forward := getattr(trainer, "fwd_logprobs_values_reward", None):
+        trainer.fwd_logprobs_values_reward = partial(forward_and_compare, forward)
+
+
+def _row_formats(groups: Mapping[str, Mapping[int, tuple[Any, str | None]]], uids: list[str], ids: Any) -> list[Any]:
+    """Return the format of each row of a batch. Without the IDs of step-wise training, groups keep their order."""
+    found, seen = [], Counter[str]()
+    for at, uid in enumerate(uids):
+        order = list(groups[uid]) or [0]
+        repetition = ids[at].repetition_id if ids else order[seen[uid] % len(order)]
+        found.append(groups[uid].get(repetition, (None, None))[1])
+        seen[uid] += 1
+    return found
+
+
+def _corrects(algorithm: Any) -> bool:
+    """Return whether the loss uses the sampler's logprobs."""
+    given = algorithm.off_policy_correction
+    names = "tis_ratio_type sequence_mask_metric outlier_token_is_threshold_low outlier_token_is_threshold_high"
+    return bool(
+        any(getattr(given, name) is not None for name in names.split())
+        or None not in (given.token_mask_is_threshold_low, given.token_mask_is_threshold_high)
+        or algorithm.policy_loss_type in {"dppo", "rollout_is"}
+        or (algorithm.policy_loss_type == "cispo" and algorithm.cispo.cispo_anchor == "rollout")
+        or algorithm.enable_score_centering
+    )
 
 
 class PublishingWorker:
@@ -244,8 +318,9 @@ class PublishingWorker:
         worker: Any = self
         is_megatron = worker.cfg.strategy == "megatron"
         if self._patchswarm is None:
-            base = local_copy(worker.cfg.policy.model.path)
-            given = Publisher(stream, side_files=base) if isinstance(stream, str) else stream
+            base, options = local_copy(worker.cfg.policy.model.path), dict(options)
+            formats = options.pop("formats", None)
+            given = Publisher(stream, side_files=base, formats=formats) if isinstance(stream, str) else stream
             self._patchswarm = (
                 RankPublisher(given, base, options, declaration, OPT_IN),
                 MegatronModel(worker.actor_module, worker.bridge)
@@ -295,6 +370,7 @@ class FleetClient:
         """Versions whose weights the job published again after an outage."""
         self.has_support_logprobs = False
         """Whether a sampling mask also has its members' logprobs, which score centering reads."""
+        self.eval_demand: Mapping[str, Any] = {}
         self._completer = completer
         self._generator = generator
         self._slots = asyncio.Semaphore(limit) if limit > 0 else contextlib.nullcontext()
@@ -339,8 +415,9 @@ class FleetClient:
             request = Request(ids, sampling, max_tokens, seed, logprobs or top > 0, routing, start, top_logprobs=top)
             name = str(sessions[index]) if sessions and index < len(sessions) else ""
             async with self._slots:
-                answer = await self._completer.complete(name and f"{salt}:{name}", request, self.weight_version)
-                return await self._checked(answer, name)
+                session, demand = name and f"{salt}:{name}", _GENERATION.get(_Generation()).demand
+                answer = await self._completer.complete(session, request, self.weight_version, demand=demand)
+                return await self._checked(answer, name, (index, len(prompts)))
 
         turns = await asyncio.gather(*map(turn, range(len(prompts))))
         ids = [each.token_ids for each in turns]
@@ -381,11 +458,12 @@ class FleetClient:
     async def _forward(self, path: str, given: Mapping[str, Any]) -> dict[str, Any]:
         body = {"seed": secrets.randbits(63), **given, "model": self.model_name}
         session = str(body.pop("session_id", None) or "")
+        demand = _GENERATION.get(_Generation()).demand
         async with self._slots, self._completer.endpoint.connect() as connection:
-            body.setdefault("weight_version", {"min_version": self.weight_version})
+            body.setdefault("weight_version", {"min_version": self.weight_version, **demand})
             return await self._checked(await connection.generate(path, lambda: body, dict[str, Any], session), session)
 
-    async def _checked(self, answer: Answer[T], session: str) -> T:
+    async def _checked(self, answer: Answer[T], session: str, place: tuple[int, int] | None = None) -> T:
         if answer.end > self.weight_version:  # a host can serve a version before its publish has returned
             async with self._publishing:
                 pass
@@ -394,8 +472,9 @@ class FleetClient:
                 f"a rollout used version {min(foreign)}, which this job did not publish",
                 remedy="check that the endpoint serves this job's stream, and that nobody else publishes to it",
             )
-        oldest = _OLDEST.get({})
-        oldest[session] = min(answer.start, oldest.get(session, answer.start))
+        own = _GENERATION.get(_Generation())
+        own.oldest[session] = min(answer.start, own.oldest.get(session, answer.start))
+        own.origins.setdefault(session or place, []).append(answer.origin)
         return answer.body
 
 

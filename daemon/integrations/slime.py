@@ -15,6 +15,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
+from ..errors import BadInputError
 from ..ipc.engine_settings import SETTINGS
 from ..ipc.errors import (
     BarrierTimeoutError,
@@ -34,7 +35,7 @@ from ..trainer.slime.reader import applied
 from .framework_http import protect_engines
 from .host_settings import VARIABLE, declare
 from .releases import warn_if_untested
-from .settings import Settings, global_rank, publisher_for, settings_of, wait_s
+from .settings import FORMATS, Settings, formats_of, global_rank, publisher_for, setting_of, settings_of, wait_s
 from .shard_updater import Framework, install
 from .slime_log import StepLog
 from .slime_settings import changed_engine_options, check_known
@@ -80,14 +81,14 @@ def publish_from_shards(args: Any) -> None:
         # A new updater in the same process counts from 1 again.
         is_first, previous = (log.number is None or number <= log.number) and global_rank() == 0, None
         version = publisher.publish_model(shards, label=folder_name(number))
+        assert publisher.last is not None
         log.published(number)
         if is_first and version > 1:  # not before the publish, where the other ranks would time out in an outage
             with contextlib.suppress(LocalError):
-                known = patience_of(publisher).call(partial(publisher.client.versions, publisher.stream))
+                known = patience_of(publisher).call(partial(publisher.client.versions, publisher.last.stream))
                 previous = next((number_of(each.label) for each in known if each.version < version), None)
             if previous is None or number <= previous:
                 _announce_restart(settings, version)
-        assert publisher.last is not None
         return publisher.last
 
     install(framework, args, publish)
@@ -109,7 +110,10 @@ def publish_weights(args: Any, version_dir: str, rollout_engines: Sequence[Any])
     if (publisher.stream, publisher.client.socket) != (settings.stream, settings.client().socket):
         publisher = _publisher(args)  # the user's own hook publishes to several streams, and only the first is logged
     previous = _latest_number(settings)
-    if number_of(folder.name) is None and not files_below(folder):
+    is_base = number_of(folder.name) is None and not files_below(folder)
+    if formats_of(publisher) and (is_base or is_delta(folder)):
+        raise BadInputError("a delta folder cannot be published in formats", remedy="use the hook publish_from_shards")
+    if is_base:
         base = str(args.hf_checkpoint)
         _warn_of_stale_base(args)
         version = publisher.publish(base, label=folder_name(0), base=settings.register_base)
@@ -156,7 +160,13 @@ def _publisher(args: Any, side_files: Path | None = None) -> Publisher:
         return getattr(args, name, None)
 
     settings = settings_of(args)
-    publisher = Publisher(settings.stream, client=settings.client(), staging=settings.staging, side_files=side_files)
+    publisher = Publisher(
+        settings.stream,
+        client=settings.client(),
+        staging=settings.staging,
+        side_files=side_files,
+        formats=setting_of(args, FORMATS),
+    )
     options = changed_engine_options(args) | {name: given(f"sglang_{name}") for name in _HOSTS_SETTINGS}
     for each in filter(None, (row.sglang for row in SETTINGS.values())):
         options[each.keyword] = os.environ.get(each.name) if each.is_variable else given(f"sglang_{each.keyword}")

@@ -16,11 +16,12 @@ from functools import cached_property, partial
 from typing import Any, Final
 
 from ..trainer.collective import distributed, world_size
-from ..trainer.metrics import PREFIX
+from ..trainer.metrics import PREFIX, TrainerMetrics
 from ..trainer.publisher import Publisher
 from .settings import global_rank
 
 _VERSIONS: Final = "patchswarm_versions"
+_FORMATS: Final = "patchswarm_formats"
 _KEY: Final = "patchswarm/metrics"
 _UPDATE: Final = "update_weights"
 
@@ -32,6 +33,9 @@ class StepLog:
         self._make_publisher = make_publisher
         self.number: int | None = None
         self._values: dict[str, float] = {}
+        self._formats: list[str | None] = []
+        self._place = 0, 1
+        """This rank's place among the data-parallel ones, and their number."""
         self._publishing, self._waiting = contextlib.ExitStack(), contextlib.ExitStack()
 
     @classmethod
@@ -68,9 +72,9 @@ class StepLog:
         logs.log_perf_data = partial(self._after_step, logs.log_perf_data)
         if run := getattr(sys.modules.get("wandb"), "run", None):
             run.define_metric(f"{PREFIX}*", step_metric="rollout/step")
+        if hasattr(actor, "process_rollout_data"):
+            actor.process_rollout_data = partial(self._on_batch, actor.process_rollout_data)
         if global_rank() == 0:
-            if hasattr(actor, "process_rollout_data"):
-                actor.process_rollout_data = partial(self._on_batch, actor.process_rollout_data)
             timer = actor.Timer()
             timer.start = partial(_around_update, self._begin_update, timer.start)
             timer.end = partial(_around_update, self._waiting.close, timer.end)
@@ -82,9 +86,15 @@ class StepLog:
         self._waiting.enter_context(self._publishing).enter_context(self.publisher.metrics.publishing())
 
     def _on_batch(self, process: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        for boxes in given:
+        for at, boxes in enumerate(given):
             if isinstance(boxes, list) and boxes:
-                self.publisher.metrics.add_samples(getattr(boxes[0], _VERSIONS, ()), self.number)
+                self._formats = getattr(boxes[0], _FORMATS, [])
+                if self._formats:
+                    self._place = named["dp_rank"] if "dp_rank" in named else given[at + 1], len(boxes)
+                if global_rank() == 0:
+                    self.publisher.metrics.add_samples(getattr(boxes[0], _VERSIONS, ()), self.number)
+                    if self._formats:
+                        record_formats(self.publisher.metrics, self._formats, given[0])
         return process(*given, **named)
 
     def _before_step(
@@ -96,17 +106,46 @@ class StepLog:
             if world_size() > 1:
                 with contextlib.suppress(RuntimeError):
                     _store().set(_KEY, json.dumps([rollout_id, self._values]))
+        if self._formats:
+            self._compare_logprobs(rollout_id, data)
         return log(rollout_id, args, data, *more, **named)
+
+    def _compare_logprobs(self, rollout_id: int, data: Any) -> None:
+        """Leave this rank's differences in the store. Only the last stage has logprobs, if slime computes any."""
+        columns = [data.get(name) for name in ("rollout_log_probs", "log_probs", "loss_masks")]
+        if all(columns) and len({tuple(map(len, each)) for each in columns}) == 1:  # context parallelism cuts them
+            own = TrainerMetrics()
+            own.add_logprobs([self._formats[at] for at in data["partition"]], *columns)
+            with contextlib.suppress(RuntimeError):
+                _store().set(f"{_KEY}/{self._place[0]}", json.dumps([rollout_id, own.collect()]))
 
     def _after_step(self, log: Callable[..., Any], rollout_id: int, *more: Any, **named: Any) -> Any:
         values, self._values = self._values, {}
         if global_rank() and world_size() > 1:
-            with contextlib.suppress(RuntimeError):
-                if _store().check([_KEY]) and (left := json.loads(_store().get(_KEY)))[0] == rollout_id:
-                    values = left[1]
+            values = _left(_KEY, rollout_id)
+        if self._formats:
+            total = TrainerMetrics()
+            for place in range(self._place[1]):
+                total.merge(_left(f"{_KEY}/{place}", rollout_id))
+            values |= total.collect()
         if "extra_metrics" in named:
             named["extra_metrics"] = (named["extra_metrics"] or {}) | values
         return log(rollout_id, *more, **named)
+
+
+def _left(key: str, rollout_id: int) -> dict[str, float]:
+    """Return the values that a rank has left in the store for this step, if any."""
+    with contextlib.suppress(RuntimeError):
+        if _store().check([key]) and (left := json.loads(_store().get(key)))[0] == rollout_id:
+            return dict(left[1])
+    return {}
+
+
+def record_formats(metrics: TrainerMetrics, formats: Iterable[str | None], args: Any) -> None:
+    """Count a batch's formats, and warn of a mix unless the loss uses the sampler's logprobs."""
+    metrics.add_formats(formats)
+    if not any(getattr(args, name, False) for name in ("use_tis", "use_rollout_logprobs")):
+        metrics.warn_if_mixed("pass --use-tis")
 
 
 def send_sample_versions() -> None:
@@ -123,15 +162,19 @@ def _label_batches(manager: Any) -> None:
         return
     convert, split = (getattr(manager, name) for name in names)
     versions: list[int | None] = []
+    formats: list[str | None] = []
 
     def note(samples: Any, *more: Any, **named: Any) -> Any:
         versions[:] = (_oldest(getattr(each, "weight_versions", ())) for each in samples)
+        formats[:] = (getattr(each, "weight_format", None) for each in samples)
         return convert(samples, *more, **named)
 
     def label(*more: Any, **named: Any) -> Any:
         boxes = split(*more, **named)  # every rank gets all boxes, and opens its own
         with contextlib.suppress(AttributeError, LookupError, TypeError):
             setattr(boxes[0], _VERSIONS, versions.copy())
+            if any(formats):
+                setattr(boxes[0], _FORMATS, formats.copy())
         return boxes
 
     vars(manager).update(zip(names, (note, label), strict=True))

@@ -14,9 +14,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ..errors import DaemonError
-from .endpoint import RolloutError
+from ..trainer.sample_formats import LABELS, joined_labels, names_in
+from .endpoint import PREFER_FORMAT_HEADER, RolloutError, demanded
 from .framework_http import protect_rollouts
 from .patching import require
+from .settings import EVAL_FORMATS, setting_of
 from .slime_log import send_sample_versions
 
 _EMPTY_ABORTS: Final = 60
@@ -25,6 +27,8 @@ _MAX_MASK: Final = 4096
 """SGLang's default --sampling-mask-max-tokens."""
 _MASK_KEYS: Final = ("top_p_token_ids", "top_p_kept_token_ids")
 _HEADERS: Final[ContextVar[dict[str, str]]] = ContextVar("headers")
+_METAS: Final[ContextVar[list[Any]]] = ContextVar("metas")
+"""Collects the `meta_info` of the answers to one call of slime's `generate`."""
 
 
 @dataclass
@@ -39,6 +43,12 @@ class _AskingPost:
     """Set once a host has shown itself as stock SGLang. The patched one may reject the field, as when it speculates."""
 
     async def __call__(self, *args: Any, **options: Any) -> Any:
+        answer = await self._ask(*args, **options)
+        if isinstance(answer, dict) and (meta := answer.get("meta_info")):
+            _METAS.get([]).append(meta)
+        return answer
+
+    async def _ask(self, *args: Any, **options: Any) -> Any:
         if added := _HEADERS.get(None):
             options["headers"] = {**(options.get("headers") or {}), **added}
         payload = args[1] if len(args) > 1 and added is not None else None
@@ -77,9 +87,10 @@ def _add_top_p_tokens(meta: dict[str, Any]) -> None:
     meta["output_token_logprobs"] = [[logprob, *rest] for logprob, (_, *rest) in zip(logprobs, tokens, strict=True)]
 
 
-async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
+async def generate(args: Any, sample: Any, sampling_params: dict[str, Any], evaluation: bool = False) -> Any:
     """Call slime's `generate` until the sample has ended. Name it in `--custom-generate-function-path`.
 
+    If the stream has formats, the sample gets the attributes `weight_format` and `device_kind`.
     It returns an aborted sample only if slime has aborted the rollout. Raises DaemonError if hosts keep aborting a
     sample without adding a token, or return no sampling masks for `--rollout-top-p`.
     """
@@ -95,19 +106,31 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
     # slime sends this only under a --router-policy that the sglang-router on PyPI rejects.
     if session := getattr(sample, "session_id", None):
         headers["X-SMG-Routing-Key"] = session
+    if evaluation and (demand := demanded(setting_of(args, EVAL_FORMATS))):
+        headers["X-Weight-Version-Formats"] = ",".join(demand["formats"])
+    # slime may have kept the tokens of an earlier rollout.
+    parts = [{key: getattr(sample, key, None) for key in LABELS}] if sample.response_length else []
     empty = 0
     while empty < _EMPTY_ABORTS:
         length = sample.response_length
-        asking = _HEADERS.set(headers)
+        last = parts[-1]["weight_format"] if parts else None
+        prefer = {PREFER_FORMAT_HEADER: names_in(last)[-1]} if last else {}
+        metas: list[Any] = []
+        asking, noting = _HEADERS.set(headers | prefer), _METAS.set(metas)
         try:
             sample = await rollout.generate(args, sample, dict(sampling_params))  # it subtracts from max_new_tokens
         finally:
             _HEADERS.reset(asking)
+            _METAS.reset(noting)
+        if sample.response_length > length:
+            parts += ({key: meta.get(key) for key in LABELS} for meta in metas)
+            vars(sample).update(joined_labels(parts))
         if sample.status != sample.Status.ABORTED or rollout.GenerateState(args).aborted:
             return sample
         empty = 0 if sample.response_length > length else empty + 1
         if initial is not None:
             vars(sample).update(copy.deepcopy(initial))
+            parts.clear()
     raise DaemonError(
         f"a sample was aborted {empty} times in a row without a new token", remedy="see the engines' logs"
     )

@@ -31,6 +31,7 @@ from ..trainer.publisher import Publisher, declarer_of, metrics_of, patience_of,
 from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
 from .host_settings import Choice
 from .patching import replaced, require, require_reached
+from .settings import formats_of
 from .trl import PatchswarmCallback
 from .trl_logging import merge_ranks
 from .trl_requirements import check_adapter, check_candidates, check_known, engine_settings_of
@@ -354,7 +355,8 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         with self._counting:
             publisher, counted = self.publisher, self.model_version
             if (last := publisher.last) and last.version > counted:
-                streams = {publisher.stream, *(each.stream for each in getattr(publisher, "results", {}).values())}
+                results = publisher.results.values() if formats_of(publisher) else ()
+                streams = {publisher.stream, *(each.stream for each in results)}
                 ask = patience_of(publisher).call
                 known = [each for stream in streams for each in ask(partial(publisher.client.versions, stream))]
                 if all(each.label == last.label for each in known if counted <= each.version < last.version):

@@ -19,11 +19,21 @@ _AND: Final = "+"
 _METRIC: Final = re.compile(r"format/([^/]+)/(\w+)")
 
 
+def names_in(label: str | None) -> list[str]:
+    """Return the formats, or the kinds of device, that a sample's label names."""
+    return (label or UNKNOWN).split(_AND)
+
+
+def label_of(names: Iterable[str]) -> str:
+    """Return the label of a sample whose parts have these names."""
+    return _AND.join(sorted(set(names)))
+
+
 def joined_labels(parts: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     """Return the `LABELS` of a sample from those of its parts, such as "bf16+fp8". One that no part has is left out."""
     parts = list(parts)
     return {
-        key: _AND.join(sorted({name for part in parts for name in (part.get(key) or UNKNOWN).split(_AND)}))
+        key: label_of(name for part in parts for name in names_in(part.get(key)))
         for key in LABELS
         if any(part.get(key) for part in parts)
     }

@@ -20,7 +20,7 @@ from . import publish_options
     sections={
         "Common options": "--stream --label --version --engine-settings --quiet",
         "Which files": "--weights-only --exclude --allow-incomplete",
-        "Conversion": "--dtype --keep --quantize-like --fp8-power-of-two",
+        "Conversion": "--dtype --keep --quantize-like --formats --fp8-power-of-two",
         "Special cases": "--base --slime-delta --no-stream --staging",
     },
 )
@@ -38,6 +38,7 @@ from . import publish_options
 @publish_options.dtype
 @publish_options.keep
 @publish_options.quantize_like
+@publish_options.formats
 @publish_options.fp8_power_of_two
 @publish_options.allow_incomplete
 @publish_options.engine_settings
@@ -60,6 +61,7 @@ def publish(
     dtype: str | None,
     keep: tuple[str, ...],
     quantize_like: str | None,
+    formats: str | None,
     fp8_power_of_two: bool,
     allow_incomplete: bool,
     engine_settings: dict[str, Any] | None,
@@ -80,7 +82,16 @@ def publish(
 
     if slime_delta and quantize_like is not None:
         raise click.UsageError("--quantize-like needs a whole checkpoint, so it cannot be used with --slime-delta")
-    client, reference = client_of(home, socket), publish_options.reference(quantize_like, power_of_two=fp8_power_of_two)
+    client, reference, publisher = client_of(home, socket), None, None
+    if formats is None:
+        reference = publish_options.reference(quantize_like, power_of_two=fp8_power_of_two)
+    else:
+        from ...trainer.saved_formats import FolderPublisher
+
+        publish_options.refuse_with_formats(
+            quantize_like=quantize_like, version=number, slime_delta=slime_delta, no_stream=no_stream
+        )
+        publisher = FolderPublisher(stream, client, staging, formats, engine_settings, power_of_two=fp8_power_of_two)
     with console.progress(quiet=quiet or as_json) as show, contextlib.ExitStack() as stack:
         if slime_delta:
             from ...trainer.slime.reader import applied
@@ -108,9 +119,13 @@ def publish(
             )
 
         excluded = (*DEFAULT_EXCLUDES, *exclude) if weights_only else exclude
-        saved = SavedCheckpoint(directory, client, stream, staging, excluded)
-        saved = saved.quantized_like(reference, power_of_two=fp8_power_of_two)
-        result = saved.with_dtype(dtype, keep).publish(send, base=base)
+        if publisher:
+            passed = {"label": label, "base": base, "allow_incomplete": allow_incomplete, "progress": relay}
+            result = publisher.send(directory, exclude=excluded, dtype=dtype, keep=keep, **passed)
+        else:
+            saved = SavedCheckpoint(directory, client, stream, staging, excluded)
+            saved = saved.quantized_like(reference, power_of_two=fp8_power_of_two)
+            result = saved.with_dtype(dtype, keep).publish(send, base=base)
     for warning in () if as_json else result.warnings:
         click.echo(f"warning: {console.printable(warning)}", err=True)
     if as_json:
@@ -119,11 +134,12 @@ def publish(
         click.echo(result.version)
     else:
         label = f" ({console.printable(result.label)})" if result.label else ""
-        click.echo(f"published {result.stream} version {result.version}{label}")
-        click.echo(f"  changed  {result.changed_fraction:.3%} ({result.changed_elements:,} elements)")
-        ratio = f"{result.ratio:,.1f}x smaller" if result.patch_bytes else "nothing to send"
-        click.echo(f"  patch    {format_size(result.patch_bytes)} of {format_size(result.full_bytes)}, {ratio}")
-        click.echo(f"  seconds  {', '.join(f'{stage} {took:.2f}' for stage, took in result.seconds.items())}")
+        for name, each in (publisher.results if publisher else {"": result}).items():
+            click.echo(f"published {stream} version {each.version}{label}{name and f' in {name}'}")
+            click.echo(f"  changed  {each.changed_fraction:.3%} ({each.changed_elements:,} elements)")
+            ratio = f"{each.ratio:,.1f}x smaller" if each.patch_bytes else "nothing to send"
+            click.echo(f"  patch    {format_size(each.patch_bytes)} of {format_size(each.full_bytes)}, {ratio}")
+            click.echo(f"  seconds  {', '.join(f'{stage} {took:.2f}' for stage, took in each.seconds.items())}")
 
 
 def _refuse_delta(directory: Path) -> None:

@@ -32,7 +32,12 @@ quantize_like = click.option(
 fp8_power_of_two = click.option(
     "--fp8-power-of-two",
     is_flag=True,
-    help="With --quantize-like, round block FP8's scales to powers of two, for engines with DeepGEMM.",
+    help="With --quantize-like or --formats, round block FP8's scales to powers of two, for engines with DeepGEMM.",
+)
+formats = click.option(
+    "--formats",
+    metavar="LIST",
+    help="Publish in each of these formats under one number, such as bf16,fp8=DIR. DIR is as for --quantize-like.",
 )
 
 
@@ -53,6 +58,13 @@ engine_settings = click.option(
     callback=_parse_settings,
     help="Settings that every engine must have, such as dtype=bfloat16,fp32_head=true, or 'none'; repeatable.",
 )
+
+
+def refuse_with_formats(**given: object) -> None:
+    """Raise UsageError for any of these flags that is set."""
+    for name, value in given.items():
+        if value is not None and value is not False:
+            raise click.UsageError(f"--{name.replace('_', '-')} cannot be used with --formats")
 
 
 def reference(name: str | None, *, power_of_two: bool = False) -> Reference | None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
         "Common options": "--stream --match --label --newest --engine-settings",
         "When a folder is finished": "--finished --marker --settle --poll --acknowledge",
         "Which files": "--weights-only --exclude --side-files --allow-incomplete",
-        "Conversion": "--dtype --keep --quantize-like --fp8-power-of-two",
+        "Conversion": "--dtype --keep --quantize-like --formats --fp8-power-of-two",
         "Working directories": "--state --staging",
     },
 )
@@ -82,6 +82,7 @@ if TYPE_CHECKING:
 @publish_options.dtype
 @publish_options.keep
 @publish_options.quantize_like
+@publish_options.formats
 @publish_options.fp8_power_of_two
 @publish_options.allow_incomplete
 @publish_options.engine_settings
@@ -118,12 +119,14 @@ def watch(
         raise BadInputError(f"{directory}: no such directory; give the trainer's output directory")
     if (base := given["side_files"]) and not lookup.is_dir(base):
         raise BadInputError(f"--side-files {base}: no such directory; give the base model's directory")
+    if has_formats := given["formats"] is not None:
+        publish_options.refuse_with_formats(quantize_like=quantize_like)
     settings = Options(
         directory=directory.absolute(),
         exclude=(*DEFAULT_EXCLUDES, *exclude) if weights_only or not exclude else exclude,
         staging=staging,
         fp8_power_of_two=fp8_power_of_two,
-        reference=publish_options.reference(quantize_like, power_of_two=fp8_power_of_two),
+        reference=None if has_formats else publish_options.reference(quantize_like, power_of_two=fp8_power_of_two),
         **given,
     )
     home = home_of(home, socket)

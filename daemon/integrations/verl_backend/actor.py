@@ -44,7 +44,12 @@ def publish(
     if not hasattr(worker, "patchswarm_rank"):
         base, client = local_copy(engine.model_config.local_path), Client(options.socket)
         made = Publisher(
-            options.stream, client=client, staging=options.staging, side_files=base, retry_s=options.retry_s
+            options.stream,
+            client=client,
+            staging=options.staging,
+            side_files=base,
+            retry_s=options.retry_s,
+            formats=options.formats,
         )
         passed = {name: getattr(options, name) for name in _PASSED}
         worker.patchswarm_rank = RankPublisher(made, base, passed, declaration or Declaration(), OPT_IN)

@@ -34,6 +34,7 @@ from verl.workers.rollout.llm_server import FullyAsyncLLMServerClient, LLMServer
 from verl.workers.rollout.replica import RolloutMode, RolloutReplica, TokenOutput
 
 from ...errors import BadInputError
+from ...trainer.metrics import TrainerMetrics
 from ..endpoint import Endpoint
 from ..patching import require, require_reached, wrap
 from ..rank_publisher import combined
@@ -43,7 +44,7 @@ from .ledger import Ledger
 from .options import Options, options_of
 from .plugin import accept_top_logprobs
 from .setup import Setup
-from .tracking import unlogged
+from .tracking import record_formats, unlogged, warn_unless_corrected
 
 accept_top_logprobs()  # an agent loop's process imports only this module before it reads the rollout's configuration
 
@@ -102,7 +103,8 @@ class FleetReplica(RolloutReplica):
         engines = "..actor.fsdp_config", "..ref.fsdp_config", "...critic.fsdp"
         self._batch_invariant = any(OmegaConf.select(config, f"{each}.batch_invariant") for each in engines)
         self.ledger: Any = None
-        if _is_v1(config):
+        self._is_v1 = _is_v1(config)
+        if self._is_v1:
             _flush_after_fit()
 
     async def init_standalone(self, resource_pool: Any = None) -> None:  # noqa: ARG002
@@ -122,6 +124,12 @@ class FleetReplica(RolloutReplica):
         model = omega_conf_to_dataclass(self.model_config)
         return Setup(self.config, model, self.options, batch_invariant=self._batch_invariant)
 
+    @functools.cached_property
+    def _published_formats(self) -> TrainerMetrics:
+        metrics = TrainerMetrics()
+        metrics.add_formats(self.options.formats or ())
+        return metrics
+
     def client(self, config: Any, kind: type, ranks: list[int]) -> FleetClient:
         """Return what stands in for verl's client class `kind`, and say where it differs."""
         is_async = issubclass(kind, FullyAsyncLLMServerClient)
@@ -130,6 +138,8 @@ class FleetReplica(RolloutReplica):
             differences.append(f"requests do not pass through {kind.__name__}")
         for each in differences:
             logging.getLogger("patchswarm").warning("unlike with verl's own engines, %s", each)
+        if self.options.formats and not self._is_v1:  # the batches of verl 0.9's other trainers are not counted
+            warn_unless_corrected(self._published_formats, config)
         return FleetClient(config, self.options, self.setup.policy(ranks, is_async=is_async), self.ledger)
 
     async def update(self, workers: list[Any], step: int | None) -> dict[str, float]:
@@ -159,7 +169,9 @@ class FleetReplica(RolloutReplica):
         await self.ledger.make_due.remote(step)
         if not earlier:  # verl only logs a failed rollout and takes the next prompt, so find wrong settings now
             generator = Generator(self.options, self.setup.policy([self.replica_rank]), _RemoteLedger(self.ledger))
-            await generator.generate("", [0], self.setup.probe())
+            labels = (await generator.generate("", [0], self.setup.probe()))["extra_fields"]
+            if self._is_v1 and (self.options.formats or "weight_format" in labels):  # an adapter's base may have some
+                record_formats()
         return metrics
 
 

@@ -17,8 +17,9 @@ from typing import Any, Final, Protocol
 import numpy as np
 
 from ...errors import BadInputError
+from ...trainer.sample_formats import joined_labels
 from ..completion import Completer
-from ..endpoint import Endpoint, RolloutError
+from ..endpoint import Endpoint, RolloutError, Turn
 from ..engines import Experts, Images, Request, SglangResponse, TopLogprobs, VllmResponse
 from .options import Options
 
@@ -64,16 +65,24 @@ class Policy:
     ends: tuple[int, ...] = ()
 
 
+class _Turns(list[Turn]):
+    """A trajectory's turns. The list grows in place, because verl's tool loop keeps only the first turn's fields."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (list(self),)
+
+
 @dataclass(frozen=True, slots=True)
 class _LastTurn:
     """A trajectory's latest version, its routed experts, and a digest of the input that these belong to.
 
-    verl does not say when a trajectory ends, so its experts are kept only for as long as its agent loop keeps them.
+    verl does not say when a trajectory ends, so its experts and turns last only while its agent loop keeps them.
     """
 
     version: int
     experts: weakref.ref[Experts] | None = None
     digest: bytes = b""
+    turns: weakref.ref[_Turns] | None = None
 
     def experts_for(self, request: Request) -> Experts | None:
         """Return the experts if the prompt continues this turn. A loop may edit its history, or reuse an ID."""
@@ -174,6 +183,11 @@ class Generator:
         if tokens.routed_experts is not None:
             digest = _digest((prompt_ids + tokens.token_ids)[:-1], request.images)
             turn = _LastTurn(answer.end, weakref.ref(tokens.routed_experts), digest)
+        labels: dict[str, Any] = {}
+        if (turns := before.turns() if before.turns else None) or "weight_format" in answer.origin:
+            turns = turns or _Turns()
+            turns.append(answer.turn(len(tokens.token_ids), answer.start, answer.end))
+            turn, labels = replace(turn, turns=weakref.ref(turns)), {**joined_labels(turns), "fleet_turns": turns}
         first, last = await self._step_of(answer.start), await self._step_of(answer.end)
         self._turns[session] = turn
         self._turns.move_to_end(session)
@@ -198,6 +212,7 @@ class Generator:
                 "weight_version": answer.start,
                 "weight_version_end": answer.end,
                 "gateway": answer.gateway,
+                **labels,
                 **_centering_fields(tokens.top_logprobs),
             },
         }

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from ...errors import BadInputError
-from ..settings import settings_of
+from ..settings import formats_for, settings_of
 
 OPT_IN: Final = "engine_kwargs.patchswarm.engine_settings=true"
 
@@ -36,6 +36,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     retry_s: Annotated[float, msgspec.Meta(ge=0)] | None = None
     socket: str | None = None
     staging: str | None = None
+    formats: dict[str, str | int | None] | str | None = None
 
 
 def options_of(given: Mapping[str, Any]) -> Options:
@@ -50,4 +51,8 @@ def options_of(given: Mapping[str, Any]) -> Options:
     if options.adapter and options.model not in {None, options.adapter}:
         raise BadInputError("requests name the adapter instead of the model", remedy="remove patchswarm.model")
     stream = options.stream or settings_of().stream
-    return msgspec.structs.replace(options, stream=stream, model=options.adapter or options.model)
+    formats = formats_for(stream, options.formats, quantize_like=options.quantize_like, fp8_block=options.fp8_block)
+    if formats and options.adapter:
+        raise BadInputError("an adapter has no formats", remedy="publish the base model in those formats instead")
+    model = options.adapter or options.model
+    return msgspec.structs.replace(options, stream=stream, model=model, formats=formats or None)

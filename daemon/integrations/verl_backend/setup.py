@@ -17,6 +17,7 @@ from ...ipc.engine_settings import Declaration
 from ...trainer.publisher import Publisher, declarer_of
 from ..host_settings import declare
 from ..known_settings import refuse_unknown
+from ..settings import formats_for
 from .actor import has_lora
 from .generator import MAX_BIASES, Policy
 from .options import OPT_IN, Options
@@ -60,14 +61,15 @@ class Setup:
         self._padding = range(len(model.tokenizer), rows) if self._is_vllm else range(0)
         self._placeholders = tuple(get_vision_placeholder_token_ids(model.processor))
         self._sampling = {"repetition_penalty": rollout.repetition_penalty, "ignore_eos": rollout.ignore_eos}
-        self._lost_quantization = "" if options.quantize_like or options.fp8_block else _quantization(rollout)
+        recipes = options.quantize_like, options.fp8_block, *formats_for(options.stream, options.formats).values()
+        self._lost_quantization = "" if any(recipes) else _quantization(rollout)
         self._check_adapter()
         self.declaration = self._declared()
         # Only a job on verl 0.9, which names a method, may have been written when the setting was ignored.
         if self._lost_quantization and (self.declaration.binding or not isinstance(rollout.quantization, str)):
             raise BadInputError(
                 f"the hosts do not apply {self._lost_quantization}",
-                remedy="set quantize_like or fp8_block in engine_kwargs.patchswarm",
+                remedy="set quantize_like, fp8_block or formats in engine_kwargs.patchswarm",
             )
 
     def _check_adapter(self) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 import os
 import time
@@ -35,6 +36,7 @@ from ...ipc.errors import (
     UnknownRouteError,
     UnknownStreamError,
 )
+from ...ipc.formats import Formats
 from ...ipc.schemas import ClusterStreams, PublishResult, VersionInfo
 from ...ipc.text import check_label
 from ...runtime.signals import on_stop
@@ -62,6 +64,7 @@ from .watcher_state import Done, Intent, WatcherState, open_record
 
 if TYPE_CHECKING:
     from ..export.reference import Reference
+    from ..saved_formats import FolderPublisher
 
 PASSING: Final = (
     NotRunningError,
@@ -120,6 +123,7 @@ class Options:
     """The quantized checkpoint whose format each version gets."""
     engine_settings: Declarable | None = None
     fp8_power_of_two: bool = False
+    formats: Formats | None = None
 
     def label_of(self, name: str) -> str:
         """The label of a folder's version. Raises BadInputError for a template that cannot be filled."""
@@ -146,6 +150,7 @@ class Watcher:
         self._options = options
         self._client = client
         self._leases = leases
+        self._formats = _publisher_of_formats(options, leases)
         self._record = record
         self._say = say
         self._clock = clock
@@ -454,6 +459,8 @@ class Watcher:
 
     async def _send(self, folder: FolderState, label: str, *, copy: bool = False) -> PublishResult:
         stream, allow = self._options.stream, self._options.allow_incomplete
+        if self._formats and not folder.delta:
+            return await asyncio.to_thread(self._send_formats, self._formats, folder, label)
         try:
             async with self._in_thread(self._prepared(folder, copy=copy)) as prepared:
                 result = await self._client.publish(
@@ -471,10 +478,16 @@ class Watcher:
             return await self._send(folder, label, copy=True)
         return prepared.finish(result)
 
+    def _send_formats(self, publisher: FolderPublisher, folder: FolderState, label: str) -> PublishResult:
+        options = self._options
+        passed = {"dtype": options.dtype, "keep": options.keep, "allow_incomplete": options.allow_incomplete}
+        with self._saved(folder).prepared() as prepared:  # which adds the side files
+            return publisher.send(prepared.path, label=label, exclude=(), **passed)
+
     @contextlib.contextmanager
     def _prepared(self, folder: FolderState, *, copy: bool) -> Iterator[Prepared]:
         options = self._options
-        if folder.delta and options.reference:
+        if folder.delta and (options.reference or self._formats):
             raise BadInputError("a slime delta cannot be quantized", remedy="have the trainer write whole checkpoints")
         if folder.delta:
             with applied(
@@ -482,9 +495,10 @@ class Watcher:
             ) as path:
                 yield Prepared(path)
         else:
-            saved = self._saved(folder).with_dtype(options.dtype, options.keep)
-            saved = saved.quantized_like(options.reference, power_of_two=options.fp8_power_of_two)
-            with saved.prepared(copy=copy) as prepared:
+            saved = self._saved(folder).quantized_like(options.reference, power_of_two=options.fp8_power_of_two)
+            if self._formats and (own := self._formats.standing()[0]):
+                saved = self._formats.in_format(saved, own)
+            with saved.with_dtype(options.dtype, options.keep).prepared(copy=copy) as prepared:
                 yield prepared
 
     @staticmethod
@@ -504,10 +518,13 @@ class Watcher:
             await asyncio.to_thread(making.__exit__, None, None, None)
 
     async def _versions(self) -> list[VersionInfo]:
+        """List the versions, newest first. The newest folder's do not count while a format lacks it."""
+        own, is_whole = await asyncio.to_thread(self._formats.standing) if self._formats else (None, True)
         try:
-            return await self._client.versions(self._options.stream)
+            versions = await self._client.versions(own.stream if own else self._options.stream)
         except UnknownStreamError:
             return []
+        return versions if is_whole else [*itertools.dropwhile(lambda each: each.label == versions[0].label, versions)]
 
     def _record_published(self, folder: FolderState, version: VersionInfo | PublishResult) -> None:
         self._record.overtake((each.name for each in self._unfinished if precedes(each, folder)), folder.name)
@@ -536,6 +553,15 @@ class Watcher:
         if self._said.get(about) != text:
             self._said[about] = text
             self._say(Event(event, text, about or None))
+
+
+def _publisher_of_formats(options: Options, client: Client) -> FolderPublisher | None:
+    if options.formats is None:
+        return None
+    from ..saved_formats import FolderPublisher  # imports numpy
+
+    arguments = options.stream, client, options.staging, options.formats, options.engine_settings
+    return FolderPublisher(*arguments, power_of_two=options.fp8_power_of_two)
 
 
 def _done(folder: FolderState, **outcome: Any) -> Done:

@@ -32,7 +32,7 @@ class TwoTurns:
 @pytest.fixture
 async def job():
     """A job that has published version 7, and an endpoint that first gives the `answers`."""
-    state = SimpleNamespace(answers=[], start=7, end=7, bodies=[], sessions=[])
+    state = SimpleNamespace(answers=[], start=7, end=7, bodies=[], sessions=[], formats=[])
 
     async def handle(request):
         state.bodies.append(await request.json())
@@ -48,9 +48,9 @@ async def job():
             top = [{"token_id": token, "logprob": -token / 2} for token in (1, 2)]
             rows = [{"logprob": -1, "top_logprobs": [{"token_id": each, "logprob": -1}, *top]} for each in ids]
             choice |= {"text": None, "logprobs": {"content": rows}}
-        return web.json_response(
-            {"choices": [choice], "weight_version_start": state.start, "weight_version_end": state.end}
-        )
+        labels = {"weight_version_start": state.start, "weight_version_end": state.end}
+        labels |= {"weight_format": state.formats.pop(0)} if state.formats else {}
+        return web.json_response({"choices": [choice], **labels})
 
     def run(samples=1, prompt=(1, 2), images=None, **sampling):
         episode = {
@@ -98,6 +98,32 @@ async def test_the_status_of_a_step_has_the_lag_of_each_episodes_oldest_turn(job
     openrlhf._StepLog.installed().version = 9
     lag = {"patchswarm/samples": 2, "patchswarm/sample_lag_mean": 1.5, "patchswarm/sample_lag_max": 2}
     assert Trainer().ppo_train() == {"own": 1} | lag
+
+
+@pytest.mark.parametrize("level", ["off", "token"])
+async def test_the_status_of_a_step_has_the_formats_of_its_episodes(job, caplog, level):
+    async def execute(llm_engine, **_):
+        return {"formats": [(await llm_engine.generate([1], Sampling())).weight_format for _ in range(2)]}
+
+    job.engine.executor.execute, job.engine._formats = execute, ("fp8", "bf16")
+    job.formats = ["bf16", "bf16", "bf16", "fp8"]
+    episodes = [*await job.run(), *await job.run()]
+    assert episodes[1]["formats"] == ["bf16", "fp8"]
+    rows = {
+        "rollout_log_probs": None if level == "off" else [0, 0],
+        "action_log_probs": [-1, -9],
+        "action_mask": [1, 0],
+    }
+    args = SimpleNamespace(ds=SimpleNamespace(ring_attn_size=1, tensor_parallel_size=1))
+    args.algo = SimpleNamespace(advantage=SimpleNamespace(is_correction_level=level))
+    log = openrlhf._StepLog()
+    log.version, log.formats = 7, job.engine._formats
+    for _ in range(2):
+        buffer = SimpleNamespace(items=[SimpleNamespace(info=dict(each["extra_logs"]), **rows) for each in episodes])
+        status = log._collect(SimpleNamespace(replay_buffer=buffer, strategy=SimpleNamespace(args=args)))
+    assert (status["patchswarm/format/bf16/share"], status["patchswarm/format/_mixed/share"]) == (0.5, 0.5)
+    assert status.get("patchswarm/format/bf16/logprob_diff") == (None if level == "off" else 1)
+    assert (buffer.items[0].info, caplog.text.count("is_correction_level")) == ({}, level == "off")
 
 
 async def test_a_turn_that_was_preempted_inside_a_character_has_its_whole_text(job):

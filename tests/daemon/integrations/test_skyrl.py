@@ -67,6 +67,7 @@ async def fleet():
     """An endpoint at version 7 that first gives the `answers`. A token's routed expert is its position."""
     state = SimpleNamespace(answers=[], version=7, bodies=[], sessions=[], is_open=asyncio.Event())
     state.is_open.set()
+    state.formats = {}
 
     async def handle(request):
         state.bodies.append(body := await request.json())
@@ -78,6 +79,7 @@ async def fleet():
         choice = {"token_ids": ids, "finish_reason": reason, "logprobs": {"token_logprobs": [-each for each in ids]}}
         choice["routed_experts"] = base64.b64encode(experts.getvalue()).decode()
         labels = {"weight_version_start": state.version, "weight_version_end": state.version}
+        labels |= {"weight_format": state.formats[body["prompt"][0]]} if state.formats else {}
         return web.json_response({"choices": [choice], "path": request.path, **labels})
 
     async def client(settings=None):
@@ -288,6 +290,33 @@ async def test_the_logged_lag_is_that_of_the_oldest_turn_of_the_trajectories_tha
     await step()
     lags = {"samples": 2, "sample_lag_mean": 7.5, "sample_lag_max": 8}
     assert trainer.all_metrics == {f"patchswarm/{name}": value for name, value in lags.items()}
+
+
+@pytest.mark.parametrize(("loss", "has_sessions"), [("dppo", True), ("regular", False)])
+async def test_each_format_is_logged_and_an_evaluation_demands_its_own(fleet, caplog, loss, has_sessions):
+    names = "tis_ratio_type sequence_mask_metric outlier_token_is_threshold_low outlier_token_is_threshold_high"
+    names += " token_mask_is_threshold_low token_mask_is_threshold_high"
+    settings = {f"trainer.algorithm.off_policy_correction.{name}": None for name in names.split()}
+    settings |= {"trainer.algorithm.policy_loss_type": loss, "trainer.algorithm.enable_score_centering": False}
+    made = use_fleet(experiment(settings, trainer := Trainer(None)), fleet.address, "policy", eval_formats="bf16")
+    client, trainer.cfg, fleet.formats = made.get_inference_client(), made.cfg, {0: "fp8", 1: "bf16", 2: "fp8"}
+    ids = [SimpleNamespace(instance_id="a", repetition_id=n, to_string=f"a_{n}".__str__) for n in range(3)]
+    request = {"prompt_token_ids": [[0], [1], [2]], "session_ids": [each.to_string() for each in ids] * has_sessions}
+    trainer.generator.generate, trainer.fwd_logprobs_values_reward = lambda _: client.generate(request), dict
+    worker = type("Worker", (), {"__init__": lambda self: setattr(self, "publish_to_fleet", lambda *_: ([7], {}))})
+    made.get_trainer().build_models(SimpleNamespace(__ray_actor_class__=worker), None, None)
+    await trainer.dispatch.save_weights_for_sampler()
+    for phase in ("train", "eval"):
+        batch = {"trajectory_ids": ids, "batch_metadata": SimpleNamespace(training_phase=phase)}
+        await trainer.generator.generate(batch)
+    assert [body["weight_version"].get("formats") for body in fleet.bodies] == [None] * 3 + [["bf16"]] * 3
+    trainer.convert_to_training_input({"rollout_logprobs": []}, ["a"] * 3)
+    rows = {"rollout_logprobs": [[0]] * 4, "action_log_probs": [[-1], [-5], [-2], [-9]], "loss_mask": [[1]] * 4}
+    assert trainer.fwd_logprobs_values_reward(rows) == rows
+    await trainer.dispatch.save_weights_for_sampler()
+    expected = {"fp8/share": 2 / 3, "fp8/logprob_diff": 1.5, "bf16/logprob_diff": 5}
+    assert trainer.all_metrics.items() >= {(f"patchswarm/format/{name}", each) for name, each in expected.items()}
+    assert caplog.text.count("tis_ratio_type") == (loss == "regular")
 
 
 class Trainer:

@@ -140,6 +140,56 @@ def test_the_rank_that_logs_gets_the_metrics_of_rank_zero(head, run, actor, load
     assert last_stage.log_perf_data(6, run.args, extra_metrics={}) == {}
 
 
+@pytest.mark.parametrize("use_tis", [False, True])
+def test_the_log_has_each_formats_share_and_all_ranks_differences(hook, head, run, actor, monkeypatch, caplog, use_tis):
+    store, last_stages, run.args.use_tis = {}, [Namespace(**vars(actor)) for _ in range(2)], use_tis
+    monkeypatch.setattr(slime_log, "world_size", lambda: 3)
+    shared = Namespace(set=store.__setitem__, get=store.get, check=lambda keys: keys[0] in store)
+    monkeypatch.setattr(slime_log, "_store", lambda: shared)
+    manager = Namespace(_convert_samples_to_train_data=list, _split_train_data_by_dp=lambda _: [Namespace(), None])
+    slime_log._label_batches(manager)
+    manager._convert_samples_to_train_data([Namespace(weight_format=name) for name in ("fp8", "bf16", "fp8", "fp8")])
+    boxes = manager._split_train_data_by_dp(None)
+    sampled = {"rollout_log_probs": [[0, 0], [0]], "loss_masks": [[1, 0], [1]]}
+    batches = [
+        {"partition": [1, 2], **sampled},
+        {"partition": [1, 2], "log_probs": [[-1, -9], [-2]], **sampled},
+        {"partition": [3, 0], "log_probs": [[-3, -9], [-7]], **sampled},
+    ]
+    for rank, (module, batch) in enumerate(zip([actor, *last_stages], batches, strict=True)):
+        monkeypatch.setenv("RANK", str(rank))
+        monkeypatch.setitem(sys.modules, "slime.backends.megatron_utils.actor", module)
+        hook(run.args, run.args.update_weight_disk_dir, [])
+        module.process_rollout_data(run.args, boxes, rank // 2, 2)
+        module.log_rollout_data(5, run.args, batch)
+    logged = last_stages[0].log_perf_data(5, run.args, extra_metrics={})
+    expected = {"fp8/share": 0.75, "bf16/share": 0.25, "fp8/logprob_diff": 4, "bf16/logprob_diff": 1}
+    assert logged.items() >= {(f"patchswarm/format/{name}", each) for name, each in expected.items()}
+    assert caplog.text.count("pass --use-tis") == (not use_tis)
+
+
+@pytest.mark.parametrize("entry", [str, Namespace])
+def test_miles_labels_a_sample_by_its_calls_and_logs_the_shares(load, monkeypatch, caplog, entry):
+    class Sample:
+        def __init__(self, *formats):
+            self.weight_versions = []
+            for name in formats:
+                self.update_from_meta_info(None, {"weight_format": name})
+
+        def update_from_meta_info(self, _args, _meta_info):
+            self.weight_versions.append(entry())
+
+    executor = Namespace(log_rollout_data=lambda _step, _args, _samples, extra, _time: extra)
+    monkeypatch.setitem(sys.modules, "miles.utils.types", Namespace(Sample=Sample))
+    monkeypatch.setitem(sys.modules, "miles.ray.rollout.rollout_executor", executor)
+    load("patchswarm.integrations.miles.data_source")(args := Namespace(sglang_router_ip=None), repr)
+    assert executor.log_rollout_data(0, args, [Sample(None)], None, 1) is None
+    samples = [Sample("fp8", "fp8"), Sample("fp8", "bf16")]
+    assert [(each.weight_format, each.device_kind) for each in samples] == [("fp8", None), ("bf16+fp8", None)]
+    logged = executor.log_rollout_data(1, args, samples, {"own": 1}, 1)
+    assert (logged["own"], logged["patchswarm/format/_mixed/share"], caplog.text.count("--use-tis")) == (1, 0.5, 1)
+
+
 @pytest.mark.parametrize(
     ("saved", "base", "warnings"), [("7", "hf", 1), ("7", "hf-6", 1), ("7", "hf-7", 0), ("release", "hf", 0)]
 )
@@ -193,6 +243,7 @@ def test_a_new_updater_in_the_same_process_announces_its_restart(head, run, monk
 def test_a_restart_warns_once_of_a_host_that_differs(head, run, monkeypatch, caplog):
     gateway = Namespace(settings="differs", settings_note="--dtype", restarting=False)
     hosts = [Namespace(name="a", role="rollout", online=True, gateways=[gateway], problem="", failure="")]
+    vars(hosts[0]).update(dropped=False, format="")
     monkeypatch.setattr(Client, "fleet", lambda *_: Namespace(hosts=hosts))
     monkeypatch.setattr(Client, "wait_fleet", lambda *_, **__: Namespace(stragglers=[]))
     publisher = slime._publisher(run.args)

@@ -56,6 +56,27 @@ async def test_each_request_names_the_samples_session(run, images):
     assert await run([(0, "abort"), (4, "stop")], images, session="a1") == (4, "stop")
 
 
+async def test_a_sample_continues_in_its_format_and_names_all_that_it_used(monkeypatch):
+    formats, sent = ["fp8", "bf16", "bf16"], []
+
+    async def post(_url, headers):
+        sent.append((headers.get("X-Patchswarm-Prefer-Format"), headers.get("X-Weight-Version-Formats")))
+        return {"meta_info": {"weight_format": formats.pop(0), "device_kind": "cpu"}}
+
+    async def generate(_args, sample, _parameters):
+        await rollout.post("url", headers=None)
+        sample.status, sample.response_length = "abort" if formats else "stop", sample.response_length + 1
+        return sample
+
+    rollout = install(monkeypatch, generate=generate, post=post)
+    monkeypatch.setenv("PATCHSWARM_EVAL_FORMATS", "bf16")
+    sample = await our_generate(None, SimpleNamespace(Status=STATUS, response_length=0, multimodal_inputs=None), {})
+    assert (sample.weight_format, sample.device_kind) == ("bf16+fp8", "cpu")
+    formats.append("bf16")
+    await our_generate(None, SimpleNamespace(Status=STATUS, response_length=0, multimodal_inputs=None), {}, True)
+    assert sent == [(None, None), ("fp8", None), ("bf16", None), (None, "bf16")]
+
+
 LOGPROBS = {"output_token_logprobs": [[-2.0, 5, None], [-3.0, 6, None]]}
 STOCK = LOGPROBS | {"output_token_sampling_mask": [[5, 7], [6]], "output_token_sampling_logprobs": [-0.5, 0.0]}
 PATCHED = LOGPROBS | {"top_p_token_ids": "BQAAAA==", "top_p_token_offsets": "AAAAAA=="}

@@ -4,7 +4,10 @@ import asyncio
 import contextlib
 import dataclasses
 import json
+import os
 import random
+import subprocess
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from unittest import mock
@@ -12,6 +15,7 @@ from unittest import mock
 import aiohttp
 import numpy as np
 import pytest
+from local_fleet import free_port
 
 from patchswarm import BadInputError
 from patchswarm.daemon.integrations.trl_requirements import KNOWN, check_known, rollout_settings
@@ -257,6 +261,37 @@ def test_each_format_has_its_share_and_distance_and_the_loss_stays_trls(head, se
     assert named("share", log) == {"patchswarm/format/bf16/share": 1 / 3, "patchswarm/format/fp8/share": 2 / 3}
     assert named("diff", log) == true_differences(server)
     assert caplog.text.count("set vllm_importance_sampling_correction=True") == (not corrects)
+
+
+RANK = """
+import json, os, sys, datasets, transformers, trl
+from patchswarm.integrations.trl_grpo import FleetGRPOTrainer
+
+model, config, result = sys.argv[1], trl.GRPOConfig(**json.loads(sys.argv[2])), sys.argv[3]
+rows = datasets.Dataset.from_dict({"prompt": ["one", "three"]})
+trainer = FleetGRPOTrainer(model, lambda completion_ids, **_: [*map(sum, completion_ids)], config, rows, hosts=None)
+trainer.train()
+if trainer.is_world_process_zero():
+    with open(result, "w") as file:
+        json.dump(trainer.state.log_history[0], file)
+os._exit(0)
+"""
+
+
+@pytest.mark.slow
+def test_the_formats_of_all_ranks_are_logged_with_one_warning(head, server, tmp_path):
+    server.formats = "bf16", "fp8"
+    config = server.config | {"num_generations": 3, "per_device_train_batch_size": 3, "max_completion_length": 6}
+    config |= {"max_steps": 1, "generation_kwargs": {"seed": 7}, "vllm_importance_sampling_correction": False}
+    (script := tmp_path / "rank.py").write_text(RANK)
+    launch = sys.executable, "-P", "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"
+    line = *launch, f"--master-port={free_port()}", script, server.model, json.dumps(config), tmp_path / "log"
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    ranks = subprocess.run(line, env=environment, capture_output=True, text=True, check=False)
+    assert (ranks.returncode, ranks.stderr.count("several formats")) == (0, 1), ranks.stderr
+    log = json.loads((tmp_path / "log").read_text())
+    assert named("samples", log) == {"patchswarm/format/bf16/samples": 2, "patchswarm/format/fp8/samples": 4}
+    assert named("diff", log) == true_differences(server)
 
 
 def test_rewards_see_the_formats_and_an_evaluation_demands_its_own(head, server, caplog):

@@ -3,6 +3,8 @@
 import asyncio
 import base64
 import io
+import pickle
+import sys
 import weakref
 from types import SimpleNamespace
 
@@ -16,9 +18,11 @@ from support.timing import MS
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.integrations import endpoint
 from patchswarm.daemon.integrations.endpoint import RolloutError
+from patchswarm.daemon.integrations.verl_backend import tracking
 from patchswarm.daemon.integrations.verl_backend.generator import Generator, Policy
 from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
 from patchswarm.daemon.integrations.verl_backend.options import options_of
+from patchswarm.daemon.trainer.metrics import TrainerMetrics
 
 TOKENS = "/inference/v1/generate"
 LIMITS = {"/v1/completions": "max_tokens", TOKENS: "max_tokens", "/generate": "max_new_tokens"}
@@ -56,6 +60,7 @@ def answer(path, body, state):
     """Each token is its position, and its logprob is minus its version. `state.next` overrides the state once."""
     now = SimpleNamespace(**vars(state) | (state.next.pop(0) if state.next else {}))
     labels = {"weight_version_start": now.served[0], "weight_version_end": now.served[1]} if now.served else {}
+    labels |= {"weight_format": now.format, "device_kind": "cpu"} if now.format else {}
     version, prompt = labels.get("weight_version_end", 0), len(prompt_of(body)) + 2 * len(images_of(body))
     ids = list(range(prompt, prompt + min(now.count, body.get("sampling_params", body).get(LIMITS[path]))))
     start = start_of(body) if now.start_row is None else now.start_row
@@ -85,10 +90,12 @@ async def job(monkeypatch):
     monkeypatch.setattr(endpoint, "_RETRY_S", 10 * MS)
     state = SimpleNamespace(served=(7, 7), count=2, reason="length", experts=True, logprobs=True, start_row=None)
     state.next, state.bodies, state.sessions, state.partial, state.lacking = [], [], [], [], 0
+    state.format, state.preferred = None, []
 
     async def handle(request):
         state.bodies.append(await request.json())
         state.sessions.append(request.headers.get("X-Session-Id"))
+        state.preferred.append(request.headers.get("X-Patchswarm-Prefer-Format"))
         state.partial.append(request.headers["X-Patchswarm-Partial"])
         return web.json_response(answer(request.path, state.bodies[-1], state))
 
@@ -441,3 +448,45 @@ def test_a_wrong_setting_is_named(given, text, monkeypatch):
     monkeypatch.delenv("PATCHSWARM_STREAM", raising=False)
     with pytest.raises(BadInputError, match=text):
         options_of(given)
+
+
+@ENGINES
+async def test_a_turn_continues_in_its_format_and_the_first_turns_fields_name_all_later_ones(job, engine):
+    generate = await job.start(engine=engine, context=99)
+    assert "fleet_turns" not in (await generate("plain"))["extra_fields"]
+    job.format, job.next = "fp8", [{"reason": "abort", "count": 20}]
+    first = (await generate(max_tokens=30))["extra_fields"]
+    job.next = [{"reason": "abort", "count": 20}, {"format": "bf16"}]
+    second = (await generate(max_tokens=30))["extra_fields"]
+    assert job.preferred == [None, None, "fp8", None, "fp8"]
+    assert (first["weight_format"], second["weight_format"], second["device_kind"]) == ("fp8", "bf16+fp8", "cpu")
+    assert [each["weight_format"] for each in first["fleet_turns"]] == ["fp8", "bf16+fp8"]
+    assert type(pickle.loads(pickle.dumps(first["fleet_turns"]))) is list
+    del first, second  # the trajectory has ended, and another reuses its ID
+    assert (await generate())["extra_fields"]["weight_format"] == "fp8"
+
+
+@pytest.mark.parametrize("correction", [{}, {"rollout_is": "token"}, {"bypass_mode": True}], ids=str)
+def test_a_batch_counts_without_its_padding(monkeypatch, caplog, correction):
+    turns = {"a": ["fp8"], "b": ["bf16", "fp8"], "padding": ["fp8"]}
+
+    def fetch(keys, select_fields, **_):
+        fields = [{"fleet_turns": [{"weight_format": name} for name in turns[key]]} for key in keys]
+        rows = {
+            "rollout_log_probs": [[-1, 0]] * 2,
+            "old_log_probs": [[-2, -9], [-4, -9]],
+            "response_mask": [[1, 0]] * 2,
+        }
+        return {name: (rows | {"extra_fields": np.array(fields)})[name] for name in select_fields}
+
+    monkeypatch.setitem(sys.modules, "transfer_queue", SimpleNamespace(kv_batch_get=fetch))
+    monkeypatch.setattr(tracking, "unlogged", lambda metrics=TrainerMetrics(): metrics)  # noqa: B008
+    roles = SimpleNamespace(rollout=SimpleNamespace(calculate_log_probs=True))
+    config = SimpleNamespace(algorithm={"rollout_correction": correction}, actor_rollout_ref=roles)
+    batch = SimpleNamespace(keys=list(turns), tags=[{}, {}, {"is_padding": True}], partition_id="train")
+    for _ in range(2):
+        assert tracking._recording(lambda _, batch: batch)(SimpleNamespace(config=config), batch) is batch
+    logged = tracking.unlogged().collect()
+    assert logged["patchswarm/format/fp8/share"] == 0.5
+    assert logged.get("patchswarm/format/_mixed/logprob_diff") == (None if "bypass_mode" in correction else 3)
+    assert caplog.text.count("rollout_correction.rollout_is") == (not correction)
