@@ -30,7 +30,7 @@ if case != "unprepared":
 os.truncate(path, 5000)
 if case == "killed":
     os.kill(os.getpid(), 7)
-mapped[size // 2] = 1
+mapped[size // 2 + 1] = 1
 assert mapped[:5000].tobytes() == b"x" * 5000
 assert mapped[8192:].sum() == 1
 assert blake3(mapped.data, max_threads=2).digest() == blake3(mapped.tobytes()).digest()
