@@ -29,6 +29,7 @@ TALES = ("docs/evaluation.md", "docs/reference/gateway.md", "docs/operations.md"
 """Pages whose blocks are run by a test that knows what happens between them."""
 
 EXAMPLES = {
+    "docs/formats.md",
     "docs/frameworks/openrlhf.md",
     "docs/frameworks/prime-rl.md",
     "docs/frameworks/skyrl.md",
@@ -76,6 +77,7 @@ SHELL = {
         **dict.fromkeys(("flags=", "patchswarm check", "patchswarm init", "patchswarm serve"), Run()),
         **dict.fromkeys(("python train.py", "patchswarm wait", "curl -s http", "curl -s -X POST", "kill"), Run()),
     },
+    "docs/formats.md": {"patchswarm serve": Read("needs the engine", ("tests/daemon/serve",))},
     "docs/check.md": {"patchswarm check": _CHECK},
     "docs/deploy.md": {
         **dict.fromkeys(

@@ -31,7 +31,7 @@ STUBS = {
 }
 """What the examples touch of frameworks that are not installed here."""
 
-NEED_TORCH = {"docs/frameworks/trl.md", "docs/reference/publishing.md", "docs/trainers.md"}
+NEED_TORCH = {"docs/formats.md", "docs/frameworks/trl.md", "docs/trainers.md"}
 WITH_TORCH = [pytest.mark.preload("torch.distributed.fsdp")] if importlib.util.find_spec("torch") else []
 
 
@@ -74,7 +74,7 @@ def write_served_checkpoints(folder):
 )
 async def test_every_example_of_the_page_runs_as_it_stands(machine, root, name):
     left_out = []
-    if name == "docs/reference/publishing.md" and importlib.util.find_spec("torch"):
+    if name == "docs/formats.md" and importlib.util.find_spec("torch"):
         await asyncio.to_thread(write_served_checkpoints, root / "checkpoints")
     for block in Page(name).blocks:
         if block.language not in {"sh", "python"} or not isinstance(run := plan_of(block), Run):
