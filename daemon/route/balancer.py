@@ -2,12 +2,14 @@
 
 HAProxy gives a request to the gateway with the fewest. That alone would split a burst evenly, whatever the hosts'
 speeds. So each gateway is limited to a little more than its engine runs at once. The rest waits in HAProxy, and goes
-to whichever gateway finishes a request.
+to whichever gateway finishes a request. A session moves only among the gateways of its format.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -28,6 +30,8 @@ _FAILURES: Final = 3
 _FIRST_REST_S: Final = 1.0
 _LAST_REST_S: Final = 16.0
 _TRIAL_S: Final = 2.0
+_FAILING_S: Final = 4.0
+"""A format is failing once the rests of all its gateways have grown to this."""
 _MOVE_EVERY_S: Final = 1.0
 _CROWD: Final = 8
 """With fewer requests than this, an engine is overloaded only if some of them wait."""
@@ -40,6 +44,10 @@ class BalancePlan:
     limits: dict[str, int] = field(default_factory=dict)
     weights: dict[str, int] = field(default_factory=dict)
     moves: dict[int, int] = field(default_factory=dict)
+    avoided: set[int] = field(default_factory=set)
+    """The servers that get none of the first attempts which ask for their format."""
+    failing: set[str] = field(default_factory=set)
+    """The formats all of whose servers are avoided."""
 
 
 @dataclass(slots=True)
@@ -120,8 +128,8 @@ class Balancer:
         """Let no request wait in the router until then."""
         self._open_until_s = until_s
 
-    def plan(self, stats: Stats, now_s: float) -> BalancePlan:
-        """Return what to change."""
+    def plan(self, stats: Stats, now_s: float, loading: Collection[str] = ()) -> BalancePlan:
+        """Return what to change. The hosts of the `loading` formats may be refusing requests for the next version."""
         if stats.balance not in {"load", "leastconn"}:
             self.first_limit = 0
             return BalancePlan()
@@ -133,7 +141,10 @@ class Balancer:
         if len(failing) == len(up):  # the requests are to blame, as when they ask for a version that is on its way
             while failing:
                 failing.pop().pardon()
-        failing = sorted(failing, key=lambda each: -each.rest_s)[: len(up) // 2]
+        sound = {each.seen.format for each in up if now_s >= each.trial_until_s}
+        others = sorted((each for each in failing if each.seen.format in sound), key=lambda each: -each.rest_s)
+        failing = [each for each in failing if each.seen.format not in sound]  # a whole format may be at fault
+        failing += others[: (len(up) - len(failing)) // 2]
         suspects = {each.seen.id for each in failing}
         resting = {each.seen.id for each in failing if now_s < each.rests_until_s}
         # A gateway that reports no load can have no limit, and would then get all that the others cannot take.
@@ -141,6 +152,10 @@ class Balancer:
         is_queueing = stats.balance == "load" and not is_open and all(each.report or each.seen.is_silent for each in up)
         self.first_limit = FIRST_LIMIT if is_queueing else UNLIMITED
         plan = BalancePlan(moves=self._moves([each for each in up if each.seen.id not in suspects], now_s))
+        for name, hosts in _by_format([each for each in up if each.seen.format]).items():
+            if name not in loading and all(each.seen.id in suspects and each.rest_s >= _FAILING_S for each in hosts):
+                plan.failing.add(name)
+            plan.avoided |= {each.seen.id for each in hosts} if name in plan.failing else _busier(hosts, resting)
         for number, host in self._hosts.items():
             server = host.seen
             limit = min(host.limit, UNLIMITED) if is_queueing else UNLIMITED
@@ -157,20 +172,45 @@ class Balancer:
         return plan
 
     def _moves(self, hosts: list[_Host], now_s: float) -> dict[int, int]:
-        """Close a part of the gap between overloaded and idle gateways, which is measured again a second later."""
         if now_s < self._moves_due_s:
             return {}
         self._moves_due_s = now_s + _MOVE_EVERY_S
         moves = dict.fromkeys(self._leaving, 0)
-        calm = [each.demand for each in hosts if not each.has_backlog]
-        least, mean = min(calm, default=math.inf), sum(each.demand for each in hosts) / max(len(hosts), 1)
-        room = sum(max(mean - each, 0) for each in calm) / 2
-        for host in sorted(hosts, key=lambda each: -each.demand):
-            demand, was_overloaded = host.demand, host.was_overloaded
-            host.was_overloaded = demand > 2 * least + 1 if host.has_backlog else demand >= max(_CROWD, 4 * least)
-            if host.was_overloaded and was_overloaded and room > 0:
-                share = (host.own + host.seen.queued) / demand  # the other routers move theirs
-                moves[host.seen.id] = math.ceil(share * min((demand - least) / 4, room))
-                room -= min((demand - least) / 4, room)
+        for own in _by_format(hosts).values():
+            moves |= _moves_among(own)
         self._leaving = {number for number, count in moves.items() if count}
         return moves
+
+
+def _by_format(hosts: list[_Host]) -> dict[str, list[_Host]]:
+    found = defaultdict(list)
+    for host in hosts:
+        found[host.seen.format].append(host)
+    return found
+
+
+def _busier(hosts: list[_Host], resting: set[int]) -> set[int]:
+    """Return the IDs of the resting gateways, unless all rest, and of those that are busier than most of the others.
+
+    HAProxy picks among the rest at random. Half of them remain, or a burst would land on a single one.
+    """
+    awake = [each for each in hosts if each.seen.id not in resting] or hosts
+    loads = {each.seen.id: (each.was_overloaded, each.seen.queued, each.has_backlog) for each in awake}
+    usual = sorted(loads.values())[(len(loads) - 1) // 2]
+    return {each.seen.id for each in hosts} - {number for number, load in loads.items() if load <= usual}
+
+
+def _moves_among(hosts: list[_Host]) -> dict[int, int]:
+    """Close a part of the gap between overloaded and idle gateways, which is measured again a second later."""
+    moves = {}
+    calm = [each.demand for each in hosts if not each.has_backlog]
+    least, mean = min(calm, default=math.inf), sum(each.demand for each in hosts) / max(len(hosts), 1)
+    room = sum(max(mean - each, 0) for each in calm) / 2
+    for host in sorted(hosts, key=lambda each: -each.demand):
+        demand, was_overloaded = host.demand, host.was_overloaded
+        host.was_overloaded = demand > 2 * least + 1 if host.has_backlog else demand >= max(_CROWD, 4 * least)
+        if host.was_overloaded and was_overloaded and room > 0:
+            share = (host.own + host.seen.queued) / demand  # the other routers move theirs
+            moves[host.seen.id] = math.ceil(share * min((demand - least) / 4, room))
+            room -= min((demand - least) / 4, room)
+    return moves

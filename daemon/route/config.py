@@ -21,6 +21,8 @@ A virtual host needs its own name as Host, in every attempt. Rules run before a 
 the same process that has a server of the same name:
 
     backend patchswarm -> listen patchswarm-relay -> gateway
+
+If the stream has formats, an attempt may have a *pool*, which is the CRC-32 of the format whose hosts it goes to.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from ...protocol.wire.manifest import MAX_FORMATS
 from ..errors import BadInputError
 from ..gateway.access import (
     ATTEMPTS_HEADER,
@@ -50,7 +53,7 @@ from ..gateway.access import (
     UNREADY_HEADER,
 )
 from ..gateway.control.pause_state import PAUSE_HEADER
-from ..gateway.errors import RAN_HEADER
+from ..gateway.errors import RAN_HEADER, WRONG_FORMAT_HEADER
 from ..gateway.load import LOAD_HEADER, SLOW_FAILURE_HEADER
 from ..gateway.proxy.router_stop import TAG_HEADER
 from ..gateway.sessions import ROUTED_SESSION_HEADER
@@ -107,6 +110,24 @@ HELD_ACLS: Final = (9501, 9502)
 """The IDs of the ACLs that look for a `held_pattern` in the headers and in the body."""
 PASSED: Final = "passed"
 """The value of BOUND_HEADER after a gateway has answered that the request's version has passed."""
+POOLS: Final = f"{BACKEND}-pools"
+"""A table with each server's pool under `ID`, and 1 under `ID:up` while it is up. Each pool has the lists `POOL:all` of
+the servers that are up, and `POOL:open` of those for first attempts. `LIST` is a list's length, and `LIST:N` an ID."""
+FORMATS_VARIABLE: Final = "proc.ps_formats"
+"""The number of the stream's formats. An earlier release's configuration lacks it."""
+NAMES_VARIABLE: Final = "proc.ps_names"
+"""The names of those that are not dropped, each after a colon."""
+READS_VARIABLE: Final = "proc.ps_reads"
+"""Is 1 while `placement` looks for demands in the bodies that HAProxy cannot see, except for those of sessions."""
+READ_S: Final = 3600
+"""How long it reads all such bodies after a gateway has refused one for its format."""
+DEMAND_HEADER: Final = "X-Weight-Version-Formats"
+PREFER_HEADER: Final = "X-Patchswarm-Prefer-Format"
+POOL_HEADER: Final = "X-Patchswarm-Pool"
+"""In a request to `placement`: the pool that it would like and, after a slash, the one that has failed it last.
+From `placement`: the pool for the next attempts, or ANYWHERE."""
+RESCUES: Final = (3, 7)
+"""After so many attempts, a request asks `placement` whether another format would serve it better."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
 
@@ -116,6 +137,8 @@ _MAX_FILES: Final = 524288
 _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
 _SERVER_HEADER: Final = "X-Patchswarm-Server"
+_BODY_HEADER: Final = "X-Patchswarm-Body"
+"""If the stream has formats, says whether a body may demand any."""
 _CHECK_TIMEOUT_S: Final = 30
 _MAX_PATTERNED: Final = 256
 _BLIND: Final = 3
@@ -138,7 +161,86 @@ _BOUND: Final = f"""\
     acl held req.hdr({HELD_HEADER}) -m found
     acl held req.hdrs -u {HELD_ACLS[0]} -i -m reg
     acl held_in_body req.body -u {HELD_ACLS[1]} -m reg
-    http-request set-header {BOUND_HEADER} true if held || has_body held_in_body"""
+    http-request set-header {BOUND_HEADER} true if held || has_body held_in_body
+    acl has_formats req.hdr({_BODY_HEADER}) -m found
+    acl may_demand req.hdr(Content-Encoding) -m found
+    acl may_demand req.body -m reg '"formats"[[:space:]]*:[[:space:]]*[[]'
+    http-request set-header {_BODY_HEADER} demands if has_formats has_body may_demand"""
+_POOLING: Final = f"""\
+    acl mixed var({FORMATS_VARIABLE}) -m int gt 0
+    acl in_header req.hdr({DEMAND_HEADER}) -m found
+    acl in_body req.hdr({_BODY_HEADER}) -m str demands
+    http-request set-var(txn.demands) bool(true) if mixed in_header || in_body
+    acl demands var(txn.demands) -m found
+    # A request would like the format that it prefers, or else its session's, if that can be used.
+    http-request set-var(txn.own) int(0) if mixed
+    http-request set-var(txn.own) var(txn.home),table_gpt0({POOLS}) if mixed
+    http-request set-var(txn.liked) req.hdr({PREFER_HEADER},1),lower,crc32 if mixed
+    http-request set-var(txn.wish) int(0) if mixed
+    http-request set-var(txn.wish) var(txn.own) if {{ var(txn.own),concat(:open),table_gpt0({POOLS}) gt 0 }}
+    http-request set-var(txn.wish) var(txn.liked) if {{ var(txn.liked),concat(:open),table_gpt0({POOLS}) gt 0 }}
+    http-request set-var(txn.pool) var(txn.wish)
+    acl allowed req.hdr({DEMAND_HEADER}),lower,crc32,sub(txn.pool) -m int eq 0
+    http-request set-var(txn.pool) int(0) if mixed in_header !allowed
+    http-request set-var(txn.pool) req.hdr({DEMAND_HEADER}),lower,crc32 if mixed {{ req.hdr_cnt({DEMAND_HEADER}) eq 1 }}
+    # A session's first attempt leaves it to its gateway to check a demand in the body.
+    acl at_home var(txn.pool),sub(txn.own) eq 0
+    http-request set-var(txn.pool) int(0) if in_body !at_home || in_body {{ var(txn.attempts) -m int gt 0 }}
+    acl free var(txn.placed) -m int eq {ANYWHERE}
+    http-request set-var(txn.pool) var(txn.placed) if mixed {{ var(txn.placed) -m int gt 0 }}
+    # A request's last run is not left to a format in which the others have failed.
+    http-request set-var(txn.pool) int(0) if mixed free || mixed !demands {{ var(txn.runs) -m int ge {RUNS - 1} }}
+    acl pooled var(txn.pool),concat(:all),table_gpt0({POOLS}) gt 0
+    acl may_hide var({READS_VARIABLE}) -m int gt 0
+    acl has_hidden date,sub(proc.ps_missed) lt {READ_S}
+    acl unseen var(txn.unread) -m found
+    http-request set-var(txn.unread) bool(true) if demands !pooled || mixed METH_POST !in_header has_hidden
+    http-request set-var(txn.unread) bool(true) if may_hide METH_POST !in_header !pooled
+    http-request set-var(txn.unread) bool(true) if may_hide METH_POST !in_header !at_home"""
+"""Sets `txn.pool`, to 0 for any format. A request that `demands` formats and is not `pooled` needs `placement`."""
+_PICKING: Final = f"""\
+    acl pinned var(txn.place) -m int gt {ANYWHERE}
+    acl has_open var(txn.pool),concat(:open),table_gpt0({POOLS}) gt 0
+    http-request set-var(txn.list) var(txn.pool),concat(:all) unless pinned
+    http-request set-var(txn.list) var(txn.pool),concat(:open) if !pinned !again has_open
+    http-request set-var(txn.size) var(txn.list),table_gpt0({POOLS})
+    acl pooled var(txn.size) -m int gt 0
+    # As among all servers, each attempt takes the next one, and a failed run skips some.
+    http-request set-var(txn.others) var(txn.size),sub(1) if pooled
+    http-request set-var(txn.turn) int(0) if pooled
+    http-request set-var(txn.turn) req.hdr({REQUEST_HEADER}),djb2(1),mod(txn.others),mul(txn.runs) if pooled again
+    http-request set-var(txn.turn) var(txn.turn),add(txn.attempts) if pooled again
+    http-request set-var(txn.turn) req.hdr({REQUEST_HEADER}),crc32(1),add(txn.turn),mod(txn.size) if pooled
+    http-request set-var(txn.next) var(txn.turn),add(1),mod(txn.size)
+    # A session is also looked up by its server's name, which a host of another format may have taken over.
+    acl astray var(txn.pool),sub(txn.own) -m int lt 0
+    acl astray var(txn.pool),sub(txn.own) -m int gt 0
+    acl home_up var(txn.home),concat(:up),table_gpt0({POOLS}) gt 0
+    http-request set-var(txn.leaves) bool(true) if astray || pooled !home_up
+    acl leaves var(txn.leaves) -m found"""
+_IN_POOL: Final = f"""\
+    stick match var(txn.list),concat(:,txn.turn) table {POOLS} if pooled
+    stick match var(txn.list),concat(:,txn.next) table {POOLS} if pooled"""
+_NAMING: Final = "\n".join(
+    f"    http-request set-header {DEMAND_HEADER} %[{name}] if guarded {{ {name},crc32,sub(txn.pool) eq 0 }}"
+    for name in (f"var({NAMES_VARIABLE}),word({number + 1},:)" for number in range(MAX_FORMATS))
+)
+_GUARDING: Final = f"""\
+    # If its server is gone, an attempt goes to any other. A demand makes one of another format refuse it.
+    acl can_repeat var(txn.attempts) -m int lt {ATTEMPTS - 1}
+    acl repeated req.hdr({ATTEMPTS_HEADER}) -m found
+    acl unguarded var(txn.demands) -m found
+    acl unguarded req.hdr_cnt({ATTEMPT_HEADER}) eq 0
+    acl unguarded date,sub(proc.ps_unguarded) lt 600
+    http-request set-var(txn.guarded) bool(true) if pooled METH_POST can_repeat repeated !unguarded
+    acl guarded var(txn.guarded) -m found
+{_NAMING}
+    # A gateway that knows no formats finds that demand invalid.
+    http-response wait-for-body time 30s if guarded {{ status 400 }}
+    acl blames_demand res.body -i -m sub formats
+    http-response set-var(txn.misread) bool(true) if guarded {{ status 400 }} {{ res.body_len gt 0 }} blames_demand
+    http-response set-var(proc.ps_unguarded) date if {{ var(txn.misread) -m found }}
+    http-response set-status 503 if {{ var(txn.misread) -m found }}"""
 _UNREPEATED: Final = f"""\
     acl has_api nbsrv({API_BACKEND}) gt 0
     acl unseen path /v1/responses
@@ -147,6 +249,9 @@ _UNREPEATED: Final = f"""\
 """`unseen` holds for a request with one attempt if HAProxy cannot tell which gateways can serve it."""
 _PLACING: Final = f"""\
 {_UNREPEATED}
+    http-request set-var(txn.placed) sc_get_gpt(5,0)
+    http-request set-var(txn.placed) req.hdr({POOL_HEADER}),add(0)
+{_POOLING}
     http-request set-var(txn.place) sc_get_gpt(0,0)
     http-request set-var(txn.stream) sc_get_gpt(1,0)
     acl repeated req.hdr({ATTEMPTS_HEADER}) -m found
@@ -161,6 +266,11 @@ _PLACING: Final = f"""\
     http-request set-var(txn.asks) bool(true) if has_api unplaced bound
     # While few gateways refuse a stream, the next ones in turn serve it.
     http-request set-var(txn.asks) bool(true) if has_api unplaced refused {{ var(txn.attempts) -m int ge {_BLIND} }}
+    http-request set-var(txn.may_ask) bool(true) if mixed has_api repeated {{ req.hdr({ATTEMPT_HEADER}) -m found }}
+    acl may_ask var(txn.may_ask) -m found
+    acl keeps_failing var(txn.attempts) -m int eq {" ".join(map(str, RESCUES))}
+    http-request set-var(txn.asks) bool(true) if may_ask !pinned demands !pooled !free || may_ask !pinned keeps_failing
+    http-request set-header {POOL_HEADER} %[var(txn.wish)]/%[sc_get_gpt(6,0)] if mixed asks
     http-request set-header {PLACE_HEADER} "%[var(txn.attempts)] %[var(txn.stream)] %[sc_get_gpt(2,0)]" if asks
     http-request set-header {FLOOR_HEADER} %[var({FLOOR_VARIABLE})] if refused
     # The attempts that are left share the wait for a version or for an update.
@@ -176,6 +286,12 @@ _PLACING: Final = f"""\
     http-request sc-set-gpt(0,0) {ANYWHERE} if asks
     http-response sc-set-gpt(0,0) 0 if asks
     http-response sc-set-gpt(0,0) res.hdr_val({PLACE_HEADER}) if asks {{ res.hdr({PLACE_HEADER}) -m found }}
+    http-request sc-set-gpt(5,0) {ANYWHERE} if asks
+    http-response sc-set-gpt(5,0) 0 if asks
+    http-response sc-set-gpt(5,0) res.hdr({POOL_HEADER}),add(0) if asks {{ res.hdr({POOL_HEADER}) -m found }}
+    http-request sc-set-gpt(6,0) var(txn.pool) if mixed !asks
+    http-response sc-set-gpt(6,0) srv_id,table_gpt0({POOLS}) if mixed !asks !pooled
+    http-response sc-set-gpt(6,0) 0 if mixed {{ res.hdr({STATUS_HEADER}) -m found }}
     http-response sc-set-gpt(3,0) res.hdr_cnt({BOUND_HEADER}) if asks
     acl at_place srv_id,sub(txn.place) eq 0
     http-response sc-set-gpt(0,0) var(txn.place) if pinned at_place {{ res.hdr({STATUS_HEADER}) -m found }}
@@ -192,8 +308,8 @@ _PLACING: Final = f"""\
     http-response sc-set-gpt(4,0) 1 if has_held not_ready !not_news
     use_backend {API_BACKEND} if asks
     use_backend {DIRECT} if pinned"""
-"""A request's tags are its place, the stream and the server of its last refusal, whether the place is an owner's, and
-whether its version has passed on some gateway.
+"""A request's tags are its place, the stream and the server of its last refusal, whether the place is an owner's,
+whether its version has passed on some gateway, the pool that `placement` has chosen, and the one that has failed it.
 
 If `placement` does not answer, as when `route` has stopped beside the user's HAProxy, the request goes anywhere.
 """
@@ -212,7 +328,7 @@ _LIGHT: Final = """\
     # These generate nothing, so they do not wait in the queue.
     acl light method GET HEAD OPTIONS DELETE
     acl light path_end /tokenize /detokenize /cancel /count_tokens"""
-_STICK: Final = f"    stick match var(txn.session) table {BACKEND} unless again"
+_STICK: Final = f"    stick match var(txn.session) table {BACKEND} unless again || leaves"
 _BY_LOAD: Final = f"""\
     # Only so many sessions leave an overloaded gateway, and each at most once a minute.
     http-request set-var(txn.moves) var(txn.home),table_gpt0({MOVES})
@@ -221,7 +337,7 @@ _BY_LOAD: Final = f"""\
     http-request set-var(txn.moved) bool(true) if {{ sc_inc_gpc0(1),sub(txn.moves) le 0 }}
     acl moved var(txn.moved) -m found
     http-request track-sc2 var(txn.session) table {BACKEND}-moved if moved
-    stick match var(txn.session) unless again || moved
+    stick match var(txn.session) unless again || leaves || moved
     # A gateway that fails at once would always be the least loaded, and would empty the queue.
     http-request set-header {SLOW_FAILURE_HEADER} true if !again {{ nbsrv gt 1 }} {{ be_conn gt 1 }}"""
 _KEEPALIVE: Final = """\
@@ -249,7 +365,7 @@ _GIVEN_UP: Final = _error(
 _ATTEMPT_RULES: Final = f"""\
     backlog 65535
     # By request: its failed runs, its attempts, and whether the last one reached nobody.
-    stick-table type binary len 20 size 1m expire 20s store gpc(3),gpt(5)
+    stick-table type binary len 20 size 1m expire 20s store gpc(3),gpt(7)
     http-request track-sc0 req.hdr({REQUEST_HEADER}),sha1
     acl given_up sc_get_gpc(0,0) ge {RUNS}
     http-request return status 500 {_GIVEN_UP} hdr X-Should-Retry false if given_up
@@ -378,7 +494,7 @@ backend {BACKEND}-large
     server retry-buffer {_address(retry_buffer / "large.sock")}
 """
         name_header, settings, relay_section = "Host", [f"set-var {BALANCE_VARIABLE} str({self.balance})"], ""
-        settings += [f"set-var {ENTRANCE_VARIABLE} str({entrance.hex()})"]
+        settings += [f"set-var {ENTRANCE_VARIABLE} str({entrance.hex()})", f"set-var {FORMATS_VARIABLE} int(0)"]
         if self.needs_relay:
             relay, name_header = f"abns@{RELAY}-{suffix}", _SERVER_HEADER
             settings += [f"set-var {RELAY_VARIABLE} str({relay})"]
@@ -403,7 +519,7 @@ listen {RELAY}
             naming += [f"http-request set-header {ROUTED_SESSION_HEADER} %[{value},sha1,hex] if {{ {value} -m found }}"]
         rules = "\n    ".join(naming)
         checked = " ".join(f"hdr {header} %[var({name})]" for header, name in VARIABLES.items())
-        common = self._gateway_rules(name_header)
+        common, session = self._gateway_rules(name_header), self._session_rules()
         return f"""\
 {self._preamble(socket, size, *settings)}
 frontend {FRONTEND}
@@ -441,6 +557,9 @@ frontend {FRONTEND}
     http-request del-header {ATTEMPT_HEADER}
     http-request del-header {PLACE_HEADER}
     http-request del-header {BOUND_HEADER}
+    http-request del-header {POOL_HEADER}
+    http-request del-header {_BODY_HEADER}
+    http-request set-header {_BODY_HEADER} plain if {{ var({FORMATS_VARIABLE}) -m int gt 0 }}
 {_BOUND}
     http-request set-header {FLOOR_HEADER} %[var({FLOOR_VARIABLE})]
     http-request set-header {REQUEST_HEADER} %[uuid]
@@ -457,6 +576,11 @@ frontend {FRONTEND}
     http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS} if retried
     http-response set-status 409 if {{ res.hdr({STATUS_HEADER}) -m str 409 }}
     http-after-response set-var({REFUSED_VARIABLE}) var({REFUSED_VARIABLE},0),add(1) if METH_POST {{ status 503 }}
+{session}
+{_POOLING}
+    http-request set-var(txn.named) bool(true) if in_header
+    acl wrong_format res.hdr({WRONG_FORMAT_HEADER}) -m found
+    http-response set-var(proc.ps_missed) date if wrong_format !retried !{{ var(txn.named) -m found }}
     use_backend {API_BACKEND} if for_api {{ nbsrv({API_BACKEND}) gt 0 }}
 {large_route}\
     use_backend {BACKEND}-retry if retried
@@ -477,6 +601,7 @@ backend {BACKEND}-once
 
 frontend attempts
     bind {attempts}{" mode 600" if retry_buffer else ""}
+{session}
 {_ATTEMPT_RULES}
 
 backend {BACKEND}
@@ -487,6 +612,8 @@ backend {BACKEND}
     timeout queue 4h
 {common}
 {_STICK if self.balance == "roundrobin" else _BY_LOAD}
+{_IN_POOL}
+{_GUARDING}
     option httpchk
     # Without this rule, 3.3 and later would also send Host as SNI.
     http-check connect default
@@ -501,7 +628,11 @@ backend {DIRECT}
     retries 0
 {common}
 {_STICK}
+{_IN_POOL}
     stick match var(txn.slot) table {SLOTS}
+
+backend {POOLS}
+    stick-table type string len 32 size 1m expire 25h store server_id,gpt0
 
 backend {SLOTS}
     stick-table type integer size 64k store server_id
@@ -527,16 +658,23 @@ backend {BACKEND}-ca
     server unused unix@/dev/null disabled ssl verify required ca-file {_quote(trust(self.ca_file))}
 """
 
-    def _gateway_rules(self, name_header: str) -> str:
-        """Return what both backends with gateways have in common."""
+    def _session_rules(self) -> str:
+        """Return the rules that find a request's session, and the ID of the server that has it."""
         session = f"req.fhdr({self.session_header})"
         return f"""\
-    option http-server-close
-    http-request del-header {REQUEST_HEADER}
     http-request set-var(txn.session) req.fhdr(X-SMG-Routing-Key),sha1
     http-request set-var(txn.session) {session},sha1 if {{ {session} -m found }}
-    http-request set-var(txn.home) var(txn.session),table_server_id({BACKEND})
+    http-request set-var(txn.home) var(txn.session),table_server_id({BACKEND})"""
+
+    def _gateway_rules(self, name_header: str) -> str:
+        """Return what both backends with gateways have in common."""
+        return f"""\
+    option http-server-close
     acl again req.hdr({ATTEMPT_HEADER}) -m str again
+{_PICKING}
+    http-request del-header {REQUEST_HEADER}
+    http-request del-header {POOL_HEADER}
+    http-request del-header {_BODY_HEADER}
     # A late answer from a session's former gateway must not bring it back there.
     acl refusal status ge 500
     acl refusal res.hdr({UNREADY_HEADER}) -m found

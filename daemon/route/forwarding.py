@@ -20,12 +20,12 @@ from multidict import CIMultiDict
 from ..config.units import format_address
 from ..errors import reason
 from ..gateway.access import BOUND_HEADER, STATUS_HEADER, UNREADY_HEADER
-from ..gateway.errors import GatewayError
+from ..gateway.errors import WRONG_FORMAT_HEADER, GatewayError
 from ..gateway.proxy.request import HOP_HEADERS, ProxiedRequest
 from ..gateway.proxy.request_body import parse_body
 from ..gateway.response_stamp import Members
 from ..ipc.router_answers import FROZEN_S
-from .config import ATTEMPT_HEADER, PLACE_HEADER, REQUEST_HEADER, SMALL_BUFFER_BYTES
+from .config import ATTEMPT_HEADER, PLACE_HEADER, POOL_HEADER, REQUEST_HEADER, SMALL_BUFFER_BYTES
 from .fan_out import FanOut, NoGatewayError, Target, client_session
 from .haproxy import server_name
 from .workers import Worker
@@ -37,7 +37,7 @@ _PARSED_BYTES: Final = 16 * 1024**2
 """A larger body must be strict JSON, because the lenient reader takes a multiple of its size."""
 _FIELD_BYTES: Final = 4096
 _LOOK_S: Final = 2.0
-_NOT_PASSED: Final = HOP_HEADERS | {"location", PLACE_HEADER.lower(), BOUND_HEADER.lower()}
+_NOT_PASSED: Final = HOP_HEADERS | {"location", PLACE_HEADER.lower(), POOL_HEADER.lower(), BOUND_HEADER.lower()}
 
 
 class GatewayLostError(GatewayError):
@@ -71,7 +71,7 @@ class HeldRequest:
         self._body = body
         self._size_bytes = body.seek(0, os.SEEK_END)
         self.headers = ProxiedRequest(request, b"").request_headers()
-        for name in ATTEMPT_HEADER, PLACE_HEADER, REQUEST_HEADER:
+        for name in ATTEMPT_HEADER, PLACE_HEADER, POOL_HEADER, REQUEST_HEADER:
             self.headers.popall(name, None)
         if self._size_bytes:
             self.headers["Content-Length"] = str(self._size_bytes)
@@ -91,10 +91,10 @@ class HeldRequest:
         names = _Fields.__struct_fields__
         return {name: body[name].copy() for name in names if 0 < len(body.get(name, b"")) <= _FIELD_BYTES}
 
-    async def through_haproxy(self, entrance: str) -> web.StreamResponse:
-        """Make one attempt, which HAProxy balances and queues. Raises GatewayError."""
+    async def through_haproxy(self, entrance: str, pool: Mapping[str, str]) -> web.StreamResponse:
+        """Make one attempt with these added headers, which HAProxy balances and queues. Raises GatewayError."""
         headers = self.headers.copy()
-        headers.update({REQUEST_HEADER: uuid.uuid4().hex, "Host": self.request.host})
+        headers.update({REQUEST_HEADER: uuid.uuid4().hex, "Host": self.request.host, **pool})
         url = yarl.URL(f"http://localhost{self.request.rel_url.raw_path_qs}", encoded=True)
         async with client_session(aiohttp.UnixConnector(entrance)) as session:
             sent = session.request(self.request.method, url, headers=headers, data=self._data(), allow_redirects=False)
@@ -141,7 +141,8 @@ class HeldRequest:
                 headers = CIMultiDict(each for each in reply.headers.items() if each[0].lower() not in _NOT_PASSED)
                 headers.update(added)
                 is_short = 0 < (reply.content_length or 0) <= SMALL_BUFFER_BYTES
-                if UNREADY_HEADER in headers or (is_short and has_passed(reply.status, headers)):
+                is_misplaced = WRONG_FORMAT_HEADER in headers or has_passed(reply.status, headers)
+                if UNREADY_HEADER in headers or (is_short and is_misplaced):
                     size_bytes = min(int(headers.pop("Content-Length", 0)), SMALL_BUFFER_BYTES)
                     body = await reply.content.readexactly(size_bytes)
                     status = 503 if UNREADY_HEADER in headers else reply.status

@@ -16,6 +16,7 @@ import re
 import shutil
 import signal
 import tempfile
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -37,11 +38,15 @@ from .config import (
     DIRECT,
     ENTRANCE_VARIABLE,
     FLOOR_VARIABLE,
+    FORMATS_VARIABLE,
     FRONTEND,
     HELD_ACLS,
     HELD_VARIABLE,
     MOVES,
+    NAMES_VARIABLE,
     NOBODY,
+    POOLS,
+    READS_VARIABLE,
     REFUSED_VARIABLE,
     RELAY,
     RELAY_VARIABLE,
@@ -78,6 +83,8 @@ _COLUMNS: Final = (
 )
 _BATCH: Final = 100
 """Commands in one line, which must fit into HAProxy's buffer."""
+_RENEW_S: Final = 600.0
+"""How often the table POOLS is written in full. It forgets a server a day after the last time."""
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -128,6 +135,7 @@ class ServerStats:
     succeeded: int = 0
     failed: int = 0
     report: LoadReport | None = None
+    format: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,6 +174,10 @@ class Haproxy:
         self._held_pattern = ""
         self.up_ids: dict[str, int] = {}
         """The IDs of the servers that were up at the last sync, by name."""
+        self.formats: Mapping[str, str] = {}
+        """The servers' formats by name, for `stats`."""
+        self._pools: dict[str, int] = {}
+        self._pools_due_s = 0.0
         self.first_limit = 0
         """How many requests a server may have at first; 0 for any number."""
         self.own_sockets: list[Path] = []
@@ -280,6 +292,7 @@ class Haproxy:
                 succeeded=int(row["hrsp_2xx"]),
                 failed=int(row["hrsp_4xx"]) + int(row["hrsp_5xx"]) + int(row["eresp"]),
                 report=LoadReport.parse(row["last_chk"].removeprefix("load ")),
+                format=self.formats.get(row["svname"], ""),
             )
             for row in rows
             if int(row["sid"]) >= _FIRST_ID
@@ -327,6 +340,35 @@ class Haproxy:
         """Set the values of FLOOR_VARIABLE, UNEVEN_VARIABLE and HELD_VARIABLE. Raises RouterError."""
         settings = f"{FLOOR_VARIABLE} str({floor[0]:d}.{floor[1]:d})", f"{UNEVEN_VARIABLE} int({is_uneven:d})"
         await self._run("; set var ".join(("experimental-mode on", *settings, f"{HELD_VARIABLE} int({has_held:d})")))
+
+    async def separate_formats(
+        self, count: int, live: Collection[str], pools: dict[str, int], *, reads_bodies: bool
+    ) -> None:
+        """Set FORMATS_VARIABLE, NAMES_VARIABLE, the table POOLS and READS_VARIABLE. Raises RouterError."""
+        before = await self._variable(FORMATS_VARIABLE)
+        if not count and before in {"", "0"}:
+            return
+        if not before:
+            raise RouterError("HAProxy's configuration is of an earlier release", remedy="run --print-config again")
+        changes = pools | {key: 0 for key in self._pools if key not in pools and key.endswith(":up")}
+        if before == str(count) and time.monotonic() < self._pools_due_s:  # a reload empties the table
+            changes = {key: value for key, value in changes.items() if self._pools.get(key) != value}
+        else:
+            self._pools_due_s = time.monotonic() + _RENEW_S
+        due_s, self._pools_due_s = self._pools_due_s, 0.0  # in case this ends halfway
+        await self._run_all(
+            [
+                f"set table {POOLS} key {key} data.gpt0 {value:d} data.server_id {value % 2**31:d}"
+                for key, value in changes.items()
+            ]
+        )
+        self._pools, self._pools_due_s = pools, due_s
+        settings = f"{NAMES_VARIABLE} str(:{':'.join(live)})", f"{READS_VARIABLE} int({reads_bodies:d})"
+        await self._run("; set var ".join(("experimental-mode on", *settings, f"{FORMATS_VARIABLE} int({count:d})")))
+
+    def is_pooled(self, server: int) -> bool:
+        """Return whether the table POOLS, if it is in use, has this server as one that is up."""
+        return not self._pools or f"{server:d}:up" in self._pools
 
     async def divert_held(self, pattern: str) -> None:
         """Send `placement` the requests that match. An earlier configuration ignores this. Raises RouterError."""

@@ -32,6 +32,7 @@ from ..gateway.proxy.request_body import read_call
 from ..ipc import errors
 from ..ipc.fleet import FleetHost, FleetStatus
 from ..ipc.holds import HoldRequest, HostHold
+from ..ipc.schemas import StreamFormat
 from ..runtime.threads import within
 from .fan_out import STRAGGLER_S, FanOut, NoGatewayError, Reply, Target
 from .workers import Gateway, WorkerSelector
@@ -99,9 +100,11 @@ class Holds:
         self._complete_s = -math.inf
         """The monotonic time from which the fleet's host list counts as complete."""
         self._held: dict[int, list[Gateway]] = {}
-        self._usual: int | None = None
-        """The median version of the gateways in HAProxy's list, which no single host decides."""
-        self._oldest: int | None = None
+        self._held_in: set[tuple[int, str]] = set()
+        """The version and the format of each hold."""
+        self._served: list[tuple[int, str]] = []
+        """The same for the gateways in HAProxy's list."""
+        self._formats: dict[str, StreamFormat] = {}
         self._leaving = selector.leaving
         self.routed: set[str] = set()
         """The gateways to which HAProxy may still send training requests."""
@@ -113,7 +116,7 @@ class Holds:
 
     async def of(self, stream: str | None) -> Holds:
         """Return a stream's holds, or with None these. Raises LocalError if its hosts cannot be listed."""
-        if not stream or stream == self._stream:
+        if not stream or stream in {self._stream, *(each.stream for each in self._formats.values())}:
             return self
         try:
             check_stream_name(stream)
@@ -142,14 +145,15 @@ class Holds:
         if self._latest not in {None, fleet.latest}:
             self._advanced_s = time.monotonic()
         self._hosts, self._nameless, self._latest = fleet.hosts, nameless, fleet.latest
-        reported = (each.held_at for host in fleet.hosts if host.online for each in host.gateways)
-        self._held = {version: [] for version in reported if version is not None}  # also while the gateway is down
+        self._formats = {each.name: each for each in fleet.formats}
+        holds = [(each.held_at, host.format) for host in fleet.hosts if host.online for each in host.gateways]
+        holds += [(each.held_at, each.format) for each in self._gateways]
+        self._held_in = {(version, name) for version, name in holds if version is not None}
+        self._held = {version: [] for version, _ in self._held_in}  # also while the gateway is down
         for gateway in self._gateways:
             if gateway.held_at is not None:
-                self._held.setdefault(gateway.held_at, []).append(gateway)
-        versions = [each.serving[1] for each in self._gateways if each.listed and each.serving]
-        self._usual = statistics.median_low(versions) if versions else None
-        self._oldest = min(versions, default=None)
+                self._held[gateway.held_at].append(gateway)
+        self._served = sorted((each.serving[1], each.format) for each in self._gateways if each.listed and each.serving)
 
     # -- requests ---------------------------------------------------------------------------------------------
 
@@ -161,7 +165,8 @@ class Holds:
     @property
     def passed(self) -> list[int]:
         """The held versions that most other gateways can no longer serve, in ascending order."""
-        return sorted(each for each in self._held if self._usual is None or each < self._usual)
+        usual = statistics.median_low(self._served)[0] if self._served else math.inf  # no single host decides it
+        return sorted(each for each in self._held if each < usual)
 
     def prefers_others(self, constraint: Constraint, attempt: int, *, is_passed: bool) -> bool:
         """Return whether a request goes to the gateways that are not held. It `is_passed` if one has refused it.
@@ -169,17 +174,23 @@ class Holds:
         A synchronous trainer names one version too. Its batch must not land on one host while most others can serve
         it, nor fail with that host while any other can.
         """
-        version = self._oldest if attempt >= _HELD_ATTEMPTS else None if is_passed else self._usual
-        return version is not None and constraint.first_from(version) is not None
+        versions = [version for version, name in self._served if _allows(constraint, name)]
+        if not versions or (is_passed and attempt < _HELD_ATTEMPTS):
+            return False
+        version = min(versions) if attempt >= _HELD_ATTEMPTS else statistics.median_low(versions)
+        return constraint.first_from(version) is not None
 
     def is_named(self, constraint: Constraint) -> bool:
         """Return whether a constraint names any host's hold."""
-        return any(map(constraint.names, self._held))
+        return any(constraint.names(version) and _allows(constraint, name) for version, name in self._held_in)
 
-    def named_by(self, constraint: Constraint, session: bytes, attempt: int) -> list[Gateway]:
+    def named_by(self, constraint: Constraint, session: bytes, attempt: int, wish: str = "") -> list[Gateway]:
         """Return the gateways whose hold a constraint names, in the order in which this attempt tries them."""
         named = [each for version, held in self._held.items() if constraint.names(version) for each in held]
+        named = [each for each in named if _allows(constraint, each.format)]
         able = [each for each in named if each.working and _serves(each, each.held_at)]
+        if session and able and all(each.format != wish for each in able):
+            wish = min(able, key=lambda each: digest(each.id.encode() + session)).format
         if attempt:  # one that fails at once has the fewest requests
             able.sort(key=lambda each: each.id)
             first = attempt % max(len(able), 1)
@@ -188,6 +199,8 @@ class Holds:
             able.sort(key=lambda each: digest(each.id.encode() + session))
         else:
             able.sort(key=lambda each: (self._requests[each.id], random.random()))  # noqa: S311
+        if attempt < _HELD_ATTEMPTS:
+            able.sort(key=lambda each: each.format != wish)
         return able or random.sample(named, len(named))
 
     def running(self, gateway: Gateway) -> contextlib.AbstractContextManager[None]:
@@ -231,15 +244,24 @@ class Holds:
         except errors.LocalError as error:
             raise NoGatewayError(f"the hosts of stream {call.stream} cannot be listed: {error.detail}") from None
         ids, latest = {each.id for each in gateways}, holds._latest  # noqa: SLF001
+        formats = holds._formats if holds is self else {}  # noqa: SLF001
+        if further := [name for name, each in formats.items() if self._stream != each.stream == call.stream]:
+            ids = {each.id for each in gateways if each.format in further}
         if not (chosen := [each for each in holds._gateways if each.id in ids]):  # noqa: SLF001
             raise self._final(UnknownStreamError(f"{host.name} does not serve stream {call.stream or self._stream}"))
-        if call.version is None or call.future or (latest is not None and call.version <= latest):
+        # Refusing a repeated call would not end the hold.
+        if call.version is None or call.future or all(each.held_at == call.version for each in chosen):
             return holds, chosen, True
-        if all(each.held_at == call.version for each in chosen):  # refusing a repeated call would not end the hold
+        remedy = "to wait for that version, add --future (future=True)"
+        for own in (formats[each.format] for each in chosen if each.format in formats):
+            if own.version < call.version and (own.dropped or call.version <= (latest or 0)):
+                problem = f"{host.name} serves the format {own.name}, which has no version {call.version}: "
+                problem += f"{'it was dropped after' if own.dropped else 'its latest is'} {own.version}"
+                raise HoldRefusedError(problem, remedy=f"hold a host of another format; {remedy}")
+        if latest is not None and call.version <= latest:
             return holds, chosen, True
         problem = f"stream {call.stream or self._stream} has no version {call.version}"
         problem += "" if latest is None else f": its latest is {latest}"
-        remedy = "to wait for that version, add --future (future=True)"
         if call.stream:
             raise HoldRefusedError(problem, remedy=remedy)
         # Programs of 0.5.0 name future versions without saying so. It is a mistake only for an adapter's version
@@ -350,10 +372,12 @@ class Holds:
             if not any(each.online and each.gateways for each in self._hosts):
                 raise NoGatewayError(f"no host serves stream {self._stream} yet")
             raise self._final(UnknownHostError(f"stream {self._stream} has no host {name!r}"))
+        urls = {url for each in found for url in _urls(each, name)}
+        found = list({each.node: each for each in found}.values())  # one with several formats is listed for each
         if len(found) > 1:
             nodes = format_names([each.node[:10] for each in found], _NAMED)
             raise InvalidRequestError(f"{name!r} names {len(found)} hosts", remedy=f"give one of the node IDs {nodes}")
-        host, urls = found[0], _urls(found[0], name)
+        host = found[0]
         if not host.online and host.last_contact_s > RETURN_S:
             raise self._final(UnknownHostError(f"{host.name} is offline", remedy="start it, or choose another host"))
         gateways = [each for each in self._gateways if each.node == host.node]
@@ -482,6 +506,11 @@ def _state(host: FleetHost, reply: Reply | None, call: HoldRequest) -> HoldState
         change = "released it" if state.version is None else f"held it at version {state.version}"
         raise HoldRefusedError(f"while this call waited for {host.name}, another has {change}")
     return state
+
+
+def _allows(constraint: Constraint, format_name: str) -> bool:
+    """Return whether a format may meet a demand. If the stream has none, only a gateway can tell."""
+    return not format_name or constraint.allows(format_name)
 
 
 def _serves(gateway: Gateway, version: int | None) -> bool:

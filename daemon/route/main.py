@@ -8,6 +8,7 @@ import math
 import secrets
 import signal
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Final, TypeVar
@@ -36,10 +37,11 @@ from ..serve.processes import Processes
 from .api import FleetApi, Target
 from .caller import Caller
 from .config import METRICS_PATH, READY_PATH
-from .haproxy import Haproxy, RouterConfig, RouterError, ServerRefusedError, SocketLostError, run_haproxy
+from .formats import pool_table
+from .haproxy import Haproxy, RouterConfig, RouterError, ServerRefusedError, SocketLostError, run_haproxy, server_name
 from .holds import Holds
 from .identity import identify
-from .metrics import render_metrics
+from .metrics import render_format_metrics, render_metrics
 from .outages import Outages
 from .placement import Placement
 from .readiness import Readiness
@@ -102,6 +104,7 @@ class _Syncer:
         )
         self._holds = Holds(stream, selector, self.api.fan_out, self._resync, client.fleet)
         self._placement = Placement(stream, selector, self.api.fan_out, self._holds)
+        self._formats, self._pooling = self._placement.formats, asyncio.Lock()
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
@@ -123,6 +126,17 @@ class _Syncer:
                 await router.point_api_at(api_port)
         with self._warning("requests are not balanced by load"):
             await self._steering.step(router, expects_tunnels=self.outages.is_waiting)
+        await self._send_pools(router)
+
+    async def _send_pools(self, router: Haproxy) -> None:
+        async with self._pooling:
+            formats, plan = self._formats, self._steering.plan
+            formats.failing = plan.failing
+            table = pool_table(formats.known, self._steering.stats.servers, plan.avoided) if formats.known else {}
+            with self._warning("sessions do not keep to their formats, and a demand for one may be refused"):
+                await router.separate_formats(
+                    len(formats.known), formats.live, table, reads_bodies=formats.reads_bodies
+                )
 
     async def _steer_without_daemon(self, router: Haproxy, api_port: int) -> None:
         while True:
@@ -178,10 +192,20 @@ class _Syncer:
                     outdated.clear()  # a call during this sync has made another set, which stays
                     self._holds.note(fleet)
                     self._fleet_log.failures(fleet.hosts)
+                    await self._note_formats(self.router, fleet)
                     await self._send_list(self.router)
                 if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
                     return
             await self._register()
+
+    async def _note_formats(self, router: Haproxy, fleet: FleetStatus) -> None:
+        gateways, had_formats = self._selector.gateways, bool(self._formats.known)
+        self._formats.known = {each.name: each for each in fleet.formats if each.name}
+        router.formats = {server_name(path): each.format for each in gateways if each.format for path in each.paths}
+        behind = (each for each in gateways if each.listed and each.serving and each.newest)
+        self._steering.loading = {each.format for each in behind if each.serving != each.newest and not each.is_stuck}
+        if self._formats.known and not had_formats:  # before the first host gets a request that demands another
+            await self._send_pools(router)
 
     async def _register(self) -> None:
         router = RouterRegistration(
@@ -243,8 +267,10 @@ class _Syncer:
             return await handler(request)
 
         async def metrics(_request: web.Request) -> web.Response:
-            serving = sum(each.listed for each in self._targets().values())
-            body = render_metrics(self.stream, self._steering.stats, self._fleet, serving)
+            listed = {name for name, each in self._targets().items() if each.listed}
+            serving = Counter(each.format for each in self._selector.gateways if each.id in listed)
+            body = render_metrics(self.stream, self._steering.stats, self._fleet, len(listed))
+            body += render_format_metrics(self.stream, self._steering.stats, self._fleet, serving, self._formats)
             return web.Response(body=body, content_type="text/plain", charset="utf-8")
 
         async def ready(_request: web.Request) -> web.Response:

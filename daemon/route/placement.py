@@ -1,9 +1,9 @@
 """Find the gateway for a request that not every gateway can serve.
 
-Such a request needs a response or a session that one engine has stored, a version at which some are held, or a stream
-that some gateways have refused. HAProxy sends one of its attempts here. The answer is a 503 that names the server for
-the next attempt, so the tokens do not pass through this process. A request is forwarded from here only if HAProxy
-cannot repeat it, or lacks its gateway.
+Such a request needs a response or a session that one engine has stored, a version at which some are held, a format, or
+a stream that some gateways have refused. HAProxy sends one of its attempts here. The answer is a 503 that names the
+server or the format for the next attempt, so the tokens do not pass through this process. A request is forwarded from
+here only if HAProxy cannot repeat it, or lacks its gateway.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ from aiohttp.typedefs import Handler
 from ...protocol.ids import digest
 from ..gateway.access import BOUND_HEADER, CREDENTIALS, UNREADY_HEADER, attempts
 from ..gateway.drivers.base import member
-from ..gateway.errors import GatewayError, InvalidRequestError
+from ..gateway.errors import WRONG_FORMAT_HEADER, GatewayError, InvalidRequestError
 from ..gateway.proxy.request_body import find_constraint
 from ..gateway.sessions import SessionTable, owner_of, session_of
 from ..ipc.errors import LocalError
 from ..ipc.holds import HELD_HEADER, HELD_STREAM_HEADER
-from .config import ANYWHERE, ATTEMPTS, PASSED, PLACE_HEADER, held_pattern
+from .config import ANYWHERE, ATTEMPTS, PASSED, PLACE_HEADER, POOL_HEADER, PREFER_HEADER, held_pattern
 from .fan_out import FanOut, NoGatewayError, Target
+from .formats import Formats, Wants, pool_id
 from .forwarding import HeldRequest, Spool, has_passed
 from .haproxy import Haproxy, server_name
 from .holds import Holds
@@ -45,6 +46,7 @@ _ASK_S: Final = 5.0
 _VOTERS: Final = 3
 """How many gateways a search asks first. It ends if they all refuse the client's credentials."""
 _HELD_TRIES: Final = 3
+_FORMAT_TRIES: Final = 3
 _SEARCH_WIDTH: Final = 32
 _LOOKUPS: Final = 256
 """How many gateways all searches together ask at a time."""
@@ -75,6 +77,7 @@ class Placement:
         self._found: SessionTable[str] = SessionTable()
         """The gateway found for each response or session ID that does not encode its owner."""
         self._spool = Spool()
+        self.formats = Formats(stream, lambda: list(filter(self._is_pooled, selector.gateways)))
         self._lookups = asyncio.Semaphore(_LOOKUPS)
         self._able: dict[int, tuple[str, dict[int, Gateway]]] = {}
         """The results of `_find_able` since the last poll."""
@@ -119,24 +122,30 @@ class Placement:
             raise InvalidRequestError(f"{PLACE_HEADER} is not three numbers") from None
         is_repeated = attempts(request) > 1 and made < ATTEMPTS - 1
         is_passed = request.headers.get(BOUND_HEADER) == PASSED
+        wants = self.formats.read(waiting)
         if BOUND_HEADER in request.headers and made:
             await asyncio.sleep(_POLL_S)  # the selector may not know yet why the last attempt failed
-        if BOUND_HEADER in request.headers and (gateway := await self._owner(waiting)):
+        if BOUND_HEADER in request.headers and (gateway := await self._owner(waiting, wants)):
             if is_repeated and (server := self._server(gateway)):
                 return _placed(server, {BOUND_HEADER: "true"})
             return await self._forward(waiting, gateway)
         is_ours = stream_crc in (0, zlib.crc32(self._stream.encode()))  # an adapter's versions have their own numbers
-        if BOUND_HEADER in request.headers and (is_ours or _wants_held(request)):
+        if (BOUND_HEADER in request.headers or wants.constraint.formats) and (is_ours or _wants_held(request)):
             response = await self._to_held(waiting, made, is_passed=is_passed)
             if response is not None and (is_repeated or response.prepared or _wants_held(request)):
                 return response
         waiting.headers.popall(BOUND_HEADER, None)
         if is_repeated:
-            others = await self._until_served(waiting, stream_crc, refuser) if stream_crc else []
-            return _placed(next(filter(None, map(self._server, others)), ANYWHERE), {})
-        response = await waiting.through_haproxy(self._entrance)
+            pool = await self._pool(request, wants, made)
+            others = await self._until_served(waiting, wants, stream_crc, refuser) if stream_crc else []
+            return _placed(next(filter(None, map(self._server, others)), ANYWHERE), pool)
+        for tried in range(_FORMAT_TRIES):  # HAProxy turns to any format if it finds a host gone
+            await asyncio.sleep(2 * _POLL_S if tried else 0)
+            response = await waiting.through_haproxy(self._entrance, await self._pool(request, wants, made))
+            if response.prepared or WRONG_FORMAT_HEADER not in response.headers:
+                break
         if stream := response.headers.get(UNREADY_HEADER):
-            for gateway in self._serving(zlib.crc32(stream.encode(errors="replace")), 0):
+            for gateway in self._serving(wants, zlib.crc32(stream.encode(errors="replace")), 0):
                 response = await self._forward(waiting, gateway)
                 if UNREADY_HEADER not in response.headers:
                     break
@@ -145,10 +154,18 @@ class Placement:
             return response if held is None else held
         return response
 
+    async def _pool(self, request: web.Request, wants: Wants, made: int) -> dict[str, str]:
+        """Return the header that tells HAProxy the format for a request. Raises FormatUnavailableError."""
+        name = await self.formats.choose(wants, made, attempts(request))
+        return {POOL_HEADER: str(pool_id(name) if name else ANYWHERE)} if self.formats.known else {}
+
     def _server(self, gateway: Gateway) -> int:
         """Return the ID of a gateway's server, or 0 unless that is up."""
         worker = gateway.worker
         return self._router.up_ids.get(server_name(worker), 0) if self._router and worker else 0
+
+    def _is_pooled(self, gateway: Gateway) -> bool:
+        return bool(self._router and (server := self._server(gateway)) and self._router.is_pooled(server))
 
     def _is_up(self, gateway: Gateway) -> bool:
         """Return whether a gateway passes its checks. HAProxy may have begun to use it since the last selection."""
@@ -183,7 +200,8 @@ class Placement:
                 is_named = holds.is_named(constraint)
                 if not is_required and (not is_named or holds.prefers_others(constraint, made, is_passed=is_passed)):
                     return None
-                named = holds.named_by(constraint, session_of(request.headers), made)
+                wish = request.headers.get(PREFER_HEADER, "").strip().lower()
+                named = holds.named_by(constraint, session_of(request.headers), made, wish)
                 if (response := await self._first_to_accept(waiting, named[:_HELD_TRIES])) is not None:
                     return response
             # This router may have yet to hear of a hold, if another has set it or a daemon has restarted.
@@ -203,7 +221,7 @@ class Placement:
 
     # -- stored responses and sessions ------------------------------------------------------------------------
 
-    async def _owner(self, waiting: HeldRequest) -> Gateway | None:
+    async def _owner(self, waiting: HeldRequest, wants: Wants) -> Gateway | None:
         """Return the gateway with the state that a request names, or None if any will do. Raises GatewayError."""
         request, name = waiting.request, _stored_name(waiting)
         if not name:
@@ -219,6 +237,7 @@ class Placement:
         elif known is None or (request.path.rstrip("/") == "/open_session" and not known.listed):
             # No call finds a session. Routers with the same list make the same choice.
             listed = (each for each in self._selector.gateways if each.listed and self._is_up(each))
+            listed = (each for each in listed if wants.constraint.allows(each.format))
             gateway = max(listed, key=lambda each: digest(f"{each.id} {name}".encode()), default=None)
         else:
             gateway = known
@@ -272,27 +291,29 @@ class Placement:
 
     # -- streams ----------------------------------------------------------------------------------------------
 
-    async def _until_served(self, waiting: HeldRequest, stream_crc: int, refuser: int) -> list[Gateway]:
+    async def _until_served(self, waiting: HeldRequest, wants: Wants, stream_crc: int, refuser: int) -> list[Gateway]:
         """Wait as long as a request asks to for gateways that serve its stream.
 
         They refuse it at once, because they cannot know whether another one is ready.
         """
-        found, until_s = self._serving(stream_crc, refuser), time.monotonic()
+        found, until_s = self._serving(wants, stream_crc, refuser), time.monotonic()
         with contextlib.suppress(GatewayError):  # any gateway can refuse it
             until_s += 0 if found else find_constraint(waiting.request, waiting.fields).wait_s or 0
         while not found and self._router and self._router.up_ids and (left_s := until_s - time.monotonic()) > 0:
             await asyncio.sleep(min(left_s, _POLL_S))
-            found = self._serving(stream_crc, 0)
+            found = self._serving(wants, stream_crc, 0)
         return found
 
-    def _serving(self, stream_crc: int, refuser: int) -> list[Gateway]:
+    def _serving(self, wants: Wants, stream_crc: int, refuser: int) -> list[Gateway]:
         """Return some gateways that may serve a stream, at random. HAProxy remembers only its name's CRC."""
         if stream_crc not in self._able:
             self._able[stream_crc] = self._find_able(stream_crc)
         stream, able = self._able[stream_crc]
         if (gateway := able.pop(refuser, None)) and stream in gateway.streams:
             gateway.streams[stream] = False
-        return random.sample(list(able.values()), min(len(able), ATTEMPTS - 1))
+        found = [each for each in able.values() if wants.constraint.allows(each.format)]
+        found = [each for each in found if each.format == wants.wish] or found
+        return random.sample(found, min(len(found), ATTEMPTS - 1))
 
     def _find_able(self, stream_crc: int) -> tuple[str, dict[int, Gateway]]:
         """Return a stream's name, and the gateways that may serve it by their servers' IDs."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Collection
 from typing import Final
 
 import structlog
 
-from .balancer import Balancer
+from .balancer import BalancePlan, Balancer
 from .haproxy import Haproxy, Stats
 
 _log: Final = structlog.get_logger(__name__)
@@ -22,10 +23,12 @@ _ARRIVAL_EACH_S: Final = 0.002
 
 
 class Steering:
-    """Steers one HAProxy. `stats` are its last counters."""
+    """Steers one HAProxy. `stats` are its last counters, and `plan` is what has followed from them."""
 
     def __init__(self) -> None:
-        self.stats = Stats()
+        self.stats, self.plan = Stats(), BalancePlan()
+        self.loading: Collection[str] = ()
+        """The formats whose hosts are on their way to a newer version."""
         self._balancer = Balancer()
         self._stepping = asyncio.Lock()
         self._any_up_s = time.monotonic()
@@ -36,7 +39,7 @@ class Steering:
         async with self._stepping:
             stats = self.stats = await router.stats()
             now_s = time.monotonic()
-            plan = self._balancer.plan(stats, now_s)
+            plan = self.plan = self._balancer.plan(stats, now_s, self.loading)
             router.first_limit = self._balancer.first_limit
             await router.steer(plan.limits, plan.weights, plan.moves)
             for name, weight in plan.weights.items():
