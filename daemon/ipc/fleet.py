@@ -90,6 +90,8 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     """Why it cannot get or load the version that it should serve, in more words than `problem` has room for."""
     format: str = ""
     """The format that it serves or stores, if the stream has formats."""
+    dropped: bool = False
+    """The newest step was published without that format, so no barrier counts the host."""
 
     __reduce__ = by_field_names
 

@@ -248,12 +248,13 @@ class VersionChoice:
 
     async def _ask_fleet(self, version: Applied) -> Elsewhere:
         try:
-            hosts = (await self._client.fleet(self._stream)).hosts
+            fleet = await self._client.fleet(self._stream)
             known = [identity(each) for each in await self._client.versions(self._stream)]
             own = (await self._client.node()).node
         except LocalError:
             return Elsewhere()
-        hosts = [host for host in hosts if host.online and host.epoch == version.epoch]
+        name = next((each.name for each in fleet.formats if each.stream == self._stream), "")  # others have other files
+        hosts = [host for host in fleet.hosts if host.online and host.epoch == version.epoch and host.format == name]
         ready = [each for host in hosts for each in host.gateways if each.ready]
         serving = {each.serving for each in ready if each.serving is not None}
         older = [each for each in known if each.epoch == version.epoch and each.version < version.version]

@@ -66,8 +66,7 @@ class Declarer:
         status = self._patience.client.fleet(self._stream)
         self._fleet_log.failures(status.hosts)
         found: dict[tuple[str, str], dict[str, None]] = {}
-        dropped = {each.name for each in status.formats if each.dropped}
-        for host in (each for each in status.hosts if each.online and each.format not in dropped):
+        for host in (each for each in status.hosts if each.online and not each.dropped):
             name = (host.name or host.node[:8]) + (host.format and f" ({host.format})")
             findings = [(each.settings, each.settings_note) for each in host.gateways if not each.restarting]
             if not host.gateways and host.warning:  # it is too old to send reports

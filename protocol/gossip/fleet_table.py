@@ -55,6 +55,7 @@ class HostState:
     traffic: TrafficReport | None = None
     format: str = ""
     """Set in a fleet that spans formats."""
+    is_dropped: bool = False
 
     def round_trip_s(self, routers: Sequence[RouterState]) -> float | None:
         """Return the longest of its known round trips to these routers; None if it is offline."""

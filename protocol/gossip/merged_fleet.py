@@ -6,10 +6,8 @@ stream's. Versions can then be compared across formats, and barriers need not kn
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
 from typing import Final
 
 from msgspec import structs
@@ -40,18 +38,12 @@ class Span:
         self._newest = max(headers, key=lambda each: (each.version < RUN_UP, each.version), default=None)
         self.latest: Order | None = (self.epoch, self._newest.version) if self._newest else own
 
-    def lag(self, order: Order) -> int:
-        """Return how many steps are newer than a merged host's version."""
+    def published(self) -> Sequence[Order]:
+        """Return the announced versions in ascending order. With formats, those of any format, in the current epoch."""
         if not self._newest:
-            return self._records.versions_since(self.stream, order)
-        if order[0] < self.epoch and order[1] >= self._newest.version:  # its numbering has ended
-            return len(self._steps)
-        return len(self._steps) - bisect_right(self._steps, order[1])
-
-    @cached_property
-    def _steps(self) -> list[int]:
+            return self._records.published(self.stream)
         numbers = {number for each in self.streams for _, number in self._records.published(each)}
-        return sorted(each for each in numbers if self.latest and each <= self.latest[1])
+        return [(self.epoch, each) for each in sorted(numbers) if each <= self._newest.version]
 
     def awaited(self, version: int) -> list[tuple[str, Order]]:
         """Return each stream in which hosts can serve a published version, with its place there."""
@@ -100,9 +92,8 @@ class Span:
         """Return the merged hosts as a barrier counts them: each node once, and none of a dropped format."""
         if not self.members:
             return list(hosts)
-        dropped = {each.name for each in self.members if each.is_dropped}
         nodes: dict[bytes, HostState] = {}
-        for host in (each for each in hosts if each.format not in dropped):
+        for host in (each for each in hosts if not each.is_dropped):
             nodes[host.node] = _combined([other, host]) if (other := nodes.get(host.node)) else host
         return list(nodes.values())
 
@@ -118,7 +109,7 @@ class Span:
             report = structs.replace(report, gateways=gateways, problem=problem)
         elif (report.gateways or report.role is Role.ROLLOUT) and problem and not report.problem:
             report = structs.replace(report, problem=problem)
-        return replace(host, report=report, format=member.name)
+        return replace(host, report=report, format=member.name, is_dropped=member.is_dropped)
 
 
 def _shifted(host: HostState, shift: int) -> HostState:

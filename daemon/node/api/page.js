@@ -87,6 +87,7 @@ function assess(host) {
   const group = has == null ? "no version" : `${engine ? "serving" : "committed"} v${has}`;
   const result = (rank, tone, state, label = group) => ({ ...host, engine, behind, rank, tone, state, group: label });
   if (!host.online) return result(5, "soft", "offline", "offline");
+  if (host.dropped && host.held_at == null) return result(2, "soft", host.problem || "format dropped", "of a dropped format");
   if (host.problem) return result(0, "bad", host.problem, "with a problem");
   if (host.source === "pending") return result(2, "soft", "no report yet", "no report yet");
   if (host.held_at != null) {
@@ -105,7 +106,7 @@ function survivor(title, number, note) {
 }
 
 function showSummary(fleet, status, hosts) {
-  const online = hosts.filter(host => host.online);
+  const online = hosts.filter(host => host.online && !host.dropped);
   const engines = online.filter(host => host.role !== "worker" && host.held_at == null);
   const lagging = online.filter(host => host.rank <= 1), problems = online.filter(host => host.problem).length;
   const share = (name, all, test, note) => {
@@ -122,8 +123,9 @@ function showSummary(fleet, status, hosts) {
     fact("Lagging", lagging.length, problems ? "bad" : lagging.length ? "wait" : "", problems ? `${problems} with a problem` : ""),
     ...(fleet.formats ?? []).map(each => fact(`Format ${each.name || NONE}`, version(each.version),
       each.dropped ? "soft" : each.version < fleet.latest ? "wait" : "",
-      plural(engines.filter(host => host.format === each.name).length, "host") + (each.dropped ? ", dropped" : ""))),
-    fact("Offline", hosts.length - online.length, "", "stopped or unreachable"),
+      plural(hosts.filter(host => host.online && host.role !== "worker" && host.format === each.name).length, "host")
+      + (each.dropped ? ", dropped" : ""))),
+    fact("Offline", hosts.filter(host => !host.online).length, "", "stopped or unreachable"),
     ...(status.durability ? [
       survivor("Survives one loss", status.durability.after_one_loss, "of any one machine"),
       survivor("Survives without hosts", status.durability.after_hosts_lost, "on the head or in the mirror"),

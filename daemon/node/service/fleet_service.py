@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -54,7 +54,7 @@ from ..telemetry.timeline import Timelines
 from ..tunnel.dialer import LocalGateway
 from .control_rights import ControlRights, controllers
 from .fleet_settings import REFUSED_S, FleetSettings, all_refuse, refusing, summary
-from .fleet_views import fleet_hosts, shortened, stream_formats, timeout_message
+from .fleet_views import fleet_hosts, in_order, shortened, stream_formats, timeout_message
 from .gateway_registry import GatewayRegistry
 from .routing import Routing
 from .served_streams import ServedStreams
@@ -319,8 +319,8 @@ class FleetService:
             required=count.required,
             reached=len(count.reached),
             total=len(count.reached) + len(count.stragglers),
-            stragglers=list(map(explained, fleet_hosts(count.stragglers, span.lag, routers))),
-            refused=fleet_hosts(refusing(hosts), span.lag) if until == "serving" else [],
+            stragglers=list(map(explained, fleet_hosts(count.stragglers, span.published(), routers))),
+            refused=fleet_hosts(refusing(hosts), span.published()) if until == "serving" else [],
         )
         if is_met:
             return result
@@ -383,23 +383,24 @@ class FleetService:
 
     def _status(self, span: Span, hosts: list[HostState]) -> FleetStatus:
         epoch, latest = span.latest or (None, None)
-        listed = fleet_hosts(hosts, span.lag, self._routers(span.stream), self._settings(span, hosts))
+        published, routers = span.published(), self._routers(span.stream)
+        groups = self._by_format(span, hosts)
+        listed = in_order(each for own, settings in groups for each in fleet_hosts(own, published, routers, settings))
         formats, warnings = stream_formats(span.members), summary(listed)
         return FleetStatus(
             stream=span.stream, epoch=epoch, latest=latest, hosts=listed, warnings=warnings, formats=formats
         )
 
-    def _settings(self, span: Span, hosts: list[HostState]) -> dict[str, FleetSettings]:
-        """Judge each format's engines by themselves. The formats of a step declare the same, so any manifest does."""
+    def _by_format(self, span: Span, hosts: list[HostState]) -> Iterator[tuple[list[HostState], FleetSettings]]:
+        """Yield each format's hosts and settings. The formats of a step declare the same, so any manifest does."""
         heads = list(filter(None, map(self._gossip.head, span.streams)))  # only those that this node follows
         headers = {each.name: each.latest for each in span.members} or {"": self._gossip.head_header(span.stream)}
-        found = {}
         for name, latest in headers.items():
             same = [each for each in heads if latest and each.version == latest.version]
             same = [each for each in same if span.members or each.epoch == span.epoch]
             declared = next((each.engine_settings for each in (*same, *heads)), "")
-            found[name] = FleetSettings((each for each in hosts if each.format == name), declared, is_latest=bool(same))
-        return found
+            own = [each for each in hosts if each.format == name]
+            yield own, FleetSettings(own, declared, is_latest=bool(same))
 
     def _routers(self, stream: str) -> list[RouterState]:
         """Return the routers that must reach a gateway: this node's, so that others cannot hold it up, or else all."""

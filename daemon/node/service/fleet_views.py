@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from ....protocol.gossip.fleet_table import HostState, RouterState, Source
@@ -34,21 +35,27 @@ def stream_formats(members: Iterable[Member]) -> list[StreamFormat]:
 
 def fleet_hosts(
     hosts: Iterable[HostState],
-    lag: Callable[[Order], int],
+    published: Sequence[Order],
     routers: Sequence[RouterState] = (),
-    settings: Mapping[str, FleetSettings] | None = None,
+    settings: FleetSettings | None = None,
 ) -> list[FleetHost]:
-    """Describe hosts, sorted by site and name. `lag` counts the newer versions, and `settings` is by format."""
-    unjudged = FleetSettings()
-    described = (_host(each, lag, routers, settings[each.format] if settings else unjudged) for each in hosts)
-    return sorted(described, key=lambda each: (each.site, each.name, each.node))
+    """Describe hosts, sorted by site and name. `published` lists the stream's versions in ascending order."""
+    settings = settings or FleetSettings()
+    return in_order(_host(each, published, routers, settings) for each in hosts)
+
+
+def in_order(hosts: Iterable[FleetHost]) -> list[FleetHost]:
+    """Sort hosts by site and name."""
+    return sorted(hosts, key=lambda each: (each.site, each.name, each.node))
 
 
 def _host(
-    host: HostState, newer: Callable[[Order], int], routers: Sequence[RouterState], settings: FleetSettings
+    host: HostState, published: Sequence[Order], routers: Sequence[RouterState], settings: FleetSettings
 ) -> FleetHost:
     def lag(order: Order | None) -> int | None:
-        return None if order is None else newer(order)
+        if order and host.format and order[1] < published[-1][1]:
+            order = published[-1][0], order[1]  # formats share their numbers, but change their epochs one by one
+        return None if order is None else len(published) - bisect_right(published, order)
 
     def is_ready(gateway: GatewayReport) -> bool:
         return host.online and not gateway.problem and gateway.serving is not None
@@ -113,6 +120,7 @@ def _host(
         tunnel_sent_bytes=tunnels[1],
         failure=report.failure,
         format=host.format,
+        dropped=host.is_dropped,
     )
 
 

@@ -36,8 +36,7 @@ class FleetCollector(Collector):
             online = [host for host in hosts if host.online]
             if online and all(host.source == "pending" for host in online):
                 continue  # the first scrape only subscribes
-            dropped = {each.name for each in fleet.formats if each.dropped}
-            for state, count in _states(_by_node([each for each in hosts if each.format not in dropped])).items():
+            for state, count in _states(_by_node([each for each in hosts if not each.dropped])).items():
                 counts.add_metric([fleet.stream, state], count)
             for own in fleet.formats:
                 for state, count in _states([each for each in hosts if each.format == own.name]).items():

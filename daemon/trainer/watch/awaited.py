@@ -41,6 +41,7 @@ class Awaited:
 def most_awaited(fleet: FleetStatus) -> Awaited | None:
     """Return the folder that the most hosts wait for, if any."""
     hosts = [each for each in fleet.hosts if (each.gateways or each.role == "rollout") and each.held_at is None]
+    hosts = [each for each in hosts if not each.dropped]
     # One host must not become a majority by relaying no reports, or by reaching a restarted head first.
     total = max(sum(each.online for each in hosts), min(len(hosts), 2))
     votes = Counter(each.awaited_folder for each in hosts if each.awaited_folder)

@@ -21,7 +21,7 @@ def test_another_node_of_an_engine_is_listed_only_with_a_problem_of_its_own(monk
         host("full", "worker", "no space left"),
         host("replaced", "worker", "no space left", online=False),
     ]
-    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts, formats=[]))
     monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
     lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()[1:]
     assert [line.split()[0] for line in lines] == ["first", "full"]
@@ -32,7 +32,7 @@ def test_a_release_is_shown_as_text_and_never_guessed(monkeypatch):
     facts = {"name": "h", "node": "n", "site": "b", "role": "rollout", "online": True, "source": "report"}
     said = [{"release": "0.4.0"}, {"release": "older"}, {"release": "\x1b[2J\n"}, {}]  # an older daemon says nothing
     hosts = [FleetHost(**facts, last_contact_s=1, **each) for each in said]
-    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts, formats=[]))
     monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
     lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()
     assert [line.split()[3] for line in lines] == ["RELEASE", "0.4.0", "older", r"\x1b[2J\n", "?"]
@@ -41,7 +41,7 @@ def test_a_release_is_shown_as_text_and_never_guessed(monkeypatch):
 def test_an_earlier_trainer_node_does_not_look_like_a_lost_rollout_host(monkeypatch):
     facts = {"name": "h", "node": "n", "site": "b", "online": False, "source": "record", "last_contact_s": 1}
     hosts = [FleetHost(**facts, role=role) for role in ("publisher", "rollout")]
-    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts, formats=[]))
     monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
     lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()[1:]
     assert [line.partition(" ago")[2].strip() for line in lines] == ["publisher, offline", "offline"]
@@ -53,7 +53,7 @@ def test_traffic_is_shown_where_it_is_known(monkeypatch):
     far |= {"tunnel_received_bytes": 2**19, "tunnel_sent_bytes": 2**20}
     idle = {"round_trip_s": 0.0, "rollout_received_bytes": 0, "rollout_sent_bytes": 0}
     hosts = [FleetHost(**facts, last_contact_s=1, **each) for each in (far, idle, {})]
-    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts))
+    client = SimpleNamespace(fleet=lambda stream: SimpleNamespace(hosts=hosts, formats=[]))
     monkeypatch.setattr(fleet, "client_of", lambda home, socket: client)
     lines = CliRunner().invoke(main, ["fleet", "--stream", "qwen"]).output.splitlines()
     assert [re.split("  +", line)[7:11] for line in lines] == [

@@ -16,6 +16,7 @@ from patchswarm import Publisher
 from patchswarm.daemon.ipc.errors import (
     BarrierTimeoutError,
     ConnectionLostError,
+    InvalidRequestError,
     NotPublisherError,
     NotRunningError,
     VersionNotRisingError,
@@ -220,6 +221,14 @@ def test_a_version_is_safe_once_another_machine_has_it(patience, kept, available
     patience.client.status.return_value = durability(kept, available)
     patience.client.wait_fleet.side_effect = barrier_timeout(**host)
     assert attempts._fate(made(5)) == fate
+
+
+def test_a_copy_is_sought_in_one_format_and_an_older_daemon_is_asked_as_before(patience):
+    patience.awaits_copy = True
+    patience.client.status.return_value = durability(4, 5)
+    patience.client.wait_fleet.side_effect = [InvalidRequestError("unknown field `alone`"), None]
+    assert retry.Attempts(patience, "s", None)._fate(made(5)) == "settled"
+    assert [each.kwargs.get("alone") for each in patience.client.wait_fleet.call_args_list] == [True, None]
 
 
 def test_a_host_that_missed_one_deadline_is_awaited_again_only_when_it_has_caught_up(patience, clock, monkeypatch):

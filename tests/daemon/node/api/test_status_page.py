@@ -4,10 +4,12 @@ import random
 
 import pytest
 from daemon.single import head_of, member_of
+from msgspec.structs import replace
 from support.system.browser import CHROMIUM, tab_of_chromium
 
 from patchswarm import __version__
 from patchswarm.daemon.ipc.fleet import FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
+from patchswarm.daemon.ipc.schemas import StreamFormat
 
 STREAM = "qwen"
 
@@ -124,6 +126,14 @@ async def test_3_and_200_hosts_fit_and_the_laggards_come_first(head, root, tmp_p
         await tab.open(address_of(head))
         await tab.until(f"{SUMMARY} === 'v42,2 of 3,3 of 3,1,0,nothing,v1'")
         await check_layout(tab, tmp_path / "3")
+        names = ("bf16", "bf16", "fp8", "int4")
+        formats = [StreamFormat(name=name, stream=name, version=42, dropped=name == "int4") for name in names[1:]]
+        hosts = zip(fleet.hosts, names, strict=True)
+        hosts = [replace(host, format=name, dropped=name == "int4") for host, name in hosts]
+        fleet = replace(fleet, hosts=hosts, formats=formats)
+        await tab.until(f"{SUMMARY} === 'v42,1 of 2,2 of 2,1,v42,v42,v42,0,nothing,v1'")
+        assert [row[2] for row in await tab.run(CELLS.format("fleet"))] == ["fp8", "int4", "bf16"]
+        await check_layout(tab, tmp_path / "formats")
         fleet = fleet_of(200)
         await tab.until(f"{SUMMARY} === 'v42,189 of 198,194 of 198,9,2,nothing,v1'")
         await check_layout(tab, tmp_path / "200")

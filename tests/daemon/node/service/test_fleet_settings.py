@@ -92,7 +92,7 @@ def state(settings, number=0, away_s=0.0):
 
 def listed(reports, declared=""):
     hosts = [state(each, number) for number, each in enumerate(reports)]
-    return fleet_hosts(hosts, lambda _: 0, (), {"": FleetSettings(hosts, declared)})
+    return fleet_hosts(hosts, [(1, 1)], (), FleetSettings(hosts, declared))
 
 
 def having(**values):
