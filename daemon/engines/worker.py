@@ -30,6 +30,7 @@ from .checks.comparison import Comparison
 from .checks.delta_check import DeltaCheck, derived_tensors, is_scratch, stale_modules
 from .checks.layer_sample import LayerKinds, LayerSample
 from .checks.reload_check import Destination, Marks, Origin, destinations
+from .device_kind import device_kind
 from .kept import LinkedFile
 from .placement.formula import Derivation
 from .placement.layout import Checkpoint
@@ -136,6 +137,7 @@ class Worker(ABC):
     def __init__(self, model: torch.nn.Module, origin: str = "") -> None:
         """`origin` is the checkpoint that the engine started with, if that is known."""
         self.model = model
+        self._device_kind = device_kind(model)
         self._origin = Origin(origin)
         self._manifest = ""
         self._map: WeightMap | None = None
@@ -346,6 +348,7 @@ class Worker(ABC):
             mismatched=self._disputed,
             relative=not problem,
             relative_problem=problem,
+            device_kind=self._device_kind,
         )
 
     def _start(self, work: Callable[[], Reply], *, sliced: bool) -> Reply:

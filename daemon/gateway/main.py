@@ -14,9 +14,10 @@ from ..errors import ConfigError, reason
 from ..runtime import allocator
 from ..runtime.descriptors import raise_open_file_limit
 from ..runtime.signals import serve_until_stopped
+from ..runtime.threads import first
 from ..telemetry import logs
 from .access import Access
-from .server import GatewayConfig, listen_address, serve_gateway
+from .server import GatewayConfig, listen_address, serve_gateway, with_format
 from .version_policy import Staleness
 
 _log = structlog.get_logger(__name__)
@@ -43,6 +44,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         listen=listen_address(section.listen),
         socket=socket,
         stream=section.stream,
+        format=section.format.lower(),
         adapters=dict(section.adapters),
         adapter_patterns=section.adapter_patterns,
         quiesce=section.commit_mode == "quiesce",
@@ -85,13 +87,23 @@ def _engine_keys(file: str) -> tuple[str, ...]:
     return keys
 
 
-async def keep_gateway(config: GatewayConfig, stop: asyncio.Event | None = None) -> None:
-    """Serve until cancelled, or until `stop` is set and the running requests have had their grace period."""
+async def keep_gateway(config: GatewayConfig, stop: asyncio.Event | None = None, *, gives_up: bool = False) -> None:
+    """Serve until cancelled, or until `stop` is set and the running requests have had their grace period.
+
+    With `gives_up`, a wrong format raises BadInputError. That must not end a daemon that the gateway runs in.
+    """
     if (limit := raise_open_file_limit()) < _FEW_FILES:
         _log.warning("raise the hard limit on open files: each request needs two", limit=limit)
+    stop = stop or asyncio.Event()
+    if config.format:
+        config.check()
+        chosen = await first(with_format(config, gives_up=gives_up), stop.wait())
+        if not isinstance(chosen, GatewayConfig):
+            return
+        config = chosen
     async with serve_gateway(config) as running:
         _log.info("gateway ready", listen=format_address(*running.address), engine=config.engine)
-        await (stop or asyncio.Event()).wait()
+        await stop.wait()
         await running.stop()
 
 
@@ -107,4 +119,4 @@ def run(section: Gateway, socket: Path | str, log: Log, log_format: logs.LogForm
     logs.configure(log.level, log_format or log.format)
     allocator.keep_loaded()  # looking through it again and again would stop tokens for tens of milliseconds
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(serve_until_stopped(lambda stop: keep_gateway(config, stop)))
+        runner.run(serve_until_stopped(lambda stop: keep_gateway(config, stop, gives_up=True)))

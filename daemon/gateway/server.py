@@ -7,7 +7,7 @@ import contextlib
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final, Literal
@@ -47,6 +47,7 @@ from .errors import (
     UnauthorizedError,
     WeightVersionNotReadyError,
 )
+from .format_choice import FormatChoice, watch_formats
 from .guard import EngineKey, addressed_to, guard
 from .load import delay_failure, report_load
 from .metrics import render_metrics
@@ -158,6 +159,8 @@ class GatewayConfig:
     """The version at which the model is held from the start."""
     adapter_patterns: tuple[str, ...] = ()
     """Globs. Each stream that matches one is served as an adapter under its own name."""
+    format: str = ""
+    """Which of the formats of `stream` to serve. `with_format` turns the two into that format's stream."""
 
     @property
     def holder(self) -> str:
@@ -182,6 +185,8 @@ class GatewayConfig:
             )
         if self.hold is not None and (self.engine == "none" or not self.stream):
             raise ConfigError("--hold needs an engine and --stream: hold an adapter with 'patchswarm hold'")
+        if self.format and (self.engine == "none" or not self.stream):
+            raise ConfigError("--format needs an engine and --stream: name an adapter's format as STREAM.FORMAT")
         if len(set(self.streams)) != len(self.streams):
             raise ConfigError("give each stream once: it is either the model's weights or one adapter")
         if self.engine == "openai" and self.update == "delta":
@@ -223,6 +228,7 @@ async def serve_gateway(
     Leaving ends the running requests with an error, aborts them in the engine, and resumes it.
     """
     config.check()
+    config = await with_format(config)
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(listening(*config.listen))
         client = await stack.enter_async_context(AsyncClient(config.socket))
@@ -277,6 +283,37 @@ async def serve_gateway(
             await asyncio.wait([registered])
 
         yield RunningGateway(listener.getsockname()[:2], role.status, role.updater, stop)
+
+
+async def with_format(
+    config: GatewayConfig, tell: Callable[[str], None] = _log.info, *, gives_up: bool = True
+) -> GatewayConfig:
+    """Return the settings with the stream of their format. Meanwhile, answer probes at the gateway's address.
+
+    Raises InUseError, and what `FormatChoice.stream` raises.
+    """
+    if not config.format:
+        return config
+    async with AsyncClient(config.socket) as client:
+        choice, app = FormatChoice(client, config.stream, config.format, tell), _app(config)
+
+        def status() -> Status:
+            return Status(ready=False, reasons=[choice.reason], engine=config.engine, weight_format=config.format)
+
+        async def health(request: web.Request) -> web.StreamResponse:
+            is_ok = choice.is_unpublished and request.query.get("unpublished") == "ok"
+            body = {"ready": is_ok, "reasons": [] if is_ok else [choice.reason]}
+            return web.json_response(body, status=200 if is_ok else 503)
+
+        async def refuse(_request: web.Request) -> web.StreamResponse:
+            raise EngineUnavailableError(choice.reason, remedy="try again")
+
+        _add_status(app, AdmissionGate(), status, StreamNames({}), own_health=health)
+        app.router.add_route("*", "/{path:.*}", refuse)
+        with listening(*config.listen) as listener:
+            async with serve_http(app, [listener], config.access.tls, partial(asyncio.sleep, 0)):
+                stream = await choice.stream(gives_up=gives_up)
+    return replace(config, stream=stream, format="")
 
 
 async def _end_requests(gate: AdmissionGate) -> None:
@@ -347,6 +384,8 @@ async def _leader(
         tasks.create_task(follower.run())
     tasks.create_task(updater.run())
     tasks.create_task(right.run())
+    if config.stream:
+        tasks.create_task(watch_formats(client, followers[""]))
 
     def status() -> Status:
         return Status.of(config.engine, config.engine_url, config.quiesce, gate, updater, config.staleness)
@@ -539,6 +578,7 @@ def _add_status(
     streams: StreamNames,
     proxy: Proxy | None = None,
     client: AsyncClient | None = None,
+    own_health: Handler | None = None,
 ) -> None:
     headers: dict[str, str] = {}
     app[HEALTH_HEADERS] = headers
@@ -574,7 +614,7 @@ def _add_status(
         own = members(encode(await checked())) or {}
         return web.Response(body=assemble(fields | own), content_type="application/json")
 
-    app.router.add_get("/health", health)
+    app.router.add_get("/health", own_health or health)
     app.router.add_get("/server_info", server_info)
     app.router.add_get("/patchswarm/status", own_status)
     app.router.add_get("/patchswarm/metrics", metrics)

@@ -161,6 +161,8 @@ class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
     """This node was restored from a backup, and no peer has yet told it what happened since."""
     formats: dict[str, list[StreamFormat]] | None = None
     """The formats of each stream that has any, with its own first. Null up to 0.5.0."""
+    format_tags: dict[str, bytes] = {}
+    """For those streams, `Format.tags` of the newest step. They also show the formats that it has yet to reach."""
 
 
 class VersionLife(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import structlog
 
+from ...protocol.gossip.formats import named_main
 from ...storage.activity import TrackedPool
 from ...storage.limits import waiting_threads
 from ..config.home import Home
-from ..config.schema import Config, Stream
+from ..config.schema import Config
 from ..config.toml import suspicious_values
 from ..errors import InUseError
 from ..runtime.allocator import trimming
@@ -80,7 +81,7 @@ def run(
 def _load(home: Home, bases: Mapping[str, Path]) -> Config:
     config = Config.load(home)
     for stream, base in bases.items():
-        changed = msgspec.structs.replace(config.stream.get(stream, Stream()), base=base)
+        changed = msgspec.structs.replace(config.of_stream(stream, named_main(stream)), base=base)
         config = msgspec.structs.replace(config, stream=config.stream | {stream: changed})
     return config
 

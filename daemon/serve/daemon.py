@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 
 from ...protocol.backoff import doubled
+from ...protocol.gossip.formats import format_stream
 from ...protocol.gossip.state import MAX_STREAMS
 from ...storage import lookup
 from ...storage.slots.disk.state import STATE_NAME
@@ -51,7 +52,7 @@ _TUNNEL_POLL_S: Final = 0.05
 
 
 class DaemonSupervisor:
-    """Runs the daemon of `home`. `base` is a stream's base checkpoint."""
+    """Runs the daemon of `home`. `base` is the base checkpoint of `stream`, or of its format `format_name`."""
 
     def __init__(
         self,
@@ -62,9 +63,12 @@ class DaemonSupervisor:
         base: Path | Repository | None,
         *,
         as_json: bool,
+        format_name: str = "",
     ) -> None:
         self._processes, self._client, self._home = processes, client, home
-        self._stream, self._base = stream, base
+        self._base = base
+        self._streams = [format_stream(stream, format_name), stream] if format_name else [stream]
+        """Those that may have the model. Only the daemon can tell which does, and it checks a base by its hashes."""
         self._options = ["--home", str(home.root), *(["--json"] if as_json else [])]
         self._process: Process | None = None
         self._has_answered, self._silence = False, WaitLimit()
@@ -105,13 +109,13 @@ class DaemonSupervisor:
 
     def _has_version(self) -> bool:
         """Return whether the stream already has a slot on disk, so that the daemon needs no base checkpoint."""
-        slots = Config.load(self._home).storage.slot_dir / self._stream
-        return any(lookup.glob(slots, f"*/{STATE_NAME}"))
+        slots = Config.load(self._home).storage.slot_dir
+        return any(any(lookup.glob(slots / each, f"*/{STATE_NAME}")) for each in self._streams)
 
     async def _wait_until_free(self) -> None:
         if not _is_locked(self._home):
             return
-        tell_of_foreign_daemon(self._stream, self._base)
+        tell_of_foreign_daemon(self._streams[0], self._base)
         self.has_base.set()
         seen_s = here_s = time.monotonic()
         while time.monotonic() - seen_s < _TAKE_OVER_S and self._home.is_initialised():
@@ -131,7 +135,7 @@ class DaemonSupervisor:
 
     async def _run_once(self) -> int | None:
         """Return the daemon's exit code, or None if it hung."""
-        base = ["--base", f"{self._stream}={self._base}"] if self._base else []
+        base = [word for each in self._streams if self._base for word in ("--base", f"{each}={self._base}")]
         line = [sys.executable, "-P", "-m", "patchswarm.daemon", "daemon", *self._options, *base]
         async with self._processes.run(line, child_environment(), stop_s=STOP_S) as process:
             left_s, asked_s = LIMIT_S, time.monotonic()  # a start may rebuild the catalog
@@ -163,7 +167,9 @@ class DaemonSupervisor:
         return True
 
 
-async def keep_following(client: AsyncClient, streams: list[str], patterns: Collection[str] = ()) -> None:
+async def keep_following(
+    client: AsyncClient, streams: list[str], patterns: Collection[str] = (), model: str = ""
+) -> None:
     """Keep the daemon following `streams`, and those that match `patterns`, until cancelled.
 
     A node above rank 0 has no gateway that registers them.
@@ -171,7 +177,7 @@ async def keep_following(client: AsyncClient, streams: list[str], patterns: Coll
     name, matched = f"node-{secrets.token_hex(8)}", list[str]()
     while True:
         with contextlib.suppress(LocalError):  # the daemon is restarting, or is of a release that follows a fixed list
-            matched = await matching(client, patterns, matched)
+            matched = await matching(client, patterns, matched, model)
         with contextlib.suppress(LocalError):
             await client.register_gateway(name, Registration(worker=True, holds=[*streams, *matched][:MAX_STREAMS]))
         await asyncio.sleep(_POLL_S)

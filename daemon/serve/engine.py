@@ -255,9 +255,10 @@ class EngineSupervisor:
 
     async def _declared_command(self) -> EngineCommand:
         """Return the command with the declared settings and the room for adapters, which the other nodes get too."""
-        command = await asyncio.to_thread(self._settings.command.loading, self._folder)
         with contextlib.suppress(LocalError):
             await self._updater.context.model.look()
+        command = self._settings.command.named(self._updater.context.model.view.main_stream)
+        command = await asyncio.to_thread(command.loading, self._folder)
         await self._updater.adapters.survey()
         if added := self._declared.choose(self._updater.settings.declaration(), self._fixed, time.monotonic()):
             _log.info("adding the stream's engine settings", flags=self._declared.flags(added))

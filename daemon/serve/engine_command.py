@@ -80,6 +80,8 @@ class EngineCommand:
     """Replaces the engine's own limit on a start, unless it is 0."""
     variables: Mapping[str, str] = field(default_factory=dict)
     """The variables that the declared settings and the model need. Those of the user win."""
+    name_at: int | None = None
+    """The place in `arguments` of the served model's name, unless the user has chosen it."""
 
     @classmethod
     def of(
@@ -99,7 +101,16 @@ class EngineCommand:
             added += [] if is_on(given, "headless") else ["--headless"]
             added += ["--api-server-count", "0"] if given.keys() & {"api-server-count", "asc"} else []
         keys = given.get("api-key") or (os.environ.get("VLLM_API_KEY", "").split() if kind == "vllm" else [])
-        return cls(kind, _find(kind, prefix), (*arguments, *added), tuple(keys), adapters, placement=placement)
+        command = cls(kind, _find(kind, prefix), (*arguments, *added), tuple(keys), adapters, placement=placement)
+        return command if "served-model-name" in given else replace(command, name_at=len(arguments) + 1)
+
+    def named(self, main_stream: str) -> EngineCommand:
+        """Return the command that serves a further format under its main stream's name. "" changes nothing."""
+        if self.name_at is None or main_stream in {"", self.arguments[self.name_at]}:
+            return self
+        return replace(
+            self, arguments=(*self.arguments[: self.name_at], main_stream, *self.arguments[self.name_at + 1 :])
+        )
 
     def allowing(self, start_s: float) -> EngineCommand:
         """Return the command with the engine's own time limits raised to `start_s`, except those that the user has set.

@@ -13,16 +13,18 @@ from typing import Any, Final
 
 import structlog
 
+from ...protocol.gossip.formats import format_stream
 from ..client.aio_client import AsyncClient
 from ..config.home import Home
 from ..config.units import format_address
-from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway
+from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway, with_format
 from ..gateway.update import links
 from ..gateway.update.supervised import SupervisedUpdater
 from ..ipc.errors import LocalError
 from ..node.systemd import ServiceManager
 from ..runtime import allocator
 from ..runtime.signals import serve_until_stopped
+from ..runtime.threads import first
 from . import model_folder
 from .base import Repository
 from .daemon import DaemonSupervisor, keep_following, tell_of_foreign_daemon, until_tunneled
@@ -73,9 +75,11 @@ def run(settings: Settings) -> None:
     import uvloop
 
     allocator.keep_loaded()
+    # The folder's path keys what the engine has compiled and checked, so each format has its own.
+    stream, name = settings.engine.stream, settings.gateway.format
     with (
         reserve_port(settings.engine.port) as port,
-        model_folder.reserve(settings.home, settings.engine.stream) as folder,
+        model_folder.reserve(settings.home, format_stream(stream, name) if name else stream) as folder,
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
         runner.run(serve_until_stopped(lambda stop: _serve(settings, port, folder, stop)))
@@ -86,10 +90,15 @@ async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Even
     config = replace(config, early=settings.home is not None)
     async with AsyncClient(config.socket) as client, contextlib.AsyncExitStack() as stack:
         host = _Host(settings, client, stack, stop)
+        if config.format:
+            if (chosen := await host.choose_format(config)) is None:
+                return
+            config = chosen
         if settings.group is None:
             await _lead(host, config, port, folder, None)
             return
-        group, placement = settings.group, settings.engine.command.placement
+        group = replace(settings.group, settings={**settings.group.settings, "--stream": config.stream})
+        placement = settings.engine.command.placement
         shared = stack.enter_context(link_folder.reserve(f"{config.stream[:48]}-{group.port}", placement.leader))
         host.own(_keep_fresh(group.credentials, shared))
         shared.put(links.SOCKET, Path(config.socket or ""))
@@ -125,26 +134,58 @@ class _Host:
     processes: Processes = field(default_factory=Processes)
     daemon: DaemonSupervisor | None = None
     _tasks: list[asyncio.Task[object]] = field(default_factory=list)
+    _gateway: RunningGateway | None = None
+    _is_started: bool = False
 
     def own(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         self._tasks.append(task := asyncio.create_task(work))
         self.stack.push_async_callback(_end, task)
         return task
 
-    def start(self, gateway: RunningGateway) -> None:
-        """Start the daemon if `serve` runs it, handle signals, and feed systemd's watchdog."""
+    def start(self, gateway: RunningGateway | None = None) -> None:
+        """Start the daemon if `serve` runs it, handle signals, and feed systemd's watchdog, unless that is done."""
         settings, stream = self.settings, self.settings.engine.stream
+        self._gateway = gateway
+        if self._is_started:
+            return
+        self._is_started = True
         self.own(self.stop.wait())
-        self.own(_feed_watchdog(self.manager, gateway))
+        self.own(self._feed_watchdog())
         if settings.home is None:
             tell_of_foreign_daemon(stream, settings.base)
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: None)
         else:
             daemon = self.daemon = DaemonSupervisor(
-                self.processes, self.client, settings.home, stream, settings.base, as_json=settings.as_json
+                self.processes,
+                self.client,
+                settings.home,
+                stream,
+                settings.base,
+                as_json=settings.as_json,
+                format_name=settings.gateway.format,
             )
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, daemon.reload)
             self.own(daemon.run())
+
+    async def choose_format(self, config: GatewayConfig) -> GatewayConfig | None:
+        """Start the daemon, and return the settings with their format's stream, or None if `serve` has to stop."""
+
+        def tell(text: str) -> None:
+            _log.info(text)
+            self.manager.status(text)
+
+        self.start()
+        return await first(with_format(config, tell), self.until_stopped())
+
+    async def _feed_watchdog(self) -> None:
+        """Feed systemd's watchdog while this process responds. `serve` itself restarts a hung daemon or engine."""
+
+        async def probe() -> None:
+            if self._gateway:
+                self._gateway.status()
+
+        await self.manager.keep_alive(probe)
+        await asyncio.Event().wait()
 
     async def until_stopped(self) -> None:
         """Wait for a signal, or for the end of a task."""
@@ -167,7 +208,7 @@ async def _lead(host: _Host, config: GatewayConfig, port: int, folder: Path, lea
             aligning.append(host.own(leader.align_files()))
         host.start(gateway)
         engine = EngineSupervisor(
-            settings.engine,
+            replace(settings.engine, stream=config.stream),
             host.processes,
             host.client,
             updater,
@@ -204,7 +245,7 @@ async def _follow(host: _Host, config: GatewayConfig, port: int, folder: Path, m
     """Run one of an engine's other nodes."""
     async with member.answering(config), serve_gateway(member.gateway(config)) as gateway:
         host.start(gateway)
-        host.own(keep_following(host.client, config.streams, config.adapter_patterns))
+        host.own(keep_following(host.client, config.streams, config.adapter_patterns, config.stream))
         host.own(member.watch_daemon(config.stream))
         host.own(member.keep_contact(gateway.address[1]))
         host.own(member.run_engine(host.processes, folder, port))
@@ -219,16 +260,6 @@ async def _keep_fresh(credentials: Credentials, shared: links.Links) -> None:
         credentials.refresh()
         with contextlib.suppress(LocalError):  # the next use of a missing link reports the error
             shared.restore()
-
-
-async def _feed_watchdog(manager: ServiceManager, gateway: RunningGateway) -> None:
-    """Feed systemd's watchdog while this process responds. `serve` itself restarts a hung daemon or engine."""
-
-    async def probe() -> None:
-        gateway.status()
-
-    await manager.keep_alive(probe)
-    await asyncio.Event().wait()
 
 
 async def _end(task: asyncio.Task[object]) -> None:

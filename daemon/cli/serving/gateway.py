@@ -34,7 +34,7 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
             --engine vllm --engine-url http://127.0.0.1:8000
     """,
     sections={
-        "Common options": "--stream --engine --engine-url --listen",
+        "Common options": "--stream --format --engine --engine-url --listen",
         "The engine": "--lora --engine-key-file --reload-path --group --group-token",
         "Updates": UPDATES,
         "Requests": REQUESTS,
@@ -49,6 +49,11 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
 )
 @click.option("--engine-url", "engine_urls", multiple=True, metavar="URL", help="The engine's base URL.")
 @click.option("--stream", metavar="NAME", shell_complete=completers.streams, help="The stream of the model's weights.")
+@click.option(
+    "--format",
+    metavar="NAME",
+    help="The format to serve, if the trainer publishes several, such as fp8.  [default: the stream's first]",
+)
 @click.option(
     "--lora",
     "loras",

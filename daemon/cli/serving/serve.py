@@ -68,7 +68,7 @@ class _Serve(sections.Command):
             --engine vllm -- --tensor-parallel-size 4
     """,
     sections={
-        "Common options": "--stream --engine --engine-env --join --site --address --base --gateway-listen",
+        "Common options": "--stream --format --engine --engine-env --join --site --address --base --gateway-listen",
         "The engine": "--lora --engine-port --group-port --max-starts",
         "Storage and status page (when joining or reconfiguring)": "--slot-dir --rebuild --model-size --status-page",
         "Network (when joining or reconfiguring)": "--listen --advertise --proxy --no-proxy --reconfigure",
@@ -164,6 +164,7 @@ def serve(
     whose output goes to standard output. For an engine on several nodes, run this on each, with the engine's --nnodes
     and --node-rank.
     """
+    from ....protocol.gossip.formats import named_main
     from ....protocol.gossip.state import MAX_STREAMS
     from ...config.schema import Config, Gateway
     from ...gateway.main import configured
@@ -226,7 +227,10 @@ def serve(
         token = setup.read_token(token)
         _refuse_publish_token(token)
         joining["rebuild"] = joining["rebuild"] or _choose_rebuild(home, joining["slot_dir"], command, early.update)
-        _join(home, token, socket, joining, early.streams, as_json=as_json)
+        known = (
+            list(early.adapters.values()) if early.format else early.streams
+        )  # the main stream may be another format
+        _join(home, token, socket, joining, known, as_json=as_json)
         config = connect.config_of(home)
     elif socket is None:
         raise HomeError(f"{home.root}: this host has not joined", remedy="give --join TOKEN, or $PATCHSWARM_JOIN_TOKEN")
@@ -236,7 +240,7 @@ def serve(
     if is_ours:
         _refuse_trainer_home(home, config, settings.streams)
     for name in (*settings.streams, *settings.adapter_patterns) if is_ours else ():
-        if not config.streams.follows(name):
+        if not config.streams.follows(name, named_main(name)):
             raise BadInputError(f"this host does not follow {name}", remedy=f"change streams.follow in {home.config}")
     main.run(
         main.Settings(

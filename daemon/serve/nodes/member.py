@@ -146,6 +146,7 @@ class MemberNode:
         while True:
             try:
                 status = await self._client.status(stream)
+                self._command = self._command.named(status.head.main_stream if status.head else "")
                 have = (status.current.epoch, status.current.version) if status.current else None
                 is_current = status.head is not None and have == (status.head.epoch, status.head.version)
                 if have != self._state.version:

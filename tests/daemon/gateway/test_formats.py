@@ -1,16 +1,23 @@
 """A gateway of one format: its main stream's router, the demand for formats, and the labels."""
 
 import asyncio
+from dataclasses import replace
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.gateway.host import STREAM
 from daemon.gateway.simulated import simulated
 
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.gateway import format_choice
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER
 from patchswarm.daemon.gateway.control.pause_state import PAUSE_HEADER, now_ms
 from patchswarm.daemon.gateway.errors import WRONG_FORMAT_HEADER
+from patchswarm.daemon.gateway.format_choice import UNKNOWN_S
 from patchswarm.daemon.gateway.load import SLOW_FAILURE_HEADER
+from patchswarm.daemon.gateway.server import GatewayConfig, with_format
 from patchswarm.daemon.ipc.fleet import Controller
 from patchswarm.protocol.wire.control import PauseState, RouterKey, encode_pause, sign
 
@@ -173,3 +180,52 @@ async def test_adapters_run_on_a_format_and_no_pattern_takes_a_format_for_an_ada
     assert (answer["weight_version_start"], answer["weight_format"]) == (11, "fp8")
     assert refusal(await complete(gateway, ROUTED, ["bf16"], model="poet")) == (503, "WrongFormat")
     assert (await complete(gateway, ROUTED | {FLOOR_HEADER: "9.5"})).status == 200
+
+
+@simulated
+async def test_a_gateway_waits_for_its_format_and_a_wrong_name_gets_the_right_ones(open_gateway, local, vllm):
+    node, socket = local
+    config = GatewayConfig(engine="vllm", listen=("127.0.0.1", 0), socket=socket, stream=STREAM, format="fp8")
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(open_gateway(vllm, format="fp8"), 60)
+    await node.commit(1, format_name="bf16")
+    with pytest.raises(TimeoutError):  # a daemon without peers may have old news
+        await asyncio.wait_for(open_gateway(vllm, format="fp8"), 60)
+    status = node.status
+    node.status = lambda stream: msgspec.structs.replace(status(stream), publisher=True)
+    opening = asyncio.create_task(with_format(config))
+    await asyncio.sleep(UNKNOWN_S / 2)
+    await node.commit(2, stream=FP8, format_name="fp8")
+    assert (await opening).stream == (await with_format(replace(config, stream=FP8))).stream == FP8
+    node.dropped.add(STREAM)
+    assert (await with_format(replace(config, format="bf16"))).stream == STREAM
+    with pytest.raises(BadInputError, match=r"has no format fp4; it has bf16 \(dropped\), fp8"):
+        await with_format(replace(config, format="fp4"))
+    with pytest.raises(BadInputError, match="is the format fp8 of qwen"):
+        await with_format(replace(config, stream=FP8, format="bf16"))
+    with pytest.raises(TimeoutError):  # inside a daemon
+        await asyncio.wait_for(with_format(replace(config, format="fp4"), gives_up=False), 60)
+
+
+@simulated
+async def test_a_host_warns_once_of_its_dropped_format_and_of_others_that_it_stores(
+    open_gateway, node, vllm, monkeypatch
+):
+    monkeypatch.setattr(format_choice, "_log", log := Mock())
+    await node.commit(1, format_name="bf16")
+    await node.commit(1, stream=FP8, format_name="fp8")
+    await (await open_gateway(vllm)).at(1)
+    node.dropped.add(STREAM)
+    await asyncio.sleep(80)
+    assert [call.args[0] for call in log.warning.call_args_list] == [
+        "the trainer has dropped this host's format, so it gets no rollouts; qwen has bf16 (dropped), fp8",
+        "this host's daemon also downloads the format fp8",
+    ]
+
+
+@pytest.mark.extended
+async def test_the_device_is_the_one_that_the_plugins_workers_name(serve, step, vllm):
+    vllm.config = {"device_config": {"device_type": "cuda"}}
+    async with serve() as gateway:
+        await step(gateway, 1)
+        assert gateway.status.device_kind == "cpu"
