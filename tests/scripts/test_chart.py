@@ -47,6 +47,23 @@ LAYOUTS = {
         "autoscaling": {"enabled": True},
     },
     "second-cluster": {"join": {"secret": "copy"}, "site": "b", "engine": {"name": "sglang", "pods": 2, "gpus": 8}},
+    "pools": {
+        "hosts": {"format": "bf16", "base": "lab/model", "nodeSelector": {"a100": True}, "args": ["--drain=5"]},
+        "engine": {"gpus": 2},
+        "monitoring": {"enabled": True},
+        "autoscaling": {"enabled": True, "maxReplicas": 6},
+        "pools": {
+            "h100": {
+                "format": "fp8",
+                "modelSize": "8GB",
+                "nodeSelector": {"h100": True},
+                "autoscaling": {"maxReplicas": 2},
+            },
+            "b200": POD
+            | {"format": "FP8", "modelSize": "8GB", "image": "newer", "replicas": 3, "args": []}
+            | {"engine": {"name": "sglang", "pods": 2}, "autoscaling": {"enabled": False}},
+        },
+    },
 }
 layouts = pytest.mark.parametrize("values", LAYOUTS.values(), ids=LAYOUTS)
 
@@ -72,7 +89,9 @@ def options_of(workload, index=0):
 
 def selects(selector, labels):
     return selector.get("matchLabels", {}).items() <= labels.items() and all(
-        (labels.get(each["key"]) in each["values"]) == (each["operator"] == "In")
+        each["key"] not in labels
+        if each["operator"] == "DoesNotExist"
+        else (labels.get(each["key"]) in each["values"]) == (each["operator"] == "In")
         for each in selector.get("matchExpressions", [])
     )
 
@@ -81,7 +100,7 @@ def test_the_chart_passes_lint():
     assert "0 chart(s) failed" in helm("lint", "--strict", CHART, **LAYOUTS["everything"])
 
 
-@pytest.mark.parametrize(("layout", "version"), list(zip(LAYOUTS, ("1.37", "1.29", "1.33"), strict=True)))
+@pytest.mark.parametrize(("layout", "version"), list(zip(LAYOUTS, ("1.37", "1.29", "1.33", "1.33"), strict=True)))
 def test_every_object_is_valid(layout, version):
     checker = pytest.importorskip("kubernetes_validate")
     for (kind, _), each in render(**LAYOUTS[layout]).items():
@@ -325,6 +344,73 @@ def test_a_gateways_token_reaches_the_sidecar_and_no_probe_needs_it(hosts, varia
     assert pod["containers"][0]["livenessProbe"]["tcpSocket"] == {"port": "gateway"}
 
 
+def test_a_pool_has_its_own_settings_and_takes_the_rest_from_hosts():
+    objects = render(**LAYOUTS["pools"])
+    sets = [objects["StatefulSet", f"run-serve{end}"] for end in ("", "-h100", "-b200", "-b200-rank1")]
+    given, pods = [options_of(each) for each in sets], [each["spec"]["template"]["spec"] for each in sets]
+    assert [(each["stream"], each["format"], each["base"], each["drain_s"], each["engine"]) for each in given] == [
+        ("policy", "bf16", "lab/model", 5, "vllm"),
+        ("policy", "fp8", None, 5, "vllm"),
+        *[("policy", "FP8", None, None, "sglang")] * 2,
+    ]
+    assert [list(each["nodeSelector"]) for each in pods[:3]] == [["a100"], ["h100"], ["example.com/present"]]
+    assert [each["spec"].get("replicas") for each in sets] == [None, None, 3, 3]
+    assert pods[2]["containers"][0]["resources"]["limits"] == {"memory": "1Gi", "nvidia.com/gpu": 2}
+    assert pods[2]["containers"][0]["image"] == "newer"
+    assert "--dist-init-addr=run-serve-b200-0.run-serve.rl.svc.cluster.local:29500" in given[3]["arguments"]
+    homes = [each["spec"]["volumeClaimTemplates"][0] for each in (*sets[:2], objects["StatefulSet", "run-head"])]
+    assert [each["spec"]["resources"]["requests"]["storage"] for each in homes] == ["40Gi", "21Gi", "58Gi"]
+
+
+def test_a_new_pool_leaves_the_running_hosts_alone_and_no_selector_reaches_another_pool():
+    before = render(engine={"pods": 2}, monitoring={"enabled": True})
+    objects = render(engine={"pods": 2}, monitoring={"enabled": True}, pools={"h100": {"format": "fp8"}, "gone": None})
+    for name in "run-serve", "run-serve-rank1", "run-route":
+        assert objects["StatefulSet", name] == before["StatefulSet", name]
+    index = {"apps.kubernetes.io/pod-index": "0"}
+    pods = {name: each["metadata"]["labels"] | index for name, each in templates(objects).items()}
+
+    def selected(selector):
+        return {name for name, labels in pods.items() if selects(selector, labels)}
+
+    for name, each in workloads(objects).items():
+        assert selected(each["spec"]["selector"]) == {name}
+    for pool, policy in ("run-serve", "run-engine-0"), ("run-serve-h100", "run-engine-h100-0"):
+        rules = objects["NetworkPolicy", policy]["spec"]
+        budget = objects["PodDisruptionBudget", pool]["spec"]["selector"]
+        for selector in budget, rules["podSelector"], rules["ingress"][0]["from"][0]["podSelector"]:
+            assert selected(selector) == {pool, f"{pool}-rank1"}
+    assert len(selected(objects["NetworkPolicy", "run-serve"]["spec"]["podSelector"])) == 4
+    kept = objects["PodMonitor", "run-monitoring"]["spec"]["podMetricsEndpoints"][2]["relabelings"][0]["regex"]
+    scraped = {name for name, each in pods.items() if re.fullmatch(kept, f"serve;{each.get('patchswarm/rank')}")}
+    assert scraped == {"run-serve", "run-serve-h100"}
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
+def test_each_pool_scales_on_its_own_requests_and_its_share_of_the_queue(tmp_path):
+    scaled = {name: each["spec"] for (kind, name), each in render(**LAYOUTS["pools"]).items() if kind == "ScaledObject"}
+    assert {name: each["scaleTargetRef"]["name"] for name, each in scaled.items()} == {
+        name: name for name in ("run-serve", "run-serve-h100")
+    }
+    series = {("gateway_active_requests", "serve-h100-0"): 7, ("route_queued_requests", "route-0"): 400}
+    series |= {("route_refused_requests_total", "route-0"): 0, ("gateway_active_requests", "serve-b200-0"): 1000}
+    test = {
+        "input_series": [
+            {
+                "series": f'patchswarm_{name}{{namespace="rl",release="run",instance="run-{pod}"}}',
+                "values": f"{value}x9",
+            }
+            for (name, pod), value in series.items()
+        ],
+        "promql_expr_test": [
+            {"expr": scaled[name]["triggers"][0]["metadata"]["query"], "eval_time": "5m", "exp_samples": [{"value": n}]}
+            for name, n in (("run-serve", 300), ("run-serve-h100", 107))
+        ],
+    }
+    (tmp_path / "test.json").write_text(json.dumps({"tests": [test | {"interval": "1m"}]}))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.json"], check=True)
+
+
 def test_keda_owns_the_replicas():
     assert "replicas" not in render(**LAYOUTS["everything"])["StatefulSet", "run-serve"]["spec"]
 
@@ -364,6 +450,13 @@ def test_all_pods_have_metrics_and_queries_see_only_their_release(tmp_path):
         ({"engine": {"args": ["--max-model-len 8192"]}}, "one argument in each item"),
         ({"head": {"replaceable": True}}, "mirror.url"),
         ({"head": {"replaceable": True}, "mirror": {"url": "s3://b/r", "fence": False}}, "needs mirror.fence"),
+        ({"hosts": {"format": "f p"}}, "format"),
+        ({"hosts": {"args": ["--format=fp8"]}}, "cannot have --format"),
+        ({"pools": {"H-100": {}}}, "cannot name a pool"),
+        ({"pools": {"h" * 43: {}}}, "may have at most 42 characters"),
+        ({"pools": {"a": {"replica": 1}}}, "replica.* not allowed"),
+        ({"pools": {"a": {"engine": {"args": ["-tp=2"]}}}}, "in pools.a: the parallel sizes"),
+        ({"pools": {"a": {"autoscaling": {"enabled": True}}}}, "in pools.a: autoscaling needs monitoring"),
         ({"user": 0}, "user"),
         ({"user": "root"}, "user"),
         ({"join": {"secret": "copy"}}, "needs site"),

@@ -38,6 +38,8 @@ engine:
 hosts:
   # The number of engines. An upgrade that leaves this value alone keeps what `kubectl scale` has set.
   replicas: 2
+  # Which of the trainer's formats they serve, such as fp8. Default: the stream's first.
+  format: ""
   # A Hugging Face repository, or an absolute path in one of the volumes. It saves most of the first transfer.
   base: ""
   # More options of `patchswarm serve`, such as [--update-calls=wait].
@@ -64,6 +66,11 @@ hosts:
   runtimeClassName: ""
   schedulerName: ""
 
+# Further groups of hosts by name, such as {h100: {format: fp8, modelSize: 8GB, nodeSelector: {gpu: h100}}}.
+# A pool takes the keys of hosts, image, modelSize, and any keys of engine and autoscaling. What it leaves out is as for
+# hosts, except format and base. A key that it gives replaces the whole value.
+pools: {}
+
 head:
   # The small image from Containerfile is enough here and for the routers. Default: image.
   image: ""
@@ -74,6 +81,7 @@ head:
   # Trust every holder of the join token, so that one host's check of its first update spares the others a second load.
   trustHosts: false
   # Default: 2.5 x the model + 2Gi. A replaceable head without a copy asks for 0.1 x the model + 2Gi of its node's disk.
+  # Here and for daemonSet, the model counts once for each format in hosts and pools.
   storage: ""
   # Default requests: 2 CPUs and 4Gi.
   resources: {}

@@ -259,7 +259,7 @@ address longer than 128 characters.
 - --grace={{ int $root.Values.graceSeconds }}s
 - --proxy= # clears one that is no longer in args
 - --advertise=$(POD_IP):7340
-{{- if and (not $root.Values.join.secret) (le (len (print $name "-serve-rank99-9999." $rest)) 128) }}
+{{- if and (not $root.Values.join.secret) (le (len (print $name "-" ($root.Set | default "serve") "-rank99-9999." $rest)) 128) }}
 - --advertise=$(POD_NAME).{{ $rest }}
 {{- end }}
 {{- end }}
@@ -285,24 +285,27 @@ spec:
     - {name: fleet, port: 7340, targetPort: fleet}
 {{- end }}
 
-{{/* (list $ COMPONENT MAX_UNAVAILABLE) */}}
+{{/* (list $ COMPONENT MAX_UNAVAILABLE), where $ may be a pool. */}}
 {{- define "patchswarm.disruptionBudget" -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {{- include "patchswarm.metadata" (append (initial .) (index . 1)) | nindent 2 }}
+metadata: {{- include "patchswarm.metadata" (append (initial .) ((first .).Set | default (index . 1))) | nindent 2 }}
 spec:
   maxUnavailable: {{ last . }}
   unhealthyPodEvictionPolicy: AlwaysAllow # a pod that serves nothing must not block a drain
   selector:
     matchLabels: {{- include "patchswarm.selector" (initial .) | nindent 6 }}
+    {{- with and (first .).Set (include "patchswarm.inPool" (first .)) }}
+    matchExpressions: {{ . }}
+    {{- end }}
 {{- end }}
 
 {{/*
-The number of engines: the current one, unless hosts.replicas has changed. Any other would undo the work of `kubectl scale`
+Takes a pool: its number of engines. That is the current one, unless hosts.replicas has changed. Any other would undo the work of `kubectl scale`
 or KEDA, or under Helm 4 conflict with it. It is empty under KEDA if the cluster cannot be read.
 */}}
 {{- define "patchswarm.engines" -}}
-{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-serve" (include "patchswarm.name" .)) }}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-%s" (include "patchswarm.name" .) .Set) }}
 {{- $given := int .Values.hosts.replicas | toString }}
 {{- if and $live (or .Values.autoscaling.enabled (eq (dig "metadata" "annotations" "patchswarm/replicas" "" $live) $given)) }}
 {{- int $live.spec.replicas }}

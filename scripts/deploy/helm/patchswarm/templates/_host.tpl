@@ -1,4 +1,4 @@
-{{/* (list $ RANK REVISION): the template of a rollout host's pod. Whatever changes it restarts every engine. */}}
+{{/* (list POOL RANK REVISION): the template of a rollout host's pod. Whatever changes it restarts every engine. */}}
 {{- define "patchswarm.host" -}}
 {{- $root := first . }}
 {{- $rank := index . 1 }}
@@ -9,7 +9,7 @@
 {{- $pods := int $values.engine.pods }}
 {{- $gpus := int $values.engine.gpus }}
 {{- $workers := max $gpus 1 }}
-{{- $first := printf "%s-serve-$(POD_INDEX).%s-serve.%s" $name $name (include "patchswarm.domain" $root) }}
+{{- $first := printf "%s-%s-$(POD_INDEX).%s-serve.%s" $name $root.Set $name (include "patchswarm.domain" $root) }}
 {{- $tolerations := list }}
 {{- if $gpus }}
 {{- $tolerations = list (dict "key" $values.engine.gpuResource "operator" "Exists" "effect" "NoSchedule") }}
@@ -28,7 +28,10 @@
 {{- $_ := set $env (printf "%s_HOST_IP" (upper $values.engine.name)) (dict "fieldRef" (dict "fieldPath" "status.podIP")) }}
 {{- end -}}
 metadata: {{- include "patchswarm.podMetadata" (list $root "serve" $hosts) | nindent 2 }}
-    patchswarm/rank: {{ quote $rank }}
+    patchswarm/rank: {{ include "patchswarm.rank" (list $root $rank) | quote }}
+    {{- with $root.Pool }}
+    patchswarm/pool: {{ quote . }}
+    {{- end }}
 spec:
   serviceAccountName: {{ $name }}-serve
   automountServiceAccountToken: false
@@ -48,6 +51,9 @@ spec:
         - --gateway-listen=0.0.0.0:9000
         - --gateway-advertise=$(POD_IP)
         - --start-timeout=2h
+        {{- with $hosts.format }}
+        - --format={{ . }}
+        {{- end }}
         {{- with $hosts.base }}
         - {{ include "patchswarm.literal" (print "--base=" .) }}
         {{- end }}

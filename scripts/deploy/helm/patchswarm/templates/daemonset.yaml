@@ -10,7 +10,8 @@
 {{- fail "daemonSet.homePath and slotPath must differ and contain 'patchswarm', because the pod becomes the owner of these folders" }}
 {{- end }}
 {{- $port := int $values.port }}
-{{- $requests := dict "cpu" "1" "memory" (include "patchswarm.sized" (list $ 2.1 2)) }}
+{{- $model := dict "Values" (dict "modelSize" (include "patchswarm.allFormats" .)) }}
+{{- $requests := dict "cpu" "1" "memory" (include "patchswarm.sized" (list $model 2.1 2)) }}
 {{- $gpus := dict "key" .Values.engine.gpuResource "operator" "Exists" "effect" "NoSchedule" }}
 apiVersion: apps/v1
 kind: DaemonSet

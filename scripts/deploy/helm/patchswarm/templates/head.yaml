@@ -2,14 +2,15 @@
 {{- $name := include "patchswarm.name" . }}
 {{- $head := .Values.head }}
 {{- $keepsCopy := kindIs "bool" $head.keepCopy | ternary $head.keepCopy (not .Values.mirror.url) }}
-{{- $storage := $head.storage | default (include "patchswarm.sized" (list $ 2.5 2)) }}
+{{- $model := dict "Values" (dict "modelSize" (include "patchswarm.allFormats" .)) }}
+{{- $storage := $head.storage | default (include "patchswarm.sized" (list $model 2.5 2)) }}
 {{- $requests := dict "cpu" "2" "memory" "4Gi" }}
 {{- $tolerations := list }}
 {{- $isFenced := ne (toString .Values.mirror.fence) "false" }}
 {{- if $head.replaceable }}
 {{- if not $isFenced }}{{ fail "head.replaceable needs mirror.fence, because two pods of such a head can run at once" }}{{ end }}
 {{- if not .Values.mirror.url }}{{ fail "head.replaceable needs mirror.url, because such a head has no claim" }}{{ end }}
-{{- $room := or $head.storage $keepsCopy | empty | ternary (include "patchswarm.sized" (list $ 0.1 2)) $storage }}
+{{- $room := or $head.storage $keepsCopy | empty | ternary (include "patchswarm.sized" (list $model 0.1 2)) $storage }}
 {{- $_ := set $requests "ephemeral-storage" (include "patchswarm.bytes" (list "head.storage" $room)) }}
 {{- range list "unreachable" "not-ready" }}
 {{- $tolerations = append $tolerations (dict "key" (print "node.kubernetes.io/" .) "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 10) }}

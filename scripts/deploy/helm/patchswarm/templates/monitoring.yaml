@@ -11,7 +11,7 @@ spec:
     {{- range list
       (dict "job" "patchswarm" "path" "/metrics" "pods" ".*")
       (dict "job" "patchswarm-route" "path" "/patchswarm/router/metrics" "pods" "route;")
-      (dict "job" "patchswarm-gateway" "path" "/patchswarm/metrics" "pods" "serve;0")
+      (dict "job" "patchswarm-gateway" "path" "/patchswarm/metrics" "pods" (empty .Values.pools | ternary "serve;0" "serve;(.+-)?0"))
     }}
     - port: metrics
       path: {{ .path }}

@@ -31,21 +31,27 @@ spec:
             matchLabels: {kubernetes.io/metadata.name: {{ quote $.Values.monitoring.namespace }}}
     {{- end }}
 {{- end }}
+{{- $found := dict }}
+{{- include "patchswarm.pools" (list . $found) }}
+{{- range $pool := $found.pools }}
 {{- if gt (int .Values.engine.pods) 1 }}
 {{- /* An engine that this upgrade removes keeps its policy while it finishes its requests. */}}
-{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-serve" (include "patchswarm.name" .)) }}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-%s" (include "patchswarm.name" .) .Set) }}
 {{- range max .Values.hosts.replicas (dig "spec" "replicas" 0 $live) | int | until }}
 {{- $engine := set (include "patchswarm.selector" (list $ "serve") | fromYaml) "apps.kubernetes.io/pod-index" (toString .) }}
+{{- $selector := printf "matchLabels: %s" (toJson $engine) }}
+{{- with include "patchswarm.inPool" $pool }}{{ $selector = printf "%s, matchExpressions: %s" $selector . }}{{ end }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "patchswarm.metadata" (list $ "serve" (printf "engine-%d" .)) | nindent 2 }}
+metadata: {{- include "patchswarm.metadata" (list $ "serve" (printf "engine-%s" (include "patchswarm.rank" (list $pool .)))) | nindent 2 }}
 spec:
-  podSelector: {matchLabels: {{ toJson $engine }}}
+  podSelector: {{ printf "{%s}" $selector }}
   policyTypes: [Ingress]
   ingress: # an engine's ranks use any port, without authentication
     - from:
-        - podSelector: {matchLabels: {{ toJson $engine }}}
+        - podSelector: {{ printf "{%s}" $selector }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
