@@ -293,8 +293,6 @@ class FleetApi:
         gateways = self._gateways()
         for name, reply in replies.accepted.items():
             answer, target = reply.decode(_Answer) or _Answer(), gateways.get(name)
-            if target and target.dropped:  # its last version may have the label of an earlier run
-                continue
             epoch = answer.epoch
             if target and target.newest:  # each format has its own epochs
                 epoch = target.newest[0]

@@ -291,7 +291,10 @@ _PLACING: Final = f"""\
     http-response sc-set-gpt(5,0) res.hdr({POOL_HEADER}),add(0) if asks {{ res.hdr({POOL_HEADER}) -m found }}
     http-request sc-set-gpt(6,0) var(txn.pool) if mixed !asks
     http-response sc-set-gpt(6,0) srv_id,table_gpt0({POOLS}) if mixed !asks !pooled
-    http-response sc-set-gpt(6,0) 0 if mixed {{ res.hdr({STATUS_HEADER}) -m found }}
+    # `placement` knows which formats lack a version, except for an adapter's. That gets most of the wait.
+    acl excused res.hdr_cnt({UNREADY_HEADER}) eq 0
+    acl excused var(txn.attempts) -m int lt {RESCUES[-1] - 1}
+    http-response sc-set-gpt(6,0) 0 if mixed excused {{ res.hdr({STATUS_HEADER}) -m found }}
     http-response sc-set-gpt(3,0) res.hdr_cnt({BOUND_HEADER}) if asks
     acl at_place srv_id,sub(txn.place) eq 0
     http-response sc-set-gpt(0,0) var(txn.place) if pinned at_place {{ res.hdr({STATUS_HEADER}) -m found }}

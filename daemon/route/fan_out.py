@@ -272,6 +272,8 @@ class FanOut:
     ) -> Replies:
         await request.read()
         targets, began_s = dict(self._gateways()), time.monotonic()
+        if is_pass or reminder:  # these concern the latest version, and a dropped format has an earlier run's labels
+            targets = {name: each for name, each in targets.items() if not each.dropped}
         deadline_s, patience = began_s + limit_s, _PATIENCE if is_pass else 0.0
         replies = Replies(request.path, silent=set(targets))
         arrived = asyncio.Event()

@@ -15,6 +15,7 @@ import random
 import time
 import zlib
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Final
 from urllib.parse import quote
 
@@ -24,6 +25,7 @@ from aiohttp.typedefs import Handler
 
 from ...protocol.ids import digest
 from ..gateway.access import BOUND_HEADER, CREDENTIALS, UNREADY_HEADER, attempts
+from ..gateway.constraint import Constraint
 from ..gateway.drivers.base import member
 from ..gateway.errors import WRONG_FORMAT_HEADER, GatewayError, InvalidRequestError
 from ..gateway.proxy.request_body import find_constraint
@@ -135,6 +137,7 @@ class Placement:
             if response is not None and (is_repeated or response.prepared or _wants_held(request)):
                 return response
         waiting.headers.popall(BOUND_HEADER, None)
+        wants = wants if is_ours else replace(wants, constraint=Constraint(formats=wants.constraint.formats))
         if is_repeated:
             pool = await self._pool(request, wants, made)
             others = await self._until_served(waiting, wants, stream_crc, refuser) if stream_crc else []

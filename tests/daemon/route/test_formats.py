@@ -6,6 +6,7 @@ import json
 import subprocess
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
@@ -343,8 +344,9 @@ async def test_an_update_call_compares_numbers_and_outwaits_no_format_that_lacks
         assert [router.api.admits("a", (3, version)) for version in (4, 5)] == [False, True]
 
 
-@pytest.mark.slow
-async def test_real_gateways_of_two_formats_share_one_router(head, root, monkeypatch):
+@pytest.fixture
+async def run(head, root, monkeypatch):
+    """A head with step 1 in two formats, and its router."""
     monkeypatch.setattr(holds, "GOSSIP_S", 0)
     monkeypatch.setattr(holds, "ARRIVAL_S", 0)
     streams, client = {"bf16": "qwen", "fp8": "qwen.fp8"}, await head.enter(AsyncClient(head.config.local.socket))
@@ -355,10 +357,12 @@ async def test_real_gateways_of_two_formats_share_one_router(head, root, monkeyp
             weights = write_weights(root / f"{name}{step}", step)
             await head.publish(streams[name], weights, format=own, label=f"step_{step}")
 
-    async def join(name, node):
+    async def join(name, node=head, **adapters):
         engine = await head.enter(StoringEngine())
         settings = {"engine": "vllm", "engine_url": engine.url, "watch_s": 500 * MS, "wait_on_update_calls": True}
-        gateway = await head.enter(host.gateway(node.config.local.socket, stream=streams[name], **settings))
+        gateway = await head.enter(
+            host.gateway(node.config.local.socket, stream=streams[name], adapters=adapters, **settings)
+        )
         gateway.engine = engine
         return gateway
 
@@ -367,13 +371,41 @@ async def test_real_gateways_of_two_formats_share_one_router(head, root, monkeyp
         assert [each.body for each in answers if each.status != 200] == []
         return {(each.json()["weight_format"], each.json()["weight_version_start"]) for each in answers}
 
+    async def using(count, version):
+        await router.using(count)
+        await client.wait_fleet("qwen", version, timeout_s=PATIENCE_S)
+        await router.syncer._steer(router.haproxy, 0)
+
     await publish(1)
-    bf16, near, far = await join("bf16", head), await join("fp8", head), await join("fp8", await head.add())
     router = await head.enter(router_of(head))
+    return SimpleNamespace(router=router, publish=publish, join=join, served=served, using=using)
+
+
+@pytest.mark.slow
+async def test_an_adapter_is_served_in_the_format_that_a_request_asks_for(run, head, root):
+    await head.publish("a", write_weights(root / "a1", 1))
+    gateways = [await run.join(name, a="a") for name in ("bf16", "bf16", "fp8", "fp8", "fp8")]
+    await run.using(5, 1)
+    for each in gateways:
+        await each.until(lambda status: status.ready)
+    for each in gateways[1:4]:
+        each.engine.adapter_room, each.engine.refused = 2, {"a"}
+    await head.publish("a", write_weights(root / "a2", 2))
+    await until(lambda: [each.status.streams[-1].applied.version for each in gateways[::4]] == [2, 2])
+    wanted = {"model": "a", "weight_version": {"min_version": 2, "wait_s": 1}}
+    assert await run.served(FP8, **wanted) == {("fp8", 2)}
+    assert await run.served({DEMAND_HEADER: "bf16"}, **wanted) == {("bf16", 2)}
+    held = await asyncio.to_thread(patchswarm.hold, run.router.url, gateways[4].url, 2, stream="a")
+    assert await run.served(held.headers, model="a") == {("fp8", 2)}
+    assert await run.served(FP8, **wanted) == {("bf16", 2)}
+
+
+@pytest.mark.slow
+async def test_real_gateways_of_two_formats_share_one_router(run, head):
+    router, publish, served = run.router, run.publish, run.served
+    bf16, near, far = await run.join("bf16"), await run.join("fp8"), await run.join("fp8", await head.add())
     hold, release = (partial(asyncio.to_thread, each, router.url) for each in (patchswarm.hold, patchswarm.release))
-    await router.using(3)
-    await client.wait_fleet("qwen", 1, timeout_s=PATIENCE_S)
-    await router.syncer._steer(router.haproxy, 0)
+    await run.using(3, 1)
     assert await served() == {("bf16", 1), ("fp8", 1)}
     assert await served(None, (1, 1_500_000), weight_version={"formats": ["bf16"]}) == {("bf16", 1)}
     began = await respond(router, headers=FP8)
@@ -404,9 +436,7 @@ async def test_real_gateways_of_two_formats_share_one_router(head, root, monkeyp
 
     await publish(5)
     assert (await release(far.url)).stream == "qwen"
-    await router.using(3)
-    await client.wait_fleet("qwen", 5, timeout_s=PATIENCE_S)
-    await router.syncer._steer(router.haproxy, 0)
+    await run.using(3, 5)
     session = {"X-Session-Id": "s"}
     home = (await respond(router, headers=session | FP8))["host"]
     await (near if home == near.engine.port else far).stop()
