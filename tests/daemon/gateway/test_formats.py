@@ -67,6 +67,17 @@ async def test_every_labelled_response_names_its_format_and_device(open_fp8, vll
 
 
 @simulated
+async def test_a_partial_result_names_its_format(open_fp8, vllm):
+    gateway = await open_fp8(grace_s=0.0)
+    await vllm.allow(0)
+    running = asyncio.create_task(complete(gateway, {"X-Patchswarm-Partial": "true"}, ["fp8"], max_tokens=9))
+    await vllm.until(lambda: vllm.running)
+    await gateway.stop()
+    answer = (await running).json()
+    assert (answer["choices"][0]["finish_reason"], answer["weight_format"]) == ("abort", "fp8")
+
+
+@simulated
 async def test_sglang_has_the_format_in_meta_info_and_an_unknown_device_is_left_out(open_fp8, sglang):
     answer = await (await open_fp8(sglang)).generate()
     assert answer.json()["meta_info"]["weight_format"] == "fp8"

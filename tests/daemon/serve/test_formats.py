@@ -1,13 +1,18 @@
 """Hosts of one format each: real `serve` processes and daemons, with a stand-in for the engine."""
 
+import asyncio
+import contextlib
 import json
 
+import aiohttp
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.serve.hosts import REQUEST, events, generated, patched
-from local_fleet import clean_environment, free_port
+from local_fleet import COMMAND, clean_environment, free_port
 from support.daemons.serving import Serve
 from support.engines import stand_in_engine
+from support.timing import until
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.errors import Exit
@@ -109,6 +114,9 @@ async def test_a_home_changes_its_format_and_is_held_there(head, root, serve):
             return any(each.format == "fp8" and each.gateways for each in (await client.fleet("qwen")).hosts)
 
         await host.until(is_listed)
+        code, hold = await host.ask("/patchswarm/hold", {"stream": "qwen", "version": 2, "wait_s": 60})
+        assert (code, hold["stream"], hold["reached"], await generated(host)) == (200, "qwen", True, (2, 802))
+        assert (await host.ask("/v1/completions", REQUEST))[1]["weight_format"] == "fp8"
 
 
 @pytest.mark.slow
@@ -137,3 +145,27 @@ async def test_the_nodes_of_an_engine_must_have_one_format_under_either_of_its_n
             await second.until(lambda: events(second, "started"))
             assert (model_name(first), model_name(second)) == ("qwen", "qwen")
             assert (stored(root / "n0"), stored(root / "n1")) == (["qwen.fp8"], ["qwen.fp8"])
+
+
+@pytest.mark.slow
+async def test_the_gateway_command_takes_a_format(head, root):
+    await publish(head, root, 1)
+    async with ContractVllm() as engine, aiohttp.ClientSession() as session:
+        address = f"127.0.0.1:{free_port()}"
+        line = ["gateway", "--stream", "qwen", "--engine", "vllm", "--engine-url", engine.url, "--listen", address]
+        refused = await head.command(*line, "--format", "f p")
+        assert (refused.returncode, "is not a name such as fp8" in refused.stderr) == (Exit.BAD_INPUT, True)
+        line += ["--format", "Fp8", "--home", head.home.root]
+        process = await asyncio.create_subprocess_exec(COMMAND, *map(str, line), env=clean_environment())
+
+        async def answer():
+            with contextlib.suppress(aiohttp.ClientError):
+                body = {"prompt": "a", "weight_version": {"formats": ["fp8"]}}
+                async with session.post(f"http://{address}/v1/completions", json=body) as response:
+                    return response.ok and await response.json()
+
+        try:
+            assert ((await until(answer))["weight_format"], engine.weights) == ("fp8", 801)
+        finally:
+            process.terminate()
+        assert await process.wait() == 0
