@@ -12,7 +12,7 @@ from daemon.conftest import WAIT_S
 from safetensors.torch import save_file
 from support.daemons.trainer_head import tensors_of
 from support.ranks.plain_job import job
-from support.released import FIFTH, released_command, released_python
+from support.released import FIFTH, SIXTH, released_command, released_python
 from workloads.quantized_checkpoints import read_dequantized, write_like, write_quantized
 
 from patchswarm import Publisher
@@ -97,3 +97,19 @@ def test_the_first_step_from_the_served_checkpoint_is_a_small_patch_and_a_delta(
     assert publisher.last.patch_bytes < 0.01 * publisher.last.full_bytes
     for relative in (False, True):
         assert len(list(host.client.delta("s", 1, 2, relative=relative))) == 1
+
+
+@pytest.mark.parametrize("columns", [False, True])
+@pytest.mark.parametrize("name", ["fp8", "int4"])
+def test_a_released_rank_shares_the_peaks_of_cut_blocks_with_a_current_one(fleet, tmp_path, name, columns):
+    pytest.importorskip("compressed_tensors")
+    (plain := tmp_path / "plain").mkdir()
+    (plain / "config.json").write_text("{}")
+    weights = {f"layers.{n}.o_proj.weight": torch.randn(200, 352) for n in range(3)}
+    save_file(weights, plain / "model.safetensors")
+    served = write_quantized(plain, tmp_path / "served", name)
+    save_file({key: 1.3 * each for key, each in weights.items()}, plain / "model.safetensors")
+    (head := add(fleet, "head", CURRENT)).start()
+    with job([PYTHON, released_python(SIXTH)], [head.client.socket] * 2, "mixed") as publish:
+        version = publish(plain, quantize_like=served, columns=columns)[0]
+    check(head, "mixed", version, write_like(plain, tmp_path / "expected", served))

@@ -38,6 +38,7 @@ _NVFP4_LIMIT: Final = 7 * 448
 """The largest peak that fits. Clipping it to NVFP4's maximum, 6 * 448, errs no more than rounding 5 * 448 does."""
 _UNKNOWN: Final = -(2**15)
 """The exponent of a family of which a rank holds nothing, or only zeros."""
+_INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _DIVERGED: Final = "check whether the training has diverged"
 
 
@@ -130,9 +131,10 @@ class Quantizer:
 
         return in_batches(map(self._job, parts), start)
 
-    def quantized(self, parts: Iterable[Part]) -> Iterator[tuple[torch.Tensor, ...]]:
-        """Yield in host memory each part's stored values, and the scales of the blocks that it touches, if any.
+    def quantized(self, parts: Iterable[Part]) -> Iterator[tuple[NDArray[Any], ...]]:
+        """Yield each part's stored values, and the scales of the blocks that it touches, if any.
 
+        They are integers of the stored width, which numpy slices and copies in much less time than torch.
         Raises BadTensorError for values that the format cannot hold, possibly before it yields earlier parts.
         """
         return in_batches(map(self._job, parts), self._quantize)
@@ -143,7 +145,7 @@ class Quantizer:
         kind: Hashable = weight.format, weight.global_scale is None, self.source.specs[part.name].dtype, box
         return Job((kind, values.dtype, values.device, part.peaks is None), part, values, elements)
 
-    def _quantize(self, batch: Sequence[Part]) -> Callable[[], Iterable[tuple[torch.Tensor, ...]]]:
+    def _quantize(self, batch: Sequence[Part]) -> Callable[[], Iterable[tuple[NDArray[Any], ...]]]:
         """Launch the work on a batch, and return the function that checks and splits its results."""
         first, matrices, served, gains = batch[0], _matrices(batch), self._served(batch), self._gains(batch)
         form, names = self.weights[first.name].format, [each.name for each in batch]
@@ -163,7 +165,7 @@ class Quantizer:
             for name, *found in zip(names, *(each.tolist() for each in faults.values()), strict=True):
                 if any(found):
                     raise BadTensorError(f"tensor {name!r} {list(faults)[found.index(True)]}", remedy=_DIVERGED)
-            return zip(*(each.unbind() for each in (values, *scales)), strict=True)
+            return zip(*(each.view(_INTEGERS[each.itemsize]).numpy() for each in (values, *scales)), strict=True)
 
         return finish
 
@@ -271,7 +273,7 @@ class Quantizer:
                         waiting.append((name, None, at))
                         yield self._job(Part(name, matrix, Box.at((at * len(matrix), 0), matrix.shape)))
 
-        stacks: list[torch.Tensor] = []
+        stacks: list[NDArray[Any]] = []
         for stored in in_batches(jobs(), self._quantize):
             name, tensor, expert = waiting.popleft()
             if expert is None:
@@ -279,13 +281,14 @@ class Quantizer:
                 continue
             weight, shape = self.weights[name], self.source.specs[name].shape
             if weight.stacked:
-                stacks = stacks or [each.new_empty((shape[0], *each.shape)) for each in stored]
+                stacks = stacks or [np.empty((shape[0], *each.shape), each.dtype) for each in stored]
                 for stack, each in zip(stacks, stored, strict=True):
                     stack[expert] = each
                 if expert + 1 < shape[0]:
                     continue
             for key, each in zip(filter(None, (weight.values, weight.scales)), stacks or stored, strict=True):
-                yield key, each.reshape(weight.specs(shape)[key].shape)
+                spec = weight.specs(shape)[key]
+                yield key, torch.from_numpy(each.reshape(spec.shape)).view(torch_dtype(spec.dtype))
             stacks = []
             yield from self.small_tensors(name).items()
 

@@ -481,7 +481,9 @@ def _join(whole: Box, parts: Mapping[Box, NDArray[Any]], width_bytes: int, offse
 
 
 def _host_bytes(tensor: Any, spec: Spec) -> _Bytes | None:
-    """Return the memory of a torch tensor on the host, if that holds exactly its bytes in the dtype of `spec`."""
+    """Return the memory of a tensor on the host, if that holds exactly its bytes in the dtype of `spec`."""
+    if isinstance(tensor, Raw):
+        return np.frombuffer(tensor.data, np.uint8)
     if not getattr(tensor, "is_cpu", False) or not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
         return None
     torch = sys.modules["torch"]
@@ -494,7 +496,9 @@ def _host_bytes(tensor: Any, spec: Spec) -> _Bytes | None:
 def _read(reader: Reader, name: str, tensor: Any, spec: Spec, out: _Bytes) -> None:
     """Fill `out` with a tensor's bytes in the dtype of `spec`. Inside `reader.batch`, flush before reading it."""
     note_progress()
-    if not _copied_on_host(tensor, spec, out.view(f"i{spec.width_bytes}").reshape(tensor.shape)):
+    if isinstance(tensor, Raw):
+        out[:] = np.frombuffer(tensor.data, np.uint8)
+    elif not _copied_on_host(tensor, spec, out.view(f"i{spec.width_bytes}").reshape(tensor.shape)):
         reader.read_into(name, tensor, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None), out.data)
 
 

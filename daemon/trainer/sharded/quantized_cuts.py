@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from ....protocol.sharding.records import padded
 from ..quantization.weights import Part
+from ..tensors.arrays import Raw
 from ..tensors.boxes import Box
 from .schedule import ROUND_BYTES, Cut
 
@@ -93,8 +94,8 @@ class QuantizedCuts:
             sides = np.split(self.message(rank), list(accumulate(padded(each) // 4 for each in sizes[:-1])))
             self.merge(rank, np.concatenate([sides[number ^ 1] for number in range(len(sides))]))
 
-    def in_order(self, cuts: Sequence[Cut]) -> Iterator[tuple[Cut, Any]]:
-        """Yield cuts of values and of scales with their tensors in host memory. Raises BadTensorError."""
+    def in_order(self, cuts: Sequence[Cut]) -> Iterator[tuple[Cut, Raw]]:
+        """Yield cuts of values and of scales with their bytes. Raises BadTensorError."""
         jobs: list[tuple[Cut, list[Cut]]] = []
         latest: dict[Cut, tuple[int, list[Cut]]] = {}
         done = 0
@@ -114,7 +115,8 @@ class QuantizedCuts:
                 for each in wanted:
                     whole, box = (values, source.box) if each.name == source.name else (scales[0], blocks)
                     ready[each] = whole if each.box == box else whole[each.box.within(box)]
-            yield cut, ready.pop(cut)
+            data = ready.pop(cut).ravel().view(np.uint8)
+            yield cut, Raw("U8", data.shape, data)
 
     def _source(self, cut: Cut) -> Cut:
         """Return the cut of values whose quantization gives this cut."""

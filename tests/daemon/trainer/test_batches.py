@@ -2,6 +2,7 @@
 
 import asyncio
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -18,7 +19,7 @@ from workloads.quantized_checkpoints import write_like, write_quantized
 
 from patchswarm import BadTensorError, Publisher
 from patchswarm.daemon.trainer.quantization import blocks
-from patchswarm.daemon.trainer.sharded import quantized_cuts
+from patchswarm.daemon.trainer.sharded import exchange, quantized_cuts
 from patchswarm.daemon.trainer.sharded.exchange import Buffer
 from patchswarm.daemon.trainer.sharded.schedule import Cut
 from patchswarm.daemon.trainer.tensors.boxes import Box
@@ -91,7 +92,7 @@ def test_values_that_are_needed_long_after_their_scales_are_quantized_again(monk
         monkeypatch.setattr(quantized_cuts, "_AHEAD_ELEMENTS", ahead)
         parts.clear()
         cuts = quantized_cuts.QuantizedCuts(export.quantization, {name: name for name in whole}, values, {})
-        found = {cut.name: each.view(torch.uint8).numpy().tobytes() for cut, each in cuts.in_order(order)}
+        found = {cut.name: bytes(each.data) for cut, each in cuts.in_order(order)}
         assert (found, len(parts)) == (expected, count)
 
 
@@ -117,3 +118,15 @@ async def test_one_process_quantizes_small_weights_together_and_commits_no_bad_o
         return counted
 
     assert Counts() != await asyncio.to_thread(counts, 20) == await asyncio.to_thread(counts, 2)
+
+
+def test_merged_peaks_cross_nodes_in_the_transfers_that_a_released_rank_expects(monkeypatch):
+    monkeypatch.setattr(exchange, "_APART_BYTES", 100)
+
+    def transfers(sizes):
+        message = np.zeros(exchange._message_bytes(sizes), np.uint8)
+        return list(map(len, exchange._transfers(message, exchange._values_in(message, sizes))))
+
+    sizes = [4, 12, 100, 4, 60, 36, 28, 204, 100, 96, 4]
+    assert transfers(merged := exchange._merged(sizes)) == transfers(sizes)
+    assert len(merged) < len(sizes)

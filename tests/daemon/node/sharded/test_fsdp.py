@@ -186,7 +186,6 @@ def test_shards_beside_an_fp8_base_give_that_base_with_its_partial_blocks(cluste
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["start_built", "start_shards"])
 def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cluster, four, start):
-    pytest.importorskip("compressed_tensors")
     plain, streams = cluster.folder(), {f"{each}-{start[6:]}": cluster.folder() for each in ("hopper", "blackwell")}
     fp8, nvfp4 = streams.values()
     fp8_bases.deepseek().save_pretrained(plain)
@@ -211,7 +210,6 @@ def test_one_step_of_sharded_weights_becomes_a_stream_in_fp8_and_one_in_nvfp4(cl
 
 @pytest.mark.extended
 def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cluster, four):
-    pytest.importorskip("compressed_tensors")
     jobs.torch.manual_seed(0)
     (plain := cluster.folder()).mkdir()
     (plain / "config.json").write_text("{}")
@@ -230,7 +228,6 @@ def test_a_restarted_job_finds_its_stream_s_rule_for_scales_without_the_files(cl
 
 @pytest.mark.slow
 def test_every_rank_refuses_a_rotated_checkpoint_and_is_warned_of_an_unrelated_one(cluster, four):
-    pytest.importorskip("compressed_tensors")
     jobs.torch.manual_seed(0)
     (plain := cluster.folder()).mkdir()
     (plain / "config.json").write_text("{}")
