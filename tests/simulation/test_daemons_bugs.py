@@ -149,7 +149,8 @@ def search(put_back):
     rule, first = BUGS[put_back]
     with pytest.MonkeyPatch.context() as patch:
         fits = put_back(patch)
-    seeds = (seed for seed in (*range(first, SEEDS), *range(first)) if not Scenario.of(seed).loses_head)
+    scenarios = ((seed, Scenario.of(seed)) for seed in (*range(first, SEEDS), *range(first)))
+    seeds = (seed for seed, each in scenarios if not (each.loses_head or each.formats))
     fitting = (seed for seed in seeds if fits(Scenario.of(seed), [step.operation for step in plot(seed)]))
     tried = []
     for seed in itertools.islice(fitting, TRIES):

@@ -16,14 +16,16 @@ from typing import Final
 
 from patchswarm.protocol.errors import ProtocolError
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.wire.manifest import MirrorRecord, Route, Transition
+from patchswarm.protocol.wire.manifest import Manifest, MirrorRecord, Route, Transition
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.mirror_index import chunk_path, list_path, open_list
+from patchswarm.protocol.wire.serialization import pack
 from patchswarm.protocol.wire.signatures import peek
 from patchswarm.storage.files import Files
 
 from . import stored, weights
 from .disk import Observer
+from .formats import converted
 from .history import History
 from .machine import Machine, Role
 from .scenario import STREAM, Kind
@@ -91,6 +93,8 @@ class Audit:
         """The publish IDs of the patches that any signed log has had."""
         self._destroyed: dict[bytes, bytes] = {}
         """The chunks that destroyed trainer nodes had synced. The head may still sign a part that they had reported."""
+        self._manifests: dict[tuple[str, int], tuple[bytes, object]] = {}  # by stream and version, with the signer
+        world.on_signature += [self._check_number] * bool(world.scenario.formats)
 
     def watch(self, machine: Machine) -> Machine:
         """Audit a new machine, and return it."""
@@ -106,10 +110,39 @@ class Audit:
 
     def acknowledged(self, head: Machine, version: int) -> None:
         """Check that a version's record is durable on the head, and its bytes too unless trainer nodes have them."""
-        if all(each.version != version for each in self.of[head].patches()):
-            self.world.fail("durable", f"version {version} was acknowledged before {head} had synced its record")
-        if self.world.scenario.kind is Kind.SINGLE:
+        for stream in (streams := self.history.streams_of(version)):
+            if all(each.version != version for each in self.of[head].patches(stream)):
+                self.world.fail("durable", f"version {version} was acknowledged before {head} had synced its record")
+        if self.world.scenario.kind is Kind.SINGLE and STREAM in streams:
             self.of[head].owe(version)
+
+    def is_stored(self, stream: str, manifest: bytes) -> bool:
+        """Return whether a node has shown a manifest, or has synced a patch to it."""
+        targets = (patch.target for each in self.of.values() for patch in each.patches(stream))
+        return manifest.hex() in self.history.manifests.values() or manifest in targets
+
+    def _check_number(self, record: object) -> None:
+        """Compare the weights of a new signature with those that its number has in the other formats.
+
+        `History.check_label` ties a label to the bytes. A signature that died with its process, unstored, is void.
+        """
+        if not isinstance(record, Manifest):
+            return
+        world, history, version, signer = self.world, self.history, record.version, self.world.scheduler.process.host
+        labels = history.labels.setdefault(version, {})
+        for stream, label in labels.items():
+            name, first = self._manifests[stream, version]
+            if stream == record.stream or weights.are_equal(history.weights[label], history.weights[record.label]):
+                continue
+            if self.is_stored(stream, name) or (world.scenario.is_fenced and first is not signer):
+                world.fail("number", f"version {version} is {label} in {stream}, and another step in {record.stream}")
+        is_later = record.label in labels.values()
+        labels[record.stream] = record.label
+        history.named[record.label].add(record.stream)  # the head chooses those of a rollback
+        self._manifests[record.stream, version] = digest(record.domain + pack(record)), signer
+        if is_later:
+            world.count("checked: a step gets its number in another format", f"{record.stream}, version {version}")
+            world.between_formats("the head signs")
 
     def check_signed(self, patch: Transition) -> None:
         """Check that the chunks of a patch are durable when its record first is."""
@@ -121,13 +154,13 @@ class Audit:
 
     def check_deletion(self, path: str) -> None:
         """Check that the fleet can give what it owes, if anything, without a chunk that is about to be deleted."""
-        auditors, owed = list(self.of.values()), self.history.owed
+        auditors, owed = self._of_main_stream(), self.history.owed
         if owed and not _give(auditors, owed, self._chunks_without(path)) and self.fleet_gives(owed):
             self.world.fail("durable", f"{path} is deleted, and version {owed} cannot be made without it")
 
     def fleet_gives(self, version: int) -> bool:
         """Return whether the mirror and what all machines have synced give this version or a later one."""
-        return _give(list(self.of.values()), version, self._chunks_without(""))
+        return _give(self._of_main_stream(), version, self._chunks_without(""))
 
     def is_stranded(self, host: Machine, machines: Sequence[Machine], patches: list[Transition]) -> bool:
         """Return whether a host needs chunks for the latest version that these machines and the mirror lack."""
@@ -136,9 +169,13 @@ class Audit:
             paths = (Path(self.of[each].path_of(name)) for each in machines)
             return next((path.read_bytes() for path in paths if path.exists()), None) or self.mirror.chunk(name, size)
 
-        version, latest = self.of[host].mark, self.history.latest
+        patches = [each for each in patches if each.stream == host.stream]
+        version, latest = self.of[host].mark, self.history.latest_in(host.stream)
         held = {each.target for each in patches if each.version == version}
         return 0 < version < latest and not stored.gives(latest, patches, cache(find), held.__contains__)
+
+    def _of_main_stream(self) -> list[Auditor]:
+        return [auditor for machine, auditor in self.of.items() if machine.stream == STREAM]
 
     def _chunks_without(self, path: str) -> stored.Chunks:
         def find(name: bytes, size: int) -> bytes | None:
@@ -176,12 +213,12 @@ class Auditor(Observer):
         """Accept that the disk is back at a moment at which it had only this version."""
         self.mark, self._uses_slots, self.owed = 0, True, min(self.owed, version)
 
-    def patches(self) -> list[Transition]:
-        """Return the patches whose records are durable."""
+    def patches(self, stream: str = "") -> list[Transition]:
+        """Return the patches whose records are durable, by default those of the machine's own stream."""
         for kind, data in self._log.update(self._machine.disk.durable(f"{self._machine.home}/{_LOG}") or b""):
             if kind == ObjectKind.MIRROR and (record := peek(data, MirrorRecord)).stream == STREAM:
                 self._audit.mirror.records += [record] * (record not in self._audit.mirror.records)
-        return stored.patches_in(self._log.records.values())
+        return stored.patches_in(self._log.records.values(), stream or self._machine.stream)
 
     def path_of(self, name: bytes) -> str:
         """Return where a chunk belongs."""
@@ -196,13 +233,16 @@ class Auditor(Observer):
     def copies(self) -> set[bytes]:
         """Return the manifests of the slots that a power cut would leave intact."""
         disk, published, self._uses_slots = self._machine.disk, self._audit.history.weights, True
-        slots = stored.durable_slots(disk, self._machine.home / "slots" / STREAM)
-        return {state.manifest for slot, state in slots if stored.survives(disk, slot, state, published[state.label])}
+        return {
+            state.manifest
+            for slot, state in stored.durable_slots(disk, self._slots)
+            if stored.survives(disk, slot, state, converted(published[state.label], state.stream))
+        }
 
     def before(self, what: str, path: str, target: str = "") -> None:
         """Check an operation that is about to happen."""
         if what == "sync":
-            if self._uses_slots and path.endswith(("-journal", f".undo-{STREAM}", ".safetensors")):
+            if self._uses_slots and path.endswith(("-journal", f".undo-{self._machine.stream}", ".safetensors")):
                 self._check("a write to its slot")
             return
         self._check_renamed()
@@ -221,7 +261,7 @@ class Auditor(Observer):
     def after(self, what: str, path: str, target: str = "") -> None:
         """Check what an operation has left."""
         if (target or path).endswith(_LOG) and self._world.scheduler.process.name == "daemon":
-            known = {each.attempt for each in stored.patches_in(self._log.records.values())}
+            known = {each.attempt for each in stored.patches_in(self._log.records.values(), self._machine.stream)}
             patches = self.patches()
             for patch in patches if self._machine.role is Role.HEAD and what == "sync" else ():
                 if patch.attempt not in known and not self.signs_late:
@@ -233,7 +273,7 @@ class Auditor(Observer):
         elif what == "sync":
             self._renamed = {who: new for who, new in self._renamed.items() if new.rpartition("/")[0] != path}
         elif {path, target} & self._used or (
-            self._uses_slots and re.search(rf"/\.undo|/slots/{STREAM}(?!/\.tr)", path)
+            self._uses_slots and re.search(rf"/\.undo|/slots/{self._machine.stream}(?!/\.tr)", path)
         ):
             self._check(f"the {what} of {path}")
 
@@ -241,17 +281,21 @@ class Auditor(Observer):
         """Check a change of the high-water mark."""
         self._check_renamed()
         machine = self._machine
-        (mark,) = database.execute("SELECT version FROM marks WHERE stream = ?", (STREAM,)).fetchone() or (0,)
+        (mark,) = database.execute("SELECT version FROM marks WHERE stream = ?", (machine.stream,)).fetchone() or (0,)
         if mark != self.mark and self._is_watched:
             if mark < self.mark:
                 self._world.fail("order", f"the mark of {machine} went back from version {self.mark} to {mark}")
             if self.mark and not is_synced:
                 self._world.fail("durable", f"{machine} does not sync its mark of version {mark}")
-            if self.mark and machine.promises_files and not (machine.home / "slots" / STREAM / f"v{mark}").is_dir():
+            if self.mark and machine.promises_files and not (self._slots / f"v{mark}").is_dir():
                 self._world.fail("order", f"{machine} commits version {mark} before its files")
             if machine.role is Role.HOST:
                 self.owe(mark)
         self.mark = mark
+
+    @property
+    def _slots(self) -> Path:
+        return self._machine.home / "slots" / self._machine.stream
 
     @property
     def _is_watched(self) -> bool:
@@ -269,7 +313,7 @@ class Auditor(Observer):
             return
         is_cramped = machine.disk.capacity_bytes < machine.capacity_bytes or self._world.scenario.has_documented_disk
         has_others = len(self._audit.of) > 1 or self._audit.mirror.version >= self.owed
-        if not (is_cramped and has_others and (machine.home / "slots" / STREAM).is_symlink()):
+        if not (is_cramped and has_others and self._slots.is_symlink()):
             self._world.fail("durable", f"after {cause}, a power cut would take version {self.owed} from {machine}")
         is_full = machine.disk.capacity_bytes - machine.disk.used_bytes < self._world.scenario.model_bytes
         self.relies_on_others = is_full and self._audit.fleet_gives(self.owed)
@@ -283,9 +327,11 @@ class Auditor(Observer):
     def _check_verified(self, path: Path) -> None:
         state = stored.SlotState.of(path.read_bytes())
         is_trusted = state.is_verified and not state.is_withdrawn and state.boot == Files().boot_id()
-        if state.phase == stored.READY and is_trusted and state.stream == STREAM:
+        if state.phase == stored.READY and is_trusted and state.stream in (history := self._audit.history).streams:
             found = weights.tensors(weights.read(path.parent))
-            self._audit.history.check_weights(f"a verified slot of {self._machine}", state.version, state.label, found)
+            is_signed = self._machine.role is Role.HOST or self._audit.is_stored(state.stream, state.manifest)
+            check = history.check_weights if is_signed else history.check_label
+            check(f"a verified slot of {self._machine}", state.version, state.label, found, state.stream)
 
 
 def _give(auditors: Sequence[Auditor], version: int, chunks: stored.Chunks) -> bool:

@@ -20,7 +20,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(arguments)
     scenarios = ((seed, Scenario.of(seed)) for seed in itertools.count(options.first))
     fitting = (
-        seed for seed, each in scenarios if each.loses_head >= options.failover and each.has_stalls >= options.stalls
+        seed
+        for seed, each in scenarios
+        if each.loses_head >= options.failover
+        and each.has_stalls >= options.stalls
+        and bool(each.formats) >= options.formats
     )
     seeds = options.seed or list(itertools.islice(fitting, options.seeds))
     counts: Counter[str] = Counter()
@@ -65,6 +69,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first", type=int, default=0, metavar="N", help="the first of the seeds (default: 0)")
     parser.add_argument("--failover", action="store_true", help="take only seeds in which a run must outlive its head")
     parser.add_argument("--stalls", action="store_true", help="take only seeds in which machines are alive and sick")
+    parser.add_argument("--formats", action="store_true", help="take only seeds that publish several formats")
     parser.add_argument("--jobs", type=_positive, default=1, metavar="N", help="use this many processes (default: 1)")
     parser.add_argument("--traces", type=Path, metavar="DIR", help="keep the traces of the seeds that fail")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the counts and failures, after each seed")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
+from . import format_rules
 from .fleet import Fleet
 from .machine import Machine
-from .scenario import STREAM, Kind
+from .scenario import Kind
 from .trainer import Trainer
 
 PATIENCE_S: Final = 150.0
@@ -27,30 +29,33 @@ def expect(fleet: Fleet, machine: Machine, version: int, rule: str, why: str) ->
         fleet.world.fail(rule, f"{machine} does not get version {version}, although {why} ({found}; {error})")
 
 
-def new_host(fleet: Fleet) -> Machine:
-    """Return a host that has just joined."""
-    return fleet.join() or fleet.world.fail("progress", "a new host cannot join")
+def new_host(fleet: Fleet, *streams: str) -> Machine:
+    """Return a host that has just joined, by default in a format that the trainer names."""
+    return fleet.join(streams=streams) or fleet.world.fail("progress", "a new host cannot join")
 
 
 def check_promise(fleet: Fleet, trainer: Trainer) -> None:
     """Start every machine that still has its disk. Without another publish, a new host must get what is owed."""
     fleet.heal()
-    if fleet.history.owed:
+    if fleet.history.debts:
         trainer.run_train([each for each in fleet.machines if each.is_scheduled])
-        expect(fleet, new_host(fleet), fleet.history.owed, "promise", fleet.history.reason)
+    for stream, (version, reason) in sorted(fleet.history.debts.items()):
+        expect(fleet, new_host(fleet, stream), version, "promise", reason)
         fleet.world.count("checked: a new host gets what was promised")
 
 
 def check_pins(fleet: Fleet) -> None:
-    """Each pin must be readable on its node."""
+    """Each pin must be readable on its node, and on the head in each format that has not been dropped since."""
     for machine, version in fleet.history.pins:
-        if not fleet.world.until(lambda: fleet.pull(machine, version), PATIENCE_S):  # noqa: B023
-            fleet.world.fail("pin", f"{machine} cannot read its pin of version {version}: {machine.failure}")
-        fleet.world.count("checked: a pin is readable")
+        for stream in sorted(fleet.history.kept_since(version)) if machine is fleet.head else [machine.stream]:
+            if not fleet.world.until(partial(fleet.pull, machine, version, stream), PATIENCE_S):
+                fleet.world.fail("pin", f"{machine} cannot read its pin of version {version}: {machine.failure}")
+            fleet.world.count("checked: a pin is readable")
 
 
 def check_progress(fleet: Fleet, trainer: Trainer) -> None:
-    """Publishing must work, and every host must get the new version."""
+    """Publishing must work, and every host must get the new version. The formats that were dropped return."""
+    fleet.name_formats(fleet.world.scenario.formats)
     trainer.model.step(0.01)
     hosts = fleet.hosts or [new_host(fleet)]
     for pause_s in (0, 2, 10, 40, 80):
@@ -66,6 +71,9 @@ def check_progress(fleet: Fleet, trainer: Trainer) -> None:
         fleet.world.fail("progress", f"publishing still fails: {trainer.failure}")
     for host in hosts:
         expect(fleet, host, fleet.history.latest, "progress", "the faults have ended")
+    if fleet.formats:
+        format_rules.check_barrier_opens(fleet, PATIENCE_S)
+        format_rules.check_storage(fleet)
     fleet.world.count("checked: publishing works, and all hosts follow")
 
 
@@ -92,10 +100,10 @@ def check_mirror(fleet: Fleet, trainer: Trainer) -> None:
     """After all machines are lost, perhaps during the next upload, any backup and the mirror must give a version."""
     world, version, is_single = fleet.world, fleet.history.latest, fleet.world.scenario.kind is Kind.SINGLE
 
-    def is_mirrored() -> bool:
+    def is_mirrored(stream: str) -> bool:
         if not is_single:  # the status also counts the steps on the head's own disk
-            return any(f" mirrored stream={STREAM} version={version} " in line for line in world.outcome.trace)
-        if (status := fleet.head.status()) is None or (found := status.durability) is None:
+            return any(f" mirrored stream={stream} version={version} " in line for line in world.outcome.trace)
+        if (status := fleet.head.status(stream)) is None or (found := status.durability) is None:
             return False
         return found.after_one_loss == version
 
@@ -103,7 +111,8 @@ def check_mirror(fleet: Fleet, trainer: Trainer) -> None:
         world.network.reset(host.host)
         fleet.remove(host)
     world.scheduler.sleep(1)
-    why = "the head said that it is safe" if world.until(is_mirrored, PATIENCE_S) else "the mirror had time to get it"
+    is_safe = world.until(lambda: all(map(is_mirrored, fleet.streams)), PATIENCE_S)
+    why = "the head said that it is safe" if is_safe else "the mirror had time to get it"
     if world.chance(0.4):
         fleet.store.failing = world.random.choice((0, 0.2))
         trainer.model.step(0.3)
@@ -114,5 +123,6 @@ def check_mirror(fleet: Fleet, trainer: Trainer) -> None:
     for machine in list(fleet.machines):
         fleet.remove(machine)
     fleet.restore()
-    expect(fleet, new_host(fleet), version, "mirror", why)
+    for stream in fleet.streams:
+        expect(fleet, new_host(fleet, stream), version, "mirror", why)
     world.count("checked: a backup and the mirror give the mirrored version")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -74,11 +75,15 @@ FAULTS: Final[dict[Fault, int]] = {
 
 
 @contextlib.contextmanager
-def during(fleet: Fleet, fault: Fault, machine: Machine) -> Iterator[None]:
-    """Strike at one of the machine's file operations in the block, or else when the block ends."""
-    world, has_struck = fleet.world, False
+def during(fleet: Fleet, fault: Fault, machine: Machine, *, between: int | None = None) -> Iterator[None]:
+    """Strike at one of the machine's file operations in the block, or else when the block ends.
+
+    With `between`, strike after so many calls of `World.between_formats` instead.
+    """
+    world, has_struck, seen = fleet.world, False, itertools.count()
 
     def disarm() -> None:
+        world.between_formats = lambda _: None
         machine.disk.after(0, None)
         machine.ram.after(0, None)
 
@@ -86,13 +91,20 @@ def during(fleet: Fleet, fault: Fault, machine: Machine) -> Iterator[None]:
         nonlocal has_struck
         has_struck = True
         disarm()
-        world.count("fault inside a file operation", f"{machine}, {operation.split(maxsplit=1)[0]}")
+        if between is None:
+            world.count("fault inside a file operation", f"{machine}, {operation.split(maxsplit=1)[0]}")
+        else:
+            world.count("fault between two formats", operation)
         fault(fleet, machine)
         if world.scheduler.process.code is not None:
             world.scheduler.block()
 
-    for disk in (machine.disk, machine.ram):
-        disk.after(world.random.randrange(world.random.choice((20, 60, 150))), strike)
+    if between is None:
+        for disk in (machine.disk, machine.ram):
+            files = world.random.choice((20, 60, 150)) * len(fleet.streams)
+            disk.after(world.random.randrange(files), strike)
+    else:
+        world.between_formats = lambda moment: strike(moment) if next(seen) == between else None
     yield
     if not has_struck and world.chance(0.6):  # hosts and background work come after the answer
         world.scheduler.sleep(0.5)

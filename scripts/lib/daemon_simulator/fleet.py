@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -10,6 +11,7 @@ from typing import Final
 from . import engine, weights
 from .audit import Audit
 from .bucket import URL, Store
+from .formats import stream_of
 from .history import History
 from .machine import Machine, Role
 from .scenario import STREAM
@@ -32,6 +34,8 @@ class Fleet:
         vars(store)["objects"] = self.audit.mirror
         self.head = head = self.audit.watch(Machine(world, Role.HEAD))
         self.machines = [head]
+        self.formats = world.scenario.formats
+        """Those that the trainer names now."""
         self.is_untroubled = True
         """Whether nothing has happened yet that would excuse a failed publish."""
         self.backups: list[Path] = []
@@ -56,10 +60,21 @@ class Fleet:
         return [each for each in self.machines if each.role is Role.HOST]
 
     @property
+    def streams(self) -> list[str]:
+        """The streams that the trainer publishes now."""
+        return [stream_of(each) for each in self.formats] or [STREAM]
+
+    @property
     def working_hosts(self) -> list[Machine]:
-        """The rollout hosts that no stall has stopped."""
+        """The rollout hosts of those streams that no stall has stopped."""
         stopped = [each.machine for each in self.stalls if each.is_on and each.sickness.stops_work]
-        return [each for each in self.hosts if each not in stopped]
+        return [each for each in self.hosts if each not in stopped and each.stream in self.streams]
+
+    def name_formats(self, names: Collection[str]) -> None:
+        """Have new publishers name these formats."""
+        before, self.formats = self.streams, tuple(each for each in self.world.scenario.formats if each in names)
+        for stream in sorted({*before} ^ {*self.streams}):
+            self.world.count("a format is dropped" if stream in before else "a format is added", stream)
 
     def anyone(self) -> Machine:
         """Choose a machine. The head is twice as likely as another."""
@@ -80,14 +95,18 @@ class Fleet:
         settings: str = "",
         listens: bool = True,
         site: str = "",
+        streams: Sequence[str] = (),
     ) -> Machine | None:
         """Enroll and start a machine, if the head answers. Most hosts get the storage settings of `serve`.
 
-        `settings` are further lines for [storage].
+        `settings` are further lines for [storage]. A host takes the one of `streams` that has the fewest hosts.
         """
         world, machine = self.world, self.audit.watch(Machine(self.world, role))
         site = site or (world.random.choice("ab") if role is Role.HOST and world.scenario.has_two_sites else "a")
         machine.is_on_demand = role is Role.HOST and (world.chance(0.7) if on_demand is None else on_demand)
+        if role is Role.HOST and world.scenario.formats:
+            shuffled = world.random.sample(streams := streams or self.streams, len(streams))
+            machine.stream = min(shuffled, key=[each.stream for each in self.hosts].count)
         options = ["--site", site, *(["--rebuild", "on_demand"] if machine.is_on_demand else [])]
         if machine.command("join", self.token, "--listen", machine.address if listens else "", *options).code:
             machine.destroy()
@@ -168,17 +187,18 @@ class Fleet:
             for machine, daemon in self._daemons_at_restore.items()
         )
 
-    def pull(self, machine: Machine, version: int | None = None) -> int:
+    def pull(self, machine: Machine, version: int | None = None, stream: str = "") -> int:
         """Read and check a version, by default the node's current one. Return its number, or 0 if that fails."""
+        stream = stream or machine.stream
         shutil.rmtree(out := self.world.folder / "pulled", ignore_errors=True)
-        if (found := machine.ask(lambda client: client.pull(STREAM, out, version), 60)) is None:
+        if (found := machine.ask(lambda client: client.pull(stream, out, version), 60)) is None:
             if "differs from the published" in machine.failure and not self.audit.of[machine].is_damaged:
                 self.world.fail("bytes", f"{machine}: {machine.failure}")  # the client has compared the digests
             return 0
-        if version is None:
+        if version is None and stream == machine.stream:
             self.history.commit(machine, found.version)
-        self.history.signed(version or found.version, found.manifest)
-        self.history.check_files(machine, found.version, found.label, weights.read(out))
+        self.history.signed(version or found.version, found.manifest, stream)
+        self.history.check_files(machine, found.version, found.label, weights.read(out), stream)
         self.world.count("pull by number" if version else "pull", f"{machine}, version {found.version}")
         return found.version
 
@@ -187,6 +207,9 @@ class Fleet:
         text = path.read_text().replace("\n[storage]\n", f"\n[storage]\n{settings}")
         if scenario.retain_versions:
             text = text.replace("\n[storage]\n", f"\n[storage]\nretain_versions = {scenario.retain_versions}\n")
+        if machine.role is Role.HOST and scenario.formats:
+            self.world.note("**", f"{machine} follows only {machine.stream}")
+            text = text.replace("\n[streams]\n", f'\n[streams]\nfollow = ["{machine.stream}"]\n')
         if machine.role is Role.HEAD:
             if scenario.has_mirror and not scenario.is_fenced:
                 text = text.replace("\n[mirror]\n", f'\n[mirror]\nurl = "{URL}"\n')

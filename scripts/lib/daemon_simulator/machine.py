@@ -46,6 +46,8 @@ class Machine:
         self.home = self.disk.root / "home"
         self.options: list[object] = []
         """Those of its `daemon` command."""
+        self.stream = STREAM
+        """The stream of the format that it serves."""
         self.is_on_demand = False
         self.is_scheduled = False
         """Whether its daemon runs only under `train`."""
@@ -108,9 +110,9 @@ class Machine:
         """Whether it is a host that rebuilds at each step."""
         return self.role is Role.HOST and not self.is_on_demand
 
-    def status(self) -> StreamStatus | None:
-        """Return what its daemon says of the stream."""
-        return self.ask(lambda client: client.status(STREAM))
+    def status(self, stream: str = "") -> StreamStatus | None:
+        """Return what its daemon says of a stream, by default its own."""
+        return self.ask(lambda client: client.status(stream or self.stream))
 
     def start(self) -> None:
         """Turn it on, and start its daemon unless that runs or is left to `train`."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from patchswarm.daemon.client.client import Client
+
 from . import experiments, faults, programs
 from .fleet import Fleet
 from .machine import Machine, Role
-from .scenario import STREAM, Kind
+from .scenario import MAIN_FORMAT, STREAM, Kind
 from .trainer import Trainer
 
 Operation = Callable[[Fleet, Trainer], None]
@@ -40,6 +42,40 @@ def fail_to_publish(fleet: Fleet, trainer: Trainer) -> None:
             return
 
 
+def change_formats(fleet: Fleet, trainer: Trainer) -> None:
+    """Add or drop formats, and publish."""
+    choose_formats(fleet)
+    publish(fleet, trainer)
+
+
+def choose_formats(fleet: Fleet) -> None:
+    """Name any of the formats from now on, or none. The main stream's can be left out once a version has its name."""
+    world, history = fleet.world, fleet.history
+    has_name = any(len(history.streams_of(each)) > 1 for each in history.acknowledged)
+    named = {each for each in world.scenario.formats if world.chance(0.6)}
+    if named and not has_name:
+        named.add(MAIN_FORMAT)
+    fleet.name_formats(named)
+
+
+def crash_between_formats(fleet: Fleet, trainer: Trainer) -> None:
+    """Strike the head or the trainer between two formats of a step. The job is then requeued with other weights."""
+    world, choice = fleet.world, fleet.world.random.choice
+    if len(fleet.streams) == 1:
+        fleet.name_formats(world.scenario.formats)
+    trainer.model.step(0.01)
+    if trainer.prepare():
+        fault = choice((faults.kill, faults.power_cut, faults.rank_dies, faults.rank_dies))
+        machine = choice(trainer.nodes if fault is faults.rank_dies else [fleet.head, *trainer.nodes])
+        with faults.during(fleet, fault, machine, between=world.random.randrange(len(fleet.streams))):
+            trainer.publish()
+    trainer.end_job()
+    for machine in fleet.machines:
+        fleet.start(machine)
+    if world.chance(0.7):
+        choice((publish, publish, change_formats, roll_back))(fleet, trainer)
+
+
 def roll_back(fleet: Fleet, _trainer: Trainer) -> None:
     """Publish an earlier version again, preferably one that the head has pinned."""
     history, head = fleet.history, fleet.head
@@ -47,7 +83,7 @@ def roll_back(fleet: Fleet, _trainer: Trainer) -> None:
         return
     pinned = [version for machine, version in history.pins if machine is head]
     to = fleet.world.random.choice(pinned or list(history.acknowledged)[-4:])
-    label = history.attempt(history.weights[old := history.acknowledged[to]])
+    old, label = history.acknowledged[to], history.attempt_rollback(to)
     if old in history.files:
         history.files[label] = history.files[old]
     if result := head.ask(lambda client: client.rollback(STREAM, to, label=label)):
@@ -81,13 +117,15 @@ def pin(fleet: Fleet, _trainer: Trainer) -> None:
 def pull(fleet: Fleet, _trainer: Trainer) -> None:
     """Read a node's current version or an earlier one."""
     choice = fleet.world.random.choice
-    fleet.pull(choice([fleet.head, *fleet.hosts]), choice([None, None, *list(fleet.history.acknowledged)[-4:]]))
+    machine, version = choice([fleet.head, *fleet.hosts]), choice([None, None, *list(fleet.history.acknowledged)[-4:]])
+    for stream in fleet.history.streams if machine is fleet.head else [machine.stream]:
+        fleet.pull(machine, version, stream)
 
 
 def join(fleet: Fleet, _trainer: Trainer) -> None:
-    """Add a host."""
+    """Add a host, perhaps of a format that is not being published."""
     if len(fleet.hosts) < _MAX_HOSTS:
-        fleet.join()
+        fleet.join(streams=fleet.history.streams)
 
 
 def leave(fleet: Fleet, _trainer: Trainer) -> None:
@@ -132,8 +170,14 @@ def lose_head(fleet: Fleet, trainer: Trainer) -> None:
     """Lose the head when a host has heard of its last version, and restore it from any backup."""
 
     def is_heard() -> bool:
-        heads = [status and status.head for status in (fleet.head.status(), fleet.hosts[0].status())]
-        return heads[0] is not None and heads[0] == heads[1]
+        heads = [newest(each) for each in (fleet.head, fleet.hosts[0])]
+        return bool(heads[0]) and heads[0] == heads[1]
+
+    def newest(machine: Machine) -> object:
+        if not fleet.world.scenario.formats:
+            return (status := machine.status()) and status.head
+        known = machine.ask(Client.cluster_streams)  # a host has only the headers of the other formats
+        return known and {each.stream: each.version for each in known.streams if each.version}
 
     fleet.heal()
     if fleet.hosts and fleet.backups and fleet.world.until(is_heard, 5):
@@ -201,7 +245,8 @@ def _leave(fleet: Fleet, machine: Machine) -> None:
         world.count("leave is refused", machine)
         return
     world.count("leave", machine)
-    fleet.history.owe(fleet.history.owed, f"{machine} was allowed to leave")
+    for stream, (version, _) in fleet.history.debts.items():
+        fleet.history.owe(version, f"{machine} was allowed to leave", [stream])
     fleet.remove(machine)
 
 
@@ -210,19 +255,23 @@ def _lose(fleet: Fleet, lost: list[Machine]) -> None:
     if not lost:
         return
     world, history = fleet.world, fleet.history
-    durability = status.durability if (status := fleet.head.status()) else None
+    reports = {each: status.durability for each in history.streams if (status := fleet.head.status(each))}
     for machine in lost:
         world.count(f"{machine.role} is lost", machine)
         fleet.remove(machine)
-    history.owed = 0
+    history.debts.clear()
     for machine, version in _copies(fleet).items():
-        history.owe(version, f"{machine} has committed it")
-    if durability is not None:
+        history.owe(version, f"{machine} has committed it", [machine.stream])
+    for stream, durability in reports.items():
+        if durability is None:
+            continue
         world.note("**", f"the head had reported {durability}")
         if len(lost) == 1:
-            history.owe(durability.after_one_loss or 0, "the head said that it survives the loss of any one machine")
+            why = "the head said that it survives the loss of any one machine"
+            history.owe(durability.after_one_loss or 0, why, [stream])
         if fleet.head not in lost:
-            history.owe(durability.after_hosts_lost or 0, "the head said that it survives the loss of all hosts")
+            why = "the head said that it survives the loss of all hosts"
+            history.owe(durability.after_hosts_lost or 0, why, [stream])
     world.scheduler.sleep(_NOTICE_S)
 
 
@@ -242,4 +291,7 @@ INTERRUPTIBLE: Final[dict[Operation, int]] = {
 OPERATIONS: Final[dict[Operation, int]] = INTERRUPTIBLE | {reboot: 2, leave: 1, lose_one: 2, lose_head: 1}
 ENDINGS: Final = (all_leave, lose_hosts, lose_all_but_head)
 """The ways in which a fleet shrinks to its head."""
-HARMLESS: Final = (publish, roll_back, pin, pull, join, requeue, back_up, idle)
+WITH_FORMATS: Final[dict[Operation, int]] = {crash_between_formats: 5, change_formats: 4, roll_back: 2, lose_head: 2}
+"""What a story with formats gets in addition."""
+PUBLISHING: Final = (publish, change_formats, roll_back, crash_between_formats)
+HARMLESS: Final = (publish, change_formats, roll_back, pin, pull, join, requeue, back_up, idle)

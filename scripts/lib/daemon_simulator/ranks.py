@@ -62,7 +62,7 @@ class Rank:
             self._beats[self.rank, rank].append(beat)
         return theirs
 
-    def send(self, data: bytes, rank: int, _deadline: float) -> None:
+    def send(self, data: bytes, rank: int, deadline: float) -> None:  # noqa: ARG002 -- it is passed by name
         """Send a pickled object."""
         self._queues[self.rank, rank].put(data)
 

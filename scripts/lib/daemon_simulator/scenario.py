@@ -12,6 +12,8 @@ from random import Random
 from typing import Final
 
 STREAM: Final = "policy"
+MAIN_FORMAT: Final = "plain"
+FORMATS: Final = (MAIN_FORMAT, "negated", "transposed")
 
 
 class Kind(StrEnum):
@@ -37,6 +39,8 @@ class Scenario:
     """Whether the story is one of the package `failover`."""
     has_stalls: bool = False
     """Whether machines also get sick, as in `stall_rule`."""
+    formats: tuple[str, ...] = ()
+    """Those that the trainer may name, with the main stream's first. Each host then follows only one."""
     has_ram: bool = True
     """Whether /dev/shm has room for a baseline."""
     has_documented_disk: bool = False
@@ -64,6 +68,19 @@ class Scenario:
     @classmethod
     def of(cls, seed: int) -> Scenario:
         """Return a seed's scenario."""
+        one, random = cls._in_one_format(seed), Random(f"formats 117005 {seed}")  # noqa: S311
+        if random.random() >= 0.2:
+            return one
+        return replace(
+            one,
+            formats=FORMATS[: random.choice((2, 2, 3))],
+            hosts=random.choice((1, 2, 2, 2, 3)),
+            model_bytes=cls.model_bytes,
+            has_documented_disk=False,
+        )
+
+    @classmethod
+    def _in_one_format(cls, seed: int) -> Scenario:
         usual, random = cls._usual(seed), Random(f"failover 331 {seed}")  # noqa: S311
         usual = replace(usual, has_stalls=Random(f"stalls 40374 {seed}").random() < 0.25)  # noqa: S311
         if random.random() >= 0.2:

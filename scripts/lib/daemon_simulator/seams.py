@@ -39,7 +39,7 @@ from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire import serialization, signatures
 from patchswarm.storage.checkpoint import sigbus
 
-from . import programs, system, tls
+from . import formats, programs, system, tls
 from .bucket import Store
 from .network import Network
 from .ranks import RANK
@@ -95,7 +95,8 @@ def install(world: World, store: Store) -> None:
     scenario = world.scenario
     world.disks.__enter__()
     install_clock(world.scheduler, world.network, scenario.work_s)
-    for owner, name, value in (*system.processes(scenario.cores), *tls.replacements()):
+    converters = formats.replacements(lambda: world.between_formats("a rank has a result")) if scenario.formats else []
+    for owner, name, value in (*system.processes(scenario.cores), *tls.replacements(), *converters):
         _replace(owner, name, value)
     _replace_in_product(_surroundings(world, store) | _thresholds(scenario) | _IDLE_POLLS_S)
     # Compiling draws random numbers and reads the clock, so a seed would depend on the kernel cache.
@@ -155,7 +156,8 @@ def _surroundings(world: World, store: Store) -> dict[str, object]:
         programs.stop(world, programs.find(world, scheduler.process.host, "daemon"))
 
     def sign(record: Any, key: Any, real: Callable[..., bytes] = signatures.sign) -> bytes:
-        world.on_signature(record)
+        for see in world.on_signature:
+            see(record)
         return real(record, key)
 
     def stop_listening(path: Path, listener: Any, real: Callable[..., None] = server.remove_unix) -> None:

@@ -76,10 +76,10 @@ class SignedLog:
         return list(new.values())
 
 
-def patches_in(records: Iterable[tuple[int, bytes]]) -> list[Transition]:
-    """Return the stream's patches among signed records."""
+def patches_in(records: Iterable[tuple[int, bytes]], stream: str = STREAM) -> list[Transition]:
+    """Return a stream's patches among signed records."""
     found = (_patch(data) for kind, data in records if kind == ObjectKind.TRANSITION)
-    return [each for each in found if each.stream == STREAM]
+    return [each for each in found if each.stream == stream]
 
 
 def has_blob(blob: BlobRef, chunks: Chunks) -> bool:
@@ -95,6 +95,12 @@ def is_whole(patch: Transition, chunks: Chunks) -> bool:
         if not all(chunks(*each) for each in _index(part.index, *(chunks(*each) for each in part.index.chunks))):
             return False
     return True
+
+
+def data_chunks(patch: Transition, chunks: Chunks) -> Iterator[bytes]:
+    """Yield the names of a patch's data chunks, as far as its indexes are there."""
+    for index in (part.index for part in patch.parts if has_blob(part.index, chunks)):
+        yield from (name for name, _ in _index(index, *(chunks(*each) for each in index.chunks)))
 
 
 def gives(version: int, patches: list[Transition], chunks: Chunks, is_copied: Callable[[bytes], bool]) -> bool:

@@ -8,7 +8,7 @@ from collections import Counter
 from random import Random
 from typing import Final, NamedTuple, TypeVar
 
-from . import experiments, faults, operations
+from . import experiments, faults, format_rules, operations
 from . import stall_rule as stalls
 from .failover import story as failover
 from .fleet import Fleet
@@ -59,6 +59,11 @@ def plot(seed: int) -> list[Step]:
     elif random.random() < 0.5:  # a later publish would hide what a fault inside this one has lost
         steps.append(step(operations.publish, 1))
     steps += [Step(operations.reboot)] * (random.random() < 0.5)
+    first = [each.operation for each in steps].index(operations.publish)
+    for _ in range(random.choice((2, 3, 4)) if scenario.formats else 0):
+        operation = draw(operations.WITH_FORMATS)
+        inside = step(operations.publish, chance).inside if operation in operations.HARMLESS else None
+        steps.insert(random.randint(first + 1, len(steps)), Step(operation, inside=inside))
     return _with_stalls(steps, random) if scenario.has_stalls else steps
 
 
@@ -85,6 +90,8 @@ def tell(fleet: Fleet) -> None:
     world, trainer = fleet.world, Trainer(fleet)
     world.count(f"trainer: {world.scenario.kind}")
     budget = world.random.choice(_BUDGETS)
+    if world.scenario.formats and world.chance(0.4):  # the others are added to a running stream
+        fleet.formats = fleet.formats[: world.random.randrange(len(fleet.formats))]
     for step in plot(world.outcome.seed):
         if step.is_optional and budget < 0:
             continue
@@ -93,11 +100,19 @@ def tell(fleet: Fleet) -> None:
         _recover(fleet)
         if step.before:
             step.before(fleet, fleet.anyone())
-        with faults.during(fleet, step.inside, fleet.anyone()) if step.inside else contextlib.nullcontext():
+        with contextlib.ExitStack() as stack:
+            is_publishing = bool(world.scenario.formats) and step.operation in operations.PUBLISHING
+            if is_publishing:
+                stack.enter_context(format_rules.any_barrier(fleet))
+            if step.inside:
+                between = world.random.randrange(3) if is_publishing and world.chance(0.4) else None
+                stack.enter_context(faults.during(fleet, step.inside, fleet.anyone(), between=between))
             step.operation(fleet, trainer)
         world.scheduler.sleep(world.random.choice((0, 0.1, 1.5)))
         for machine in (fleet.head, *fleet.hosts):
             fleet.history.observe(machine)
+        if world.scenario.formats:
+            format_rules.check_storage(fleet)
         gc.collect(0)
         budget -= step.is_optional * (world.scheduler.switches - began)
     _conclude(fleet, trainer)

@@ -12,7 +12,7 @@ from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.ipc.schemas import PublishResult
 from patchswarm.daemon.trainer.publisher import Publisher
 
-from . import programs
+from . import formats, programs
 from .fleet import Fleet
 from .machine import Machine, Role
 from .ranks import RANK, Group, Rank
@@ -51,6 +51,8 @@ class Trainer:
         self._has_saved_files = world.scenario.has_sparse_numbers or world.chance(0.5)
         self._saved = world.folder / "checkpoint"
         self._saved.mkdir()
+        self._folders = [self._saved]
+        """Those that the last publish of files has read, one for each format."""
 
     def prepare(self) -> bool:
         """Replace the nodes that are gone, or requeue a job that has lost one. Return whether the trainer can run."""
@@ -112,7 +114,7 @@ class Trainer:
             safe += [node] if train.code == 0 else []
         version, boots = self._published
         if version and boots == [node.host.boots for node in self.nodes if node in safe]:
-            fleet.history.owe(version, "train exited with 0")
+            fleet.history.owe(version, "train exited with 0", fleet.history.streams_of(version))
         for node in safe if world.chance(0.9) else ():
             world.count("trainer node is wiped after its job", node)
             fleet.remove(node)
@@ -121,14 +123,15 @@ class Trainer:
     def publish(self, *, is_doomed: bool = False, timeout_s: float = _PUBLISH_S) -> int:
         """Publish the model, after `prepare`. Return the acknowledged version, or 0."""
         world, history, nodes = self._world, self._fleet.history, self.nodes
-        label = history.attempt(self.model.weights)
+        label = history.attempt(self.model.weights, self._fleet.streams)
         if len(nodes) > 1:
             how, ranks = "shards", self._start_ranks(label, max(timeout_s, _PUBLISH_S))
         elif self._has_saved_files != world.chance(0.1) if self.saves_files is None else self.saves_files:
             how, ranks = "files", [self._start_saved(label)]
         else:
             how, ranks = "tensors", self._start_ranks(label)
-        world.note("**", f"{label} publishes {how} on {', '.join(map(str, nodes))}")
+        named = "".join(f", as {each}" for each in self._fleet.formats)
+        world.note("**", f"{label} publishes {how} on {', '.join(map(str, nodes))}{named}")
         if is_doomed:
             nodes[-1].disk.after(world.random.randrange(12), lambda _: self._spoil(ranks[-1], how))
         results = [node.wait(rank, timeout_s).result for node, rank in zip(nodes, ranks, strict=True)]
@@ -144,7 +147,7 @@ class Trainer:
         # Ranks wait only briefly for a slow or full head to apply their parts.
         is_full = nodes[0].disk.capacity_bytes < nodes[0].capacity_bytes
         may_lag = how == "shards" and (self._fleet.stalls or is_full)
-        if self._kind is Kind.SINGLE and not may_lag:
+        if self._kind is Kind.SINGLE and STREAM in self._fleet.streams and not may_lag:
             history.commit(nodes[0], result.version)
         return int(result.version)
 
@@ -154,9 +157,15 @@ class Trainer:
         node.is_scheduled = True
         return node
 
+    def publisher(self, node: Machine, shard_bytes: int = 0) -> Publisher:
+        """Return a new `Publisher` for a rank, with the formats that the trainer names now."""
+        shard_bytes = shard_bytes or self._world.scenario.model_bytes // 2
+        named = dict.fromkeys(self._fleet.formats) or None
+        return Publisher(STREAM, client=Client(node.socket), shard_bytes=shard_bytes, formats=named)
+
     def _start_ranks(self, label: str, timeout_s: float = _PUBLISH_S) -> list[Process]:
         def publish(node: Machine, rank: Rank, weights: Weights) -> PublishResult | None:
-            publisher = Publisher(STREAM, client=Client(node.socket), shard_bytes=self._world.scenario.model_bytes // 2)
+            publisher = self.publisher(node)
             is_turn = sum(label.encode()) % 3 == 0  # a random draw would change what follows in each seed
             if rank.size == 1 and (self.always_in_background or is_turn):
                 publisher.publish_async(weights, label=label, layout_change=True).result()
@@ -178,6 +187,10 @@ class Trainer:
 
     def _start_saved(self, label: str) -> Process:
         world, history, node = self._world, self._fleet.history, self.nodes[0]
+        if self._fleet.formats:
+            self._folders = formats.save(self._saved, self.model.weights, self._fleet.streams)
+            return world.spawn(node.host, "rank", partial(self._publish_saved, node, label), PATCHSWARM_JOB=self.job)
+        self._folders = [self._saved]
         history.files[label] = checkpoint(self.model.weights) | self.side_files
         for name, data in history.files[label].items():
             (self._saved / name).unlink(missing_ok=True)
@@ -186,10 +199,15 @@ class Trainer:
         publish = partial(Client(node.socket).publish, self._saved, stream=STREAM, label=label, version=version)
         return world.spawn(node.host, "rank", publish, PATCHSWARM_JOB=self.job)
 
+    def _publish_saved(self, node: Machine, label: str) -> PublishResult | None:
+        (publisher := self.publisher(node)).publish(self._saved, label=label)
+        return publisher.last
+
     def _spoil(self, rank: Process, how: str) -> None:
         if rank.code is None and how == "files":
             self._world.count("checkpoint changes during its publish")
-            os.utime(min(self._saved.glob("*.safetensors")), (1, 1))
+            folder = self._folders[len(self._fleet.history.weights) % len(self._folders)]
+            os.utime(min(folder.glob("*.safetensors")), (1, 1))
         elif rank.code is None:
             self._world.count("rank dies", rank.host.name)
             self._world.scheduler.end(rank)

@@ -48,7 +48,9 @@ class World:
         """Those that are running."""
         self.ready: list[Process] = []
         """The daemons whose API is open. Nobody depends on the event loop of one that starts or stops."""
-        self.on_signature: Callable[[object], None] = lambda _record: None
+        self.on_signature: list[Callable[[object], None]] = []
+        self.between_formats: Callable[[str], None] = lambda _moment: None
+        """Called when a rank has got the result of one format, and when the head signs a step's later format."""
         self._report = report
 
     def chance(self, probability: float) -> bool:

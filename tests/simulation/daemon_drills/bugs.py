@@ -6,6 +6,7 @@ from patchswarm.daemon.node.fence.claims import Fence
 from patchswarm.daemon.node.mirror.contents import StreamContents
 from patchswarm.daemon.node.mirror.state import writer as state_writer
 from patchswarm.daemon.node.publish.context import PublishContext
+from patchswarm.daemon.node.publish.formats import HeadFormats
 from patchswarm.daemon.node.publish.restore_evidence import RestoreEvidence
 from patchswarm.daemon.node.replica import bootstrap
 from patchswarm.daemon.node.replica.building.builder import VersionBuilder
@@ -108,6 +109,14 @@ BUGS = {
     "the host has not waited": (
         "a_host_does_not_copy_the_model_for_a_step_that_is_late-holder_reads_its_indexes",
         (bootstrap, "STRANDED_POLLS", 30),
+    ),
+    "and another step in policy.negated": (
+        "a_requeued_job_skips_the_number_that_one_format_got_before_a_crash-head",
+        (HeadFormats, "first_free", lambda *_: 0),
+    ),
+    "version 2 is attempt 2 in policy.negated": (
+        "a_new_head_skips_the_number_of_a_format_of_which_only_the_fence_knows-on_head",
+        (HeadFormats, "first_free", lambda *_: 0),
     ),
     "does not get version": ("a_host_follows_behind_a_link_that_becomes_narrow", (segments, "SMALL_BYTES", 8000)),
 }

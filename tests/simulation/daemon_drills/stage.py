@@ -82,7 +82,7 @@ class Stage:
         return folder
 
     def roll_back(self, to):
-        label = self.history.attempt(self.history.weights[self.history.acknowledged[to]])
+        label = self.history.attempt_rollback(to)
         self.history.acknowledge(result := self.call(self.head, "rollback", STREAM, to, label=label), label)
         self.fleet.audit.acknowledged(self.head, result.version)
         return result

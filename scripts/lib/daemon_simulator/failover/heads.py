@@ -9,14 +9,12 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.trainer.publisher import Publisher
+from patchswarm.daemon.trainer.tensors.shard_writer import SHARD_BYTES
 
 from .. import experiments
 from ..fleet import Fleet
 from ..machine import Machine, Role
 from ..moments import Moment, Trigger
-from ..scenario import STREAM
 from ..scheduler import Process
 from ..stall import Sickness
 from ..trainer import Trainer
@@ -143,9 +141,13 @@ class Heads:
         world, took_s = self.world, self.world.scheduler.now_s - self._started_s
         if took_s - min(self._stranded_s, CHAIN_WAIT_S) > TARGET_S:
             world.fail("failover", f"the hosts got version {version} only {took_s:.1f} s after the new head's start")
-        sizes = [sum(part.size for part in each.parts) for each in self.signatures.patches[version] if each.source]
-        if not sizes or min(sizes) > world.scenario.model_bytes / 8:
-            world.fail("failover", f"version {version} is not an ordinary patch: its steps have {sizes} bytes")
+        for stream in sorted({each.stream for each in self.fleet.working_hosts} or self.fleet.streams):
+            steps = (each for each in self.signatures.patches[version] if each.source and each.stream == stream)
+            sizes = [sum(part.size for part in each.parts) for each in steps]
+            if not sizes or min(sizes) > world.scenario.model_bytes / 8:
+                world.fail(
+                    "failover", f"version {version} of {stream} is no ordinary patch: its steps have {sizes} bytes"
+                )
         world.count("checked: a new head's first step is small and on time", f"{took_s:.1f} s")
 
     def bring_back(self, head: Machine) -> None:
@@ -160,11 +162,11 @@ class Heads:
 
     def publish_on(self, old: Machine) -> Process:
         """Begin a publish on an old head. It must fail if the present one has signed anything."""
-        label = self.fleet.history.attempt(weights := self.trainer.model.weights)
+        label = self.fleet.history.attempt(weights := self.trainer.model.weights, self.fleet.streams)
         is_late = self.fleet.head.host in self.signatures.signers.values()
 
         def publish() -> None:
-            version = Publisher(STREAM, client=Client(old.socket)).publish(weights, label=label)
+            version = self.trainer.publisher(old, SHARD_BYTES).publish(weights, label=label)
             if is_late:
                 self.world.fail("order", f"{old} has published version {version} after its replacement had signed")
 

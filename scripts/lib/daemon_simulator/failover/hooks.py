@@ -6,18 +6,16 @@ import queue
 from functools import partial
 from typing import Final
 
-from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.integrations.settings import publisher_for
 from patchswarm.daemon.ipc.schemas import PublishResult
 from patchswarm.daemon.trainer.publisher import Publisher
 
+from .. import formats
 from ..fleet import Fleet
 from ..machine import Machine
 from ..ranks import RANK, Group, Rank
-from ..scenario import STREAM
 from ..scheduler import Process
 from ..trainer import Trainer
-from ..weights import checkpoint
 
 _STEP_S: Final = 150.0
 
@@ -43,7 +41,7 @@ class HookedTrainer:
         if not self.ranks:
             self._start()
         self._trainer.model.step(0.01)
-        self._label, self._results = self._fleet.history.attempt(self._trainer.model.weights), []
+        self._label, self._results = self._fleet.history.attempt(self._trainer.model.weights, self._fleet.streams), []
         self._world.note("**", f"{self._label} begins on {', '.join(map(str, self._trainer.nodes))}")
         for labels in self._labels:
             labels.put(self._label)
@@ -56,8 +54,7 @@ class HookedTrainer:
         result = next(filter(None, self._results))
         if result.version <= max(history.acknowledged, default=0) or result.label != self._label:
             world.fail("order", f"{self._label} returned version {result.version}, which is {result.label}")
-        history.signed(result.version, result.manifest)
-        history.acknowledged[result.version] = self._label
+        history.returned(result, self._label)
         world.count("publish by a hook", f"version {result.version}, {result.patch_bytes} bytes")
         return result.version
 
@@ -79,9 +76,8 @@ class HookedTrainer:
 
     def _run(self, node: Machine, rank: Rank, labels: queue.Queue[str]) -> None:
         RANK.set(rank if rank.size > 1 else None)
-        bare = Publisher(STREAM, client=Client(node.socket), shard_bytes=self._world.scenario.model_bytes // 2)
         try:
-            publisher = publisher_for(bare, awaits_copy=True)
+            publisher = publisher_for(self._trainer.publisher(node), awaits_copy=True)
             while True:
                 self._publish(publisher, rank, labels.get())
                 self._results.append(publisher.last)
@@ -93,9 +89,7 @@ class HookedTrainer:
         if rank.size > 1:
             publisher.publish_model(dict(list(weights.items())[rank.rank :: rank.size]), label=label, dtype=None)
         elif self._saves_files:
-            (folder := self._world.folder / label).mkdir()
-            for name, data in checkpoint(weights).items():
-                (folder / name).write_bytes(data)
+            formats.save(folder := self._world.folder / label, weights, self._fleet.streams)
             publisher.publish(folder, label=label)
         else:
             publisher.publish(weights, label=label)

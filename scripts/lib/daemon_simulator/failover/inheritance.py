@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
+
+from patchswarm.daemon.client.client import Client
 
 from ..experiments import PATIENCE_S
 from ..fleet import Fleet
@@ -63,11 +66,12 @@ def pin(fleet: Fleet) -> Check:
         world.fail("pin", f"version {version} cannot be pinned: {fleet.head.failure}")
 
     def check() -> None:
-        listed = fleet.head.ask(lambda client: client.versions(STREAM)) or []
-        if not any(each.pinned and each.version == version for each in listed):
-            world.fail("inherit", f"{fleet.head} does not list the pin of version {version}")
-        if not world.until(lambda: fleet.pull(fleet.head, version), PATIENCE_S):
-            world.fail("inherit", f"{fleet.head} cannot read the pin of version {version}: {fleet.head.failure}")
+        for stream in fleet.history.streams_of(version):
+            listed = fleet.head.ask(partial(Client.versions, stream=stream)) or []
+            if not any(each.pinned and each.version == version for each in listed):
+                world.fail("inherit", f"{fleet.head} does not list the pin of version {version} of {stream}")
+            if not world.until(partial(fleet.pull, fleet.head, version, stream), PATIENCE_S):
+                world.fail("inherit", f"{fleet.head} cannot read the pin of version {version}: {fleet.head.failure}")
         world.count("checked: a pin survives")
 
     return check

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-from .. import experiments
+from .. import experiments, format_rules, operations
 from ..fleet import Fleet
 from ..moments import Moment, Trigger
 from ..scenario import Kind
@@ -16,7 +16,7 @@ from . import inheritance
 from .heads import STALLS, Heads, Loss
 
 _MOMENTS: Final = {Moment.FILE: 80, Moment.STORE: 30, Moment.PACKET: 25, Moment.SIGNATURE: 1}
-"""About how many of each a publish has."""
+"""About how many of each a publish has for each format."""
 
 
 def tell(fleet: Fleet) -> None:
@@ -34,6 +34,8 @@ def tell(fleet: Fleet) -> None:
     for _ in range(world.random.choice((1, 1, 2))):
         if world.chance(0.4):
             fleet.back_up()
+        if world.scenario.formats and world.chance(0.4):
+            _change_formats(heads)
         checks += [change(fleet) for change in inheritance.CHANGES if is_fenced and world.chance(0.25)]
         if world.scenario.has_stalls and world.chance(0.4):
             _stall_host(heads)
@@ -42,7 +44,14 @@ def tell(fleet: Fleet) -> None:
         gc.collect(0)
     if world.scenario.kind is Kind.TOKEN and world.chance(0.3):
         _end_job(heads)
-    version = heads.step()
+    if fleet.formats != world.scenario.formats:
+        heads.hooks.stop()
+        fleet.name_formats(world.scenario.formats)
+    with format_rules.any_barrier(fleet):
+        version = heads.step()
+    if fleet.formats:
+        format_rules.check_barrier_opens(fleet, experiments.PATIENCE_S)
+        format_rules.check_storage(fleet)
     for check in checks:
         check()
     if world.chance(0.4):
@@ -52,7 +61,15 @@ def tell(fleet: Fleet) -> None:
 
 def _moment(heads: Heads) -> tuple[Moment, int]:
     moment = heads.world.random.choices(list(Moment), (3, 4 * heads.world.scenario.is_fenced, 3, 1))[0]
-    return moment, heads.world.random.randrange(_MOMENTS[moment])
+    return moment, heads.world.random.randrange(_MOMENTS[moment] * len(heads.fleet.streams))
+
+
+def _change_formats(heads: Heads) -> None:
+    """Start the ranks again with other formats."""
+    heads.hooks.stop()
+    operations.choose_formats(heads.fleet)
+    with format_rules.any_barrier(heads.fleet):
+        heads.step()
 
 
 def _trouble_store(heads: Heads, chance: float) -> bool:
