@@ -101,6 +101,6 @@ def test_an_old_checkpoint_is_skipped_unless_the_trainer_has_returned_to_it(
 )
 def test_only_most_of_the_hosts_can_ask_for_an_earlier_folder(hosts, decides):
     """A host waits (w), does not wait (-), or is offline (o)."""
-    rollout = {"gateways": [], "role": "rollout", "held_at": None}
+    rollout = {"gateways": [], "role": "rollout", "held_at": None, "dropped": False}
     fleet = [SimpleNamespace(online=each != "o", awaited_folder="step_1" * (each == "w"), **rollout) for each in hosts]
     assert most_awaited(SimpleNamespace(hosts=fleet)).has_majority == decides
