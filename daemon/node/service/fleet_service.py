@@ -394,10 +394,9 @@ class FleetService:
     def _by_format(self, span: Span, hosts: list[HostState]) -> Iterator[tuple[list[HostState], FleetSettings]]:
         """Yield each format's hosts and settings. The formats of a step declare the same, so any manifest does."""
         heads = list(filter(None, map(self._gossip.head, span.streams)))  # only those that this node follows
-        headers = {each.name: each.latest for each in span.members} or {"": self._gossip.head_header(span.stream)}
-        for name, latest in headers.items():
-            same = [each for each in heads if latest and each.version == latest.version]
-            same = [each for each in same if span.members or each.epoch == span.epoch]
+        newest = {each.name: each.latest.version for each in span.members} or {"": (span.latest or (0, 0))[1]}
+        for name, version in newest.items():
+            same = [each for each in heads if each.version == version and (span.members or each.epoch == span.epoch)]
             declared = next((each.engine_settings for each in (*same, *heads)), "")
             own = [each for each in hosts if each.format == name]
             yield own, FleetSettings(own, declared, is_latest=bool(same))
