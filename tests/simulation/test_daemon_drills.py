@@ -30,8 +30,8 @@ def test_the_audit_notices_a_missing_safeguard(simulator, finding):
 
 
 def run(name):
-    drill, bug = BUGS.get(name, (name, None))
-    (outcome,) = run_all([replace(DRILLS[drill], prepare=lambda: bug and pytest.MonkeyPatch().setattr(*bug))])
+    drill, *bugs = BUGS.get(name, [name])
+    (outcome,) = run_all([replace(DRILLS[drill], prepare=lambda: [pytest.MonkeyPatch().setattr(*bug) for bug in bugs])])
     return outcome.violation, outcome.trace
 
 

@@ -14,6 +14,7 @@ SEEDS = (10, 13, 17, 98, 100, 103, 104, 105, 107, 112, 126, 128, 131)
 MORE_SEEDS = (4, 19, 21, 23, 30, 82, 93, 101, 106, 110, 1634, 907409)
 FAILOVER_SEEDS = (118, 197, 208, 304, 385, 1758, 901083, 902030, 902059, 908055)
 STALL_SEEDS = (800051, 800066, 800132, 800184, 800238, 800243, 800428, 800020, 800057)
+FORMAT_SEEDS = (1150070, 1150222, 1150238)
 EXPECTED = {
     "trainer: on the head alone",
     "trainer: sharded with a rank on the head",
@@ -83,6 +84,22 @@ def test_runs_outlive_their_heads(tmp_path):
         "publish on an old head",
         "a new trainer node joins a head that was restored without a mirror",
         "checked: a new head's first step is small and on time",
+    }
+
+
+@pytest.mark.extended
+def test_a_number_is_one_step_in_all_formats(tmp_path):
+    _, counts = simulate(tmp_path, *FORMAT_SEEDS)
+    assert counts.keys() >= {
+        "fault between two formats",
+        "a format is added",
+        "a format is dropped",
+        "job is requeued",
+        "restore",
+        "checked: the run outlives its head",
+        "checked: a number has the bytes of one step in two formats",
+        "checked: a barrier opens only when all formats are committed",
+        "checked: a host stores only its format",
     }
 
 

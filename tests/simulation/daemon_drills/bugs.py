@@ -2,7 +2,11 @@
 
 import asyncio
 
+from daemon_simulator.audit import Audit
+from daemon_simulator.scenario import MAIN_FORMAT
+
 from patchswarm.daemon.node.fence.claims import Fence
+from patchswarm.daemon.node.followed_formats import FollowedFormats
 from patchswarm.daemon.node.mirror.contents import StreamContents
 from patchswarm.daemon.node.mirror.state import writer as state_writer
 from patchswarm.daemon.node.publish.context import PublishContext
@@ -15,6 +19,7 @@ from patchswarm.daemon.node.replica.upkeep import retention
 from patchswarm.daemon.node.tensor_socket import remote_trainers
 from patchswarm.daemon.node.tensor_socket.remote_head import RemoteHead
 from patchswarm.daemon.runtime import segments
+from patchswarm.protocol.gossip.merged_fleet import Span
 from patchswarm.storage import files
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.catalog.signed_log import SignedLog
@@ -54,8 +59,17 @@ def never_superseded(*fields, make=remote_trainers._Publish):
     return publish
 
 
+def of_the_main_stream(_span, hosts):
+    return [each for each in hosts if each.format == MAIN_FORMAT]
+
+
+def follow_all(self):
+    self._follow(*self._records.streams)
+
+
 ON_HEAD = "a_head_with_the_documented_disk_keeps_publishing-baseline_on_disk"
 SHARDED = "a_host_catches_up_and_loses_power_alone-each_step"
+BETWEEN = "a_requeued_job_skips_the_number_that_one_format_got_before_a_crash-head"
 BUGS = {
     "is not synced, and is renamed": (ON_HEAD, (files.Files, "sync", nothing)),
     "was not synced": (ON_HEAD, (files, "sync_folder", nothing)),
@@ -110,14 +124,18 @@ BUGS = {
         "a_host_does_not_copy_the_model_for_a_step_that_is_late-holder_reads_its_indexes",
         (bootstrap, "STRANDED_POLLS", 30),
     ),
-    "and another step in policy.negated": (
-        "a_requeued_job_skips_the_number_that_one_format_got_before_a_crash-head",
+    "and another step in policy.negated": (BETWEEN, (HeadFormats, "first_free", lambda *_: 0)),
+    "has version 2 of policy.negated, which is another step in policy": (
+        BETWEEN,
         (HeadFormats, "first_free", lambda *_: 0),
+        (Audit, "is_stored", nothing),  # which leaves the check to the hosts' bytes
     ),
+    "opens on head1 without host3": (BETWEEN, (Span, "counted", of_the_main_stream)),
+    "follows policy, and has": (BETWEEN, (FollowedFormats, "refresh", follow_all)),
     "version 2 is attempt 2 in policy.negated": (
         "a_new_head_skips_the_number_of_a_format_of_which_only_the_fence_knows-on_head",
         (HeadFormats, "first_free", lambda *_: 0),
     ),
     "does not get version": ("a_host_follows_behind_a_link_that_becomes_narrow", (segments, "SMALL_BYTES", 8000)),
 }
-"""By what the audit must say: the drill, and the attribute to replace."""
+"""By what the audit must say: the drill, and the attributes to replace."""

@@ -12,7 +12,7 @@ FURTHER = stream_of(NEGATED)
 
 
 def two_hosts(s):
-    return [s.fleet.join(on_demand=True, streams=[each]) for each in (STREAM, FURTHER)]
+    return [s.fleet.join(on_demand=each == STREAM, streams=[each]) for each in (STREAM, FURTHER)]
 
 
 def versions(s, hosts):
@@ -80,17 +80,31 @@ def a_rollback_to_a_version_that_one_format_lacks_drops_that_format(s):
     assert (s.roll_back(1).version, dropped(s), versions(s, hosts)) == (9, [], [9, 9])
 
 
-@drill("on_head", formats=BOTH, loses_head=True, has_mirror=True, tier="extended")
-@drill("scheduled", kind=Kind.TOKEN, formats=BOTH, loses_head=True, has_mirror=True, tier="slow")
-def a_new_head_skips_the_number_of_a_format_of_which_only_the_fence_knows(s):
+@drill("on_head", 1, formats=BOTH, tier="extended")
+@drill("sharded", None, kind=Kind.SHARDED, formats=BOTH, tier="slow")
+def a_step_is_sent_again_after_a_rollback_between_its_formats(s, ranks):
+    def roll_back(_moment):
+        s.world.between_formats = lambda _: None
+        assert s.roll_back(1).version == 3
+
+    hosts, s.trainer.ranks = two_hosts(s), ranks
+    assert publish(s, *BOTH) == 1
+    s.world.between_formats = roll_back
+    assert (publish(s, *BOTH), versions(s, hosts)) == (4, [4, 4])
+
+
+@drill("on_head", BOTH, formats=BOTH, loses_head=True, has_mirror=True, tier="extended")
+@drill("new_format", (PLAIN,), formats=BOTH, loses_head=True, has_mirror=True, tier="slow")
+@drill("scheduled", BOTH, kind=Kind.TOKEN, formats=BOTH, loses_head=True, has_mirror=True, tier="slow")
+def a_new_head_skips_the_number_of_a_format_of_which_only_the_fence_knows(s, first):
     s.fleet.back_up()
-    hosts, heads = two_hosts(s), Heads(s.fleet, s.trainer)
+    hosts, heads, s.fleet.formats = two_hosts(s), Heads(s.fleet, s.trainer), first
     assert heads.step() == 1
     heads.hooks.stop()
     s.fleet.formats = (NEGATED,)
     heads.lose_during(heads.hooks.begin, Loss.CUT_OFF, Moment.SIGNATURE)
     heads.hooks.stop()
-    assert (list(s.history.labels[2]), versions(s, hosts)) == ([FURTHER], [1, 1])
+    assert (list(s.history.labels[2]), versions(s, hosts)) == ([FURTHER], [1, len(first) - 1])
     heads.provide(s.fleet.backups[-1], moves=True).start()
     s.fleet.formats = (PLAIN,)
     assert heads.step() == 3
@@ -110,3 +124,15 @@ def a_restored_head_learns_a_formats_number_from_the_host_of_another(s):
     s.fleet.restore()
     assert publish(s, *BOTH) == 4
     assert versions(s, [kept, s.fleet.join(streams=[FURTHER])]) == [4, 4]
+
+
+@drill(formats=BOTH, has_mirror=True, tier="extended")
+def a_restored_head_learns_a_formats_number_from_the_mirror(s):
+    assert publish(s, PLAIN) == 1
+    s.fleet.back_up()
+    assert [publish(s, *BOTH), publish(s, NEGATED)] == [2, 3]
+    s.until(lambda: s.head.status(FURTHER).durability.after_one_loss == 3, 30)
+    s.lose(s.head)
+    s.fleet.restore()
+    assert publish(s, PLAIN) == 4
+    assert versions(s, two_hosts(s)) == [4, 3]
