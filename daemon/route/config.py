@@ -253,6 +253,9 @@ _PLACING: Final = f"""\
     http-request set-var(txn.placed) req.hdr({POOL_HEADER}),add(0)
 {_POOLING}
     http-request set-var(txn.place) sc_get_gpt(0,0)
+    # A request does not spend its whole wait at one host if another format could serve it.
+    acl last_rescue var(txn.attempts) -m int eq {RESCUES[-1]}
+    http-request set-var(txn.place) int(0) if mixed last_rescue {{ sc_get_gpt(3,0) eq 0 }}
     http-request set-var(txn.stream) sc_get_gpt(1,0)
     acl repeated req.hdr({ATTEMPTS_HEADER}) -m found
     acl bound req.hdr({BOUND_HEADER}) -m found

@@ -139,12 +139,18 @@ class Placement:
         waiting.headers.popall(BOUND_HEADER, None)
         wants = wants if is_ours else replace(wants, constraint=Constraint(formats=wants.constraint.formats))
         if is_repeated:
-            pool = await self._pool(request, wants, made)
+            wants = replace(wants, wish=await self.formats.choose(wants, made, attempts(request)))
             others = await self._until_served(waiting, wants, stream_crc, refuser) if stream_crc else []
-            return _placed(next(filter(None, map(self._server, others)), ANYWHERE), pool)
+            return _placed(next(filter(None, map(self._server, others)), ANYWHERE), self._pool(wants.wish))
+        return await self._only_attempt(waiting, wants, made)
+
+    async def _only_attempt(self, waiting: HeldRequest, wants: Wants, made: int) -> web.StreamResponse:
+        """Forward a request that HAProxy will not repeat, and try elsewhere if it has met the wrong gateway."""
         for tried in range(_FORMAT_TRIES):  # HAProxy turns to any format if it finds a host gone
-            await asyncio.sleep(2 * _POLL_S if tried else 0)
-            response = await waiting.through_haproxy(self._entrance, await self._pool(request, wants, made))
+            if tried:
+                await asyncio.sleep(2 * _POLL_S)
+            name = await self.formats.choose(wants, made, attempts(waiting.request))
+            response = await waiting.through_haproxy(self._entrance, self._pool(name))
             if response.prepared or WRONG_FORMAT_HEADER not in response.headers:
                 break
         if stream := response.headers.get(UNREADY_HEADER):
@@ -157,9 +163,8 @@ class Placement:
             return response if held is None else held
         return response
 
-    async def _pool(self, request: web.Request, wants: Wants, made: int) -> dict[str, str]:
-        """Return the header that tells HAProxy the format for a request. Raises FormatUnavailableError."""
-        name = await self.formats.choose(wants, made, attempts(request))
+    def _pool(self, name: str) -> dict[str, str]:
+        """Return the header that tells HAProxy a request's format, with "" for any."""
         return {POOL_HEADER: str(pool_id(name) if name else ANYWHERE)} if self.formats.known else {}
 
     def _server(self, gateway: Gateway) -> int:

@@ -384,18 +384,18 @@ async def run(head, root, monkeypatch):
 @pytest.mark.slow
 async def test_an_adapter_is_served_in_the_format_that_a_request_asks_for(run, head, root):
     await head.publish("a", write_weights(root / "a1", 1))
-    gateways = [await run.join(name, a="a") for name in ("bf16", "bf16", "fp8", "fp8", "fp8")]
-    await run.using(5, 1)
+    gateways = [await run.join(name, a="a") for name in ("bf16", "fp8", "fp8", "fp8")]
+    await run.using(4, 1)
     for each in gateways:
         await each.until(lambda status: status.ready)
-    for each in gateways[1:4]:
+    for each in gateways[1:3]:
         each.engine.adapter_room, each.engine.refused = 2, {"a"}
     await head.publish("a", write_weights(root / "a2", 2))
-    await until(lambda: [each.status.streams[-1].applied.version for each in gateways[::4]] == [2, 2])
+    await until(lambda: [each.status.streams[-1].applied.version for each in gateways[::3]] == [2, 2])
     wanted = {"model": "a", "weight_version": {"min_version": 2, "wait_s": 1}}
     assert await run.served(FP8, **wanted) == {("fp8", 2)}
     assert await run.served({DEMAND_HEADER: "bf16"}, **wanted) == {("bf16", 2)}
-    held = await asyncio.to_thread(patchswarm.hold, run.router.url, gateways[4].url, 2, stream="a")
+    held = await asyncio.to_thread(patchswarm.hold, run.router.url, gateways[3].url, 2, stream="a")
     assert await run.served(held.headers, model="a") == {("fp8", 2)}
     assert await run.served(FP8, **wanted) == {("bf16", 2)}
 
