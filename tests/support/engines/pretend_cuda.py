@@ -363,6 +363,7 @@ def pretend_cuda():
             current_device=lambda: device.resolve().index,
             current_stream=device.stream,
             device=type("device", (), {"__new__": lambda _class, where: device.using(where)}),
+            get_device_name=lambda _device=None: "Pretend GPU",
             set_device=device.set_device,
             stream=lambda stream: device.using(stream and stream.device),
             synchronize=device.synchronize,
