@@ -275,14 +275,14 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self._has_formats = True
         return loss
 
-    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+    def log(self, *args: Any, **kwargs: Any) -> None:
         """Log as TRL does, with the lag and the formats of the samples that it has taken since the last call."""
-        if self._has_formats and "loss" in logs:
+        if self._has_formats and "loss" in (args[0] if args else kwargs["logs"]):
             merge_ranks(self.publisher, self._by_format)
         if self.model.training and self.accelerator.is_main_process:
             lags, version = self._metrics["train"].get("sample/staleness_mean", ()), self.model_version
             metrics_of(self.publisher).add_samples([version - int(lag) for lag in lags], version)
-        super().log(logs, *args, **kwargs)
+        super().log(*args, **kwargs)
 
     def _init_lora_sync(self, model: Any) -> bool:
         check_adapter(model, self._fleet.served_model)
