@@ -152,10 +152,12 @@ class HandOff(Message, frozen=True):
     """Asks whether a node with a publish token can stop."""
 
 
-class Stranded(Message, frozen=True):
+class Stranded(Message, frozen=True, omit_defaults=True):
     """Answers `HandOff` with the first version that may be lost if the node stops, or None."""
 
     version: int | None
+    format: str = ""
+    """Its format, if that is a further one."""
 
 
 class Publish(Message, frozen=True, omit_defaults=True):

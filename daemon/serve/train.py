@@ -241,10 +241,13 @@ class Training:
         def ask() -> str:
             try:
                 with Channel(self._socket, self._stream, HEAD_S, job=NO_JOB) as channel:
-                    version = channel.call(HandOff(), Stranded).version
+                    left = channel.call(HandOff(), Stranded)
             except LocalError as error:
                 return f"the daemon cannot say whether the last version has left this node: {error.detail}"
-            return "" if version is None else f"only this node has its part of version {version} of {self._stream}"
+            name = f"version {left.version} of {self._stream}" + (
+                f" in the format {left.format}" if left.format else ""
+            )
+            return "" if left.version is None else f"only this node has its part of {name}"
 
         until_s, told = time.monotonic() + self._linger_s, ""
         while (problem := await asyncio.to_thread(ask)) and time.monotonic() < until_s and not self._stopped_by:

@@ -149,18 +149,18 @@ class RemoteHead:
 
     async def hand_off(self, lacks_outcome: Callable[[str], bool]) -> messages.Stranded:
         """Say which version would be lost with this node, in any format."""
-        versions: list[int] = []
+        found: list[tuple[int, str]] = []
 
         async def ask(stream: str) -> None:
             if (
                 version := (await self.of(stream).hand_off_format(lacks_outcome=lacks_outcome(stream))).version
             ) is not None:
-                versions.append(version)
+                found.append((version, stream.removeprefix(self.stream).removeprefix(SEPARATOR)))
 
         followed = filter(self._driver.view.follows, self._gossip.streams)
         streams = {self.stream, *(each for each in followed if possible_main(self._gossip, each) == self.stream)}
         await together(map(ask, sorted(streams)))
-        return messages.Stranded(min(versions, default=None))
+        return messages.Stranded(*min(found)) if found else messages.Stranded(None)
 
     async def hand_off_format(self, *, lacks_outcome: bool) -> messages.Stranded:
         """Do as `hand_off` for this stream alone. If this node `lacks_outcome`, only the head can tell.

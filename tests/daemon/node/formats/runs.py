@@ -90,13 +90,13 @@ class Run(Cluster):
 
         def ask():
             with Channel(self.nodes[name].socket, STREAM, PATIENCE_S, job=NO_JOB) as channel:
-                return channel.call(HandOff(), Stranded).version
+                return channel.call(HandOff(), Stranded)
 
         return await asyncio.to_thread(ask)
 
     async def hand_off(self, name):
         async with asyncio.timeout(PATIENCE_S):
-            while await self.stranded(name) is not None:  # noqa: ASYNC110 - `train` polls too
+            while (await self.stranded(name)).version:  # noqa: ASYNC110 - `train` polls too
                 await asyncio.sleep(0.1)
 
     def followed(self, name):

@@ -12,7 +12,7 @@ from patchswarm import AsyncClient
 from patchswarm.daemon.config.schema import NOT_SERVED
 from patchswarm.daemon.ipc.errors import LocalError, NotPublisherError
 from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
-from patchswarm.daemon.ipc.messages import Begin, Granted
+from patchswarm.daemon.ipc.messages import Begin, Granted, Stranded
 from patchswarm.daemon.node.tensor_socket import remote_trainers
 from patchswarm.daemon.trainer.transport.channel import Channel
 
@@ -55,7 +55,7 @@ async def test_a_trainer_node_waits_for_its_last_format_to_leave_and_keeps_it_ov
     await run.stop("trainer")
     await run.start("trainer")
     await asyncio.sleep(10)
-    assert await run.stranded("trainer") == 1
+    assert await run.stranded("trainer") == Stranded(1, "fp8")
     await run.host("fp8")
     await run.hand_off("trainer")
     assert all(each.patch_bytes < each.full_bytes / 10 for each in await run.step("trainer", 1))
