@@ -127,8 +127,8 @@ async def test_the_base_goes_to_the_stream_of_the_format(head, root, serve, name
         stream = f"qwen.{each}" if own.is_further else "qwen"
         await head.publish(stream, folder_of(root, 0, each), format=own, register_only=True)
     async with serve("a", "--format", name, "--base", root / f"{name}-0") as host:
-        await host.serving(0)
-        assert await generated(host) == (0, OFFSETS[name])
+        await host.serving(1)
+        assert await generated(host) == (1, OFFSETS[name])
         assert "local base matches" in host.log
 
 

@@ -101,6 +101,7 @@ async def test_the_wait_for_the_daemon_begins_after_the_download_of_the_base(roo
     monkeypatch.setattr(main, "EngineSupervisor", Mock(return_value=engine))
     monkeypatch.setattr(main, "serve_gateway", Mock(return_value=contextlib.nullcontext(gateway)))
     settings = Mock(home=make_head(root / "h").home, base=Repository("a/b", "", ""), engine=Mock(stream="s"))
+    settings.gateway.format = ""
     async with (
         asyncio.timeout(PATIENCE_S),
         AsyncClient(root / "socket") as client,

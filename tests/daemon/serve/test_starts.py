@@ -173,7 +173,7 @@ def test_a_new_host_is_blamed_unless_something_points_at_the_version(why, more, 
 async def test_a_refusal_elsewhere_covers_later_versions_until_one_of_them_is_served(problem, serving, refused):
     """The trainer goes on, and the other hosts do not try each of its versions."""
     gateways = [SimpleNamespace(ready=True, serving=serving, method="delta")]
-    host = SimpleNamespace(node="other", online=True, epoch=1, problem=problem, gateways=gateways)
+    host = SimpleNamespace(node="other", online=True, epoch=1, problem=problem, gateways=gateways, format="")
     client = AsyncMock()
     client.fleet.return_value.hosts, client.versions.return_value = [host], []
     choice = VersionChoice(Starts(1), client, "qwen", *[None] * 5)

@@ -18,6 +18,7 @@ class Version(msgspec.Struct):
     epoch: int = 1
     label: str = ""
     on_demand: bool = True
+    format: str = ""
 
 
 async def test_busy_files_are_not_served_after_a_later_version():
