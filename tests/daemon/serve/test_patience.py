@@ -100,7 +100,10 @@ async def test_the_wait_for_the_daemon_begins_after_the_download_of_the_base(roo
     monkeypatch.setattr(daemon.DaemonSupervisor, "_run_once", lambda _: asyncio.Event().wait())
     monkeypatch.setattr(main, "EngineSupervisor", Mock(return_value=engine))
     monkeypatch.setattr(main, "serve_gateway", Mock(return_value=contextlib.nullcontext(gateway)))
-    settings = Mock(home=make_head(root / "h").home, base=Repository("a/b", "", ""), engine=Mock(stream="s"))
+    settings = Mock(home=make_head(root / "h").home, base=Repository("a/b", "", ""))
+    settings.engine = main.SupervisorSettings(
+        command=Mock(), stream="s", port=0, max_starts=1, start_timeout_s=1, hung_s=1
+    )
     settings.gateway.format = ""
     async with (
         asyncio.timeout(PATIENCE_S),
