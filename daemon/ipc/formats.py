@@ -65,8 +65,13 @@ def _parsed(item: str) -> tuple[str, Any]:
 def formats_in(cluster: ClusterStreams, stream: str) -> list[StreamFormat]:
     """Return a stream's formats, with its own first. Raises BadInputError if the daemon is too old to know any."""
     if cluster.formats is None:
-        raise BadInputError("this node's daemon runs 0.5.0 or earlier, which has no formats", remedy="upgrade it")
+        raise daemon_lacks_formats()
     return cluster.formats.get(stream, [])
+
+
+def daemon_lacks_formats() -> BadInputError:
+    """Return the error for a daemon that is too old."""
+    return BadInputError("this node's daemon runs 0.5.0 or earlier, which has no formats", remedy="upgrade it")
 
 
 def main_stream_in(cluster: ClusterStreams, stream: str) -> tuple[str, str]:

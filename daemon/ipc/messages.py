@@ -86,6 +86,8 @@ class Welcome(Message, frozen=True):
     can_make_room: bool = False
     probes_disk: bool = False
     """The daemon reports a stuck disk, and with `by_token` so does the head. Those up to 0.5.0 do not."""
+    knows_formats: bool = False
+    """A daemon up to 0.5.0 ignores the format of a publish."""
 
 
 class Failed(Message, frozen=True):

@@ -38,6 +38,8 @@ from .pipeline.planner import LiveModel, Name, Tensors
 from .pipeline.request import RANKS_TIMEOUT_S, Request, Target, require_label
 from .pipeline.sender import Mappings
 from .pipeline.stages import Stages
+from .saved import change_check
+from .sharded.group import RankGroup
 from .tensors.arrays import PIECE_BYTES, Reader
 from .tensors.description import gathered, untied
 from .tensors.shard_writer import SHARD_BYTES
@@ -114,7 +116,7 @@ class Publisher:
         self._reader = Reader(piece_bytes)
         self._exporter = ModelExporter(self._side_files)
         staging = None if staging is None else Path(staging)
-        shared = self._reader, self._patience, self._declarer, staging, Mappings()
+        shared = self._reader, self._patience, self._declarer, staging, Mappings(), dict[str, RankGroup]()
         self._publish_stages = Stages(self._exporter, *shared)
         recipes = {} if formats is None else read_formats(formats, stream)
         stages = {name: Stages(ModelExporter(self._side_files), *shared) for name in recipes}
@@ -461,14 +463,17 @@ class Publisher:
         )
         if not formats.recipes:
             return [asked]
-        if self.stream not in formats.main:
+        if (key := (self.stream, with_ranks)) not in formats.main:
             find = partial(formats.find_main, self.stream)
-            formats.main[self.stream] = collective.on_head(self, find) if with_ranks else find()
-        return formats.outputs(asked)
+            formats.main[key] = collective.on_head(self, find) if with_ranks else find()
+        return formats.outputs(asked, formats.main[key])
 
     def _begin_source(
         self, source: Source, outputs: list[Output], exclude: Sequence[str], keep: Sequence[str], *, background: bool
     ) -> Finish:
+        folder = source if len(outputs) > 1 and isinstance(source, str | os.PathLike) else None
+        check = change_check(Path(folder), exclude) if folder else lambda: None
+
         def begin(output: Output) -> Finish:
             stages, request, own, like = output.stages, output.request, source, output.quantize_like
             if output.fp8_block is not None:
@@ -481,7 +486,17 @@ class Publisher:
             if background or not isinstance(own, str | os.PathLike) or is_auto(request.dtype):
                 request = replace(request, latest=stages.cache.latest(request.target))
             plan = stages.planner.plan(own, request, exclude, keep, like)
-            return (stages.dispatcher.snapshot if background else stages.dispatcher.checked)(plan, request)
+            if background:
+                finish = stages.dispatcher.snapshot(plan, request)
+                check()
+                return finish
+            send = stages.dispatcher.checked(plan, request)
+
+            def send_unchanged() -> PublishResult:
+                check()
+                return send()
+
+            return send_unchanged
 
         return self._begin(outputs, begin)
 
@@ -496,7 +511,9 @@ class Publisher:
         gather: bool = False,
     ) -> Finish:
         quantizes = all(each.quantize_like is not None or each.fp8_block is not None for each in outputs)
-        read = cache(partial(self._exporter.read, model, quantizes=quantizes))
+        read_anew = partial(self._exporter.read, model, quantizes=quantizes)
+        read_once = cache(read_anew)
+        read = read_once if self._formats.recipes else read_anew  # a rank of 0.5.0 gathers again for each plan
 
         def begin(output: Output) -> Finish:
             stages, request = output.stages, output.request
@@ -507,7 +524,10 @@ class Publisher:
             plan = stages.planner.plan_model(live, request)
             return (stages.dispatcher.snapshot if background else stages.dispatcher.checked)(plan, request)
 
-        return self._begin(outputs, begin)
+        try:
+            return self._begin(outputs, begin)
+        finally:
+            read_once.cache_clear()  # a plan may need little of a gathered model, such as its adapter
 
     def _begin(self, outputs: list[Output], begin: Callable[[Output], Finish]) -> Finish:
         """Do the first half of the publish in every format, and return the second half of all."""

@@ -174,6 +174,20 @@ class SavedCheckpoint:
         return specs, {path for path in specs if specs[path] != saved[path]}, warnings
 
 
+def change_check(directory: Path, exclude: Sequence[str]) -> Callable[[], None]:
+    """Return a function that raises BadSourceError if the directory's files have changed since this call."""
+
+    def look() -> object:
+        return _stamps(directory, chosen_files(files_below(directory), exclude))
+
+    def check() -> None:
+        if look() != before:
+            raise BadSourceError(f"{directory} changed between two formats, so they might hold different steps")
+
+    before = look()
+    return check
+
+
 def unquantized_base() -> BadInputError:
     """Return the error for a base that is to be quantized, whose bytes no host would have."""
     return BadInputError("a base cannot be quantized first", remedy="register the quantized checkpoint itself")

@@ -118,6 +118,8 @@ class History:
                     results.append(await self._roll_back(each, version, label, own))
                 except (DaemonError, StorageError) as error:
                     failures.append((each, error))
+                    if not results and isinstance(error, PublishBusyError):  # that step would replace the others
+                        break
         if failures and results:
             done = ", ".join(each.stream for each in results)
             raise UnavailableError(
@@ -126,6 +128,12 @@ class History:
             ) from failures[0][1]
         if failures:
             raise failures[0][1]
+        if len({each.version for each in results}) > 1:
+            numbers = ", ".join(f"{each.version} in {each.stream}" for each in results)
+            raise PublishBusyError(
+                f"a publish came between two formats, so version {version} returned as {numbers}",
+                remedy="stop the trainer, and roll back again",
+            )
         return msgspec.structs.replace(results[0], warnings=[text for each in results for text in each.warnings])
 
     async def _formats_with(self, stream: str, version: int) -> dict[str, Format | None]:
@@ -133,11 +141,22 @@ class History:
         having = []
         for member in formats_of(self._gossip, stream):
             with suppress(UnknownVersionError, UnknownStreamError, VersionNotReadyError):
-                await self.find(member.stream, version)
-                having += [member] if member.name else []
-        chosen = [each for each in having if not each.is_dropped] or having
+                having.append((member, (await self.find(member.stream, version))[0]))
+        having = [each for each in having if not each[0].is_dropped] or having
+        # A replaced head, or one of 0.5.0, may have given the number to another step. The current epoch's counts.
+        having.sort(key=lambda each: each[1].epoch != each[0].latest.epoch)
+        steps = [(member, self._step_of(found)) for member, found in having]
+        known = next((step for _, step in steps if step is not None), None)
+        chosen = [member for member, step in steps if step in {known, None}]
+        if not all(each.name for each in chosen):
+            return {}
         step, tags = secrets.token_bytes(STEP_BYTES), tags_of(each.name for each in chosen)
         return {each.stream: Format(each.name, each.stream != stream, step, tags) for each in chosen}
+
+    def _step_of(self, version: VersionId) -> bytes | None:
+        """Return `Format.step`, b"" for a version without a format, or None if its manifest has expired."""
+        manifest = self._gossip.manifests.get(version.manifest)
+        return None if manifest is None else manifest.format.step if manifest.format else b""
 
     async def _roll_back(self, stream: str, version: int, label: str, own: Format | None) -> PublishResult:
         (wanted, pinned), replica = await self.find(stream, version), self._replicas[stream]

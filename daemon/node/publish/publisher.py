@@ -405,7 +405,7 @@ class Publisher:
         """Return a new epoch's first version, which continues the numbering unless a stolen key exhausted it."""
         if asked is not None:
             return asked
-        before = (self._context.mark(stream), self._records.head_header(stream))
+        before = (self._context.mark(stream), self._records.head(stream), self._records.head_header(stream))
         return max((each.version for each in before if each and each.version < RUN_UP), default=_FIRST_VERSION - 1) + 1
 
     async def _begin_stream(self, stream: str, key: Ed25519PrivateKey) -> int:

@@ -170,6 +170,7 @@ class TensorServer:
             can_keep=by_token,
             can_make_room=not by_token,
             probes_disk=head is None or head.probes_disk,
+            knows_formats=True,
         )
 
     async def _publish(self, connection: Connection, stream: str, request: messages.Publish, job: str) -> None:

@@ -17,6 +17,7 @@ from ..declarer import Declarer
 from ..fingerprint import fingerprint
 from ..layout_check import Known
 from ..outage import Patience
+from ..sharded.group import RankGroup
 from ..sharded.publisher import Job, ShardedPublisher
 from ..tensors.arrays import Reader, Spec
 from ..tensors.description import Export
@@ -48,9 +49,11 @@ class DistributedPipeline:
         patience: Patience,
         declarer: Declarer,
         mappings: Mappings,
+        groups: dict[str, RankGroup],
     ) -> None:
         self._planner, self._checker, self._dispatcher, self._cache = planner, checker, dispatcher, cache
-        self._reader, self._patience, self._declarer, self._mappings = reader, patience, declarer, mappings
+        self._reader, self._patience, self._declarer = reader, patience, declarer
+        self._shared = mappings, groups
         self._sharded: dict[str, ShardedPublisher] = {}  # by stream, because copies of a publisher share its stages
 
     def begin(
@@ -76,7 +79,7 @@ class DistributedPipeline:
         target = request.target
         if target.stream not in self._sharded:
             self._sharded[target.stream] = ShardedPublisher(
-                target.stream, target.client.socket, self._reader, target.shard_bytes, self._patience, self._mappings
+                target.stream, target.client.socket, self._reader, target.shard_bytes, self._patience, *self._shared
             )
         scale_rule = partial(self._planner.scale_rule, target, live.quantize_like, is_rank=True)
         job = Job(

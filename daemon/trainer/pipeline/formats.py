@@ -68,7 +68,8 @@ class Formats:
         self.recipes = recipes
         self.stages = stages
         self.results: dict[str, PublishResult] = {}
-        self.main: dict[str, str] = {}  # by stream, because copies of a publisher share its stages
+        self.main: dict[tuple[str, bool], str] = {}
+        """What `find_main` said, by stream and by whether all ranks asked. A rank may also publish alone."""
         self._patience = patience
 
     def find_main(self, stream: str) -> str:
@@ -95,17 +96,20 @@ class Formats:
                 )
         return main
 
-    def outputs(self, asked: Output) -> list[Output]:
-        """Return the outputs of one call, with the main stream's first. Set `main` before. Raises BadInputError."""
+    def outputs(self, asked: Output, main: str) -> list[Output]:
+        """Return the outputs of one call, with the main stream's first. Raises BadInputError."""
         if asked.quantize_like is not None or asked.fp8_block is not None:
             option = "fp8_block" if asked.quantize_like is None else "quantize_like"
             raise BadInputError(f"{option} and formats both choose a format", remedy="name it among the formats")
         target, outputs = asked.request.target, []
-        main, step, tags = self.main[target.stream], secrets.token_bytes(STEP_BYTES), tags_of(self.recipes)
+        step, tags = secrets.token_bytes(STEP_BYTES), tags_of(self.recipes)
+        streams = {name: format_stream(target.stream, name) for name in self.recipes} | {main: target.stream}
+        lasts = {name: each for name, each in self.results.items() if each.stream == streams[name]}
+        # A restored head may not know a number that only another format got.
+        used = max((each.version for each in lasts.values()), default=0)
         for name, recipe in sorted(self.recipes.items(), key=lambda each: each[0] != main):
-            stream = target.stream if name == main else format_stream(target.stream, name)
-            last = result if (result := self.results.get(name)) and result.stream == stream else None
-            own = replace(target, stream=stream, last=last, format=Format(name, name != main, step, tags))
+            last = msgspec.structs.replace(lasts[name], version=used) if name in lasts else None
+            own = replace(target, stream=streams[name], last=last, format=Format(name, name != main, step, tags))
             like, block = (None, recipe) if isinstance(recipe, int) else (recipe, None)
             output = Output(self.stages[name], replace(asked.request, target=own), like, block, fp8_power_of_two=False)
             with output.named_in_errors():
@@ -147,7 +151,8 @@ def publish_all(
                 first = min(first_number(result), result.version if first is None else first)
         if failures:
             _log_failures(results, failures)
-            raise failures[0]
+            del failures[1:]
+            raise failures.pop()  # in this list it would form a cycle that keeps the weights until a collection
         if len({each.version for each in results.values()}) == 1:
             assert first is not None
             return _joined(results, first)

@@ -33,7 +33,7 @@ class LiveModel:
     """A trainer's model, and the arguments of `Publisher.publish_model` that only the planner reads."""
 
     read: Callable[[], ReadModel]
-    """Reads the model at its first call, for all formats."""
+    """Reads the model. With formats, it does so only once for all."""
     tokenizer: Any
     keep: Sequence[str]
     fp8_block: int | None

@@ -7,6 +7,7 @@ from pathlib import Path
 from ..declarer import Declarer
 from ..export.model_export import ModelExporter
 from ..outage import Patience
+from ..sharded.group import RankGroup
 from ..tensors.arrays import Reader
 from .cache import StreamCache
 from .checker import Checker
@@ -28,6 +29,7 @@ class Stages:
         declarer: Declarer,
         staging: Path | None,
         mappings: Mappings,
+        groups: dict[str, RankGroup],
     ) -> None:
         self.exporter = exporter
         self.cache = cache = StreamCache(patience, staging)
@@ -37,5 +39,5 @@ class Stages:
         self.sender = CheckpointSender(cache, reader, patience, declarer, mappings)
         self.dispatcher = Dispatcher(checker, self.stager, self.sender, cache)
         self.distributed = DistributedPipeline(
-            self.planner, checker, self.dispatcher, cache, reader, patience, declarer, mappings
+            self.planner, checker, self.dispatcher, cache, reader, patience, declarer, mappings, groups
         )

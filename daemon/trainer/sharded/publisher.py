@@ -124,7 +124,10 @@ class Weights:
 
 
 class ShardedPublisher:
-    """One rank's state between publishes. All ranks must make the same calls, and one publish runs at a time."""
+    """One rank's state between publishes. All ranks must make the same calls, and one publish runs at a time.
+
+    The formats of a stream share their entry in `groups`, so a rank that is lost in one is lost in all.
+    """
 
     def __init__(
         self,
@@ -134,6 +137,7 @@ class ShardedPublisher:
         shard_bytes: int,
         retry_s: float | Patience,
         mappings: dict[tuple[int, int], mmap.mmap] | None = None,
+        groups: dict[str, RankGroup] | None = None,
     ) -> None:
         self.stream = stream
         self.reader = reader
@@ -150,6 +154,7 @@ class ShardedPublisher:
         self.snapshot = Buffer()
         self._socket = socket
         self._group: RankGroup | None = None
+        self._groups = {} if groups is None else groups
         self.had_daemon = False
         self._mappings = {} if mappings is None else mappings
 
@@ -163,11 +168,16 @@ class ShardedPublisher:
 
         Both raise ShardedPublishError or BadInputError, on every rank.
         """
-        if self._group is None or not self._group.usable:
-            self._group, self.plan, self.latest = RankGroup(job.timeout_s), None, (b"", None)
-        group, publish = self._group, _Publish(self, self._group, job)
+        main = owner(self.stream, job.format)
+        if (group := self._groups.get(main)) is None or not group.usable:
+            group = self._groups[main] = RankGroup(job.timeout_s)
+        if group is not self._group:
+            self._group, self.plan, self.latest = group, None, (b"", None)
+        publish = _Publish(self, group, job)
 
         def attempt(half: Callable[[], T]) -> T:
+            if job.format and not group.usable:
+                raise ShardedPublishError("nothing was published, because a rank was lost in another format")
             outage = self.patience.outage()
             try:
                 while True:
@@ -227,6 +237,7 @@ class _Publish:
         self._lacks_daemon = False
         self._retries = 0
         self._needs_rule = False
+        self._root = 0
 
     def agree_to_retry(self, outage: Outage, error: DaemonUnavailableError) -> bool:
         """Return whether to try again. One rank's clock decides, so that all give up together.
@@ -257,7 +268,7 @@ class _Publish:
             if retry_s := self._publisher.retry_s:  # the leader may wait for the commit's outcome, and again for a copy
                 self._group.root_wait_s = min(2 * (retry_s + COPY_S), LONGEST_WAIT_S)
             heads = ((daemon.by_token, rank) for rank, daemon in self._daemons.items() if daemon.is_head)
-            self._group.root = min(heads, default=(False, 0))[1]
+            self._group.root = self._root = min(heads, default=(False, 0))[1]
             self._latest = self._share_latest()
             self._plan = plan = self._agree_on_plan()
             if plan.schedule is not None:
@@ -274,6 +285,7 @@ class _Publish:
 
     def finish(self) -> PublishResult:
         """Move the weights and commit."""
+        self._group.root = self._root  # another format may have chosen its own
         try:
             if self._plan.sending is not None and self._connection is None:
                 self._meet_again()

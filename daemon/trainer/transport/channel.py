@@ -21,6 +21,7 @@ import numpy as np
 from ....protocol.sharding.records import BATCH_BYTES, RUN_REQUEST
 from ...client.connection import FROZEN_S, DaemonAddress, waiter
 from ...ipc.errors import ConnectionLostError, LocalError, NotRunningError
+from ...ipc.formats import daemon_lacks_formats
 from ...ipc.job import ATTEMPT, RETRY_LIMIT_S, as_trainer, job_and_attempt, silence_limit_s
 from ...ipc.messages import (
     BEAT_S,
@@ -106,6 +107,8 @@ class Channel:
                 queue.send(request, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
                 return
         if isinstance(message, Publish | Begin):
+            if message.format and not self.welcome.knows_formats:  # it may have been downgraded since the last step
+                raise daemon_lacks_formats()
             self.begin_beats()
         with self._reporting():
             for piece in frame_pieces(message):

@@ -1,6 +1,7 @@
 """One call publishes a step in each format, and a version number is the same step in all of them."""
 
 import asyncio
+import contextlib
 import pickle
 from unittest import mock
 
@@ -12,10 +13,18 @@ from workloads.quantized_checkpoints import write_quantized
 
 from patchswarm import BadTensorError, Client, LayoutChangedError, Publisher
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.ipc.errors import NotPublisherError, PublishBusyError, StorageFailedError, VersionNotRisingError
+from patchswarm.daemon.ipc.errors import (
+    BadSourceError,
+    NotPublisherError,
+    PublishBusyError,
+    StorageFailedError,
+    VersionNotRisingError,
+)
 from patchswarm.daemon.ipc.formats import read_formats
+from patchswarm.daemon.node.publish.formats import HeadFormats
 from patchswarm.daemon.trainer.pipeline.sender import CheckpointSender
 from patchswarm.daemon.trainer.retry import first_number
+from patchswarm.daemon.trainer.saved import SavedCheckpoint
 from patchswarm.protocol.wire.manifest import Format
 
 pytestmark = pytest.mark.extended
@@ -201,6 +210,46 @@ async def test_a_format_that_fails_is_named_and_the_others_get_the_version(run, 
         CALLS[call](publisher, run)
         assert publisher.flush() == 3
         assert {version for _, version in run.listed().values()} == {3}
+
+    await asyncio.to_thread(test)
+
+
+async def test_a_format_skips_a_number_that_only_another_got_even_if_the_head_forgot_it(run):
+    def test():
+        publisher = run.publisher("bf16", "fp8", retry_s=5)
+        publisher.publish_model(run.model)
+        send = CheckpointSender._repeat
+
+        def only_fp8(sender, call, request):
+            return send(sender, call, request) if request.target.format.is_further else fail(StorageFailedError(""))()
+
+        with mock.patch.object(CheckpointSender, "_repeat", only_fp8), pytest.raises(StorageFailedError):
+            publisher.publish_model(run.train())
+        with mock.patch.object(HeadFormats, "first_free", return_value=0):
+            publisher.publish_model(run.train())
+        assert (first_number(publisher.last), publisher.last.version) == (3, 3)
+
+    await asyncio.to_thread(test)
+
+
+@pytest.mark.parametrize(("call", "version"), [("folder", 2), ("folder_async", 1)])
+async def test_a_folder_that_is_saved_again_between_two_formats_is_refused(run, call, version):
+    prepared = SavedCheckpoint.prepared
+
+    @contextlib.contextmanager
+    def then_saved(*arguments, **options):
+        with prepared(*arguments, **options) as found:
+            if options.get("copy"):
+                run.train().save_pretrained(run.root / "saved")
+            yield found
+        run.train().save_pretrained(run.root / "saved")
+
+    def test():
+        run.step("bf16", "fp8")
+        run.train().save_pretrained(run.root / "saved")
+        with mock.patch.object(SavedCheckpoint, "prepared", then_saved), pytest.raises(BadSourceError, match="between"):
+            CALLS[call](run.publisher("bf16", "fp8"), run)
+        assert run.listed() == {"bf16": ("s", version), "fp8": ("s.fp8", 1)}
 
     await asyncio.to_thread(test)
 
