@@ -145,7 +145,7 @@ class RemoteTrainers:
         root, layout = self._layouts.get(stream, (b"", b""))
         is_publishing = stream in self._running and node in self._running[stream].nodes
         latest, incarnation = self._gossip.head_digest(stream) or b"", self._driver.renewal.incarnation
-        entered = Entered(latest, root, number, incarnation, is_publishing, takes_reports=True, has_formats=True)
+        entered = Entered(latest, root, number, incarnation, is_publishing, True, True)
         match request := await link.call(entered, messages.Message):
             case messages.Describe():
                 return await self._sessions.describe(stream, with_rule=request.with_rule)

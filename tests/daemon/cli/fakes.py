@@ -4,6 +4,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from patchswarm.daemon.ipc.schemas import (
+    ClusterStreams,
     HeadInfo,
     LastError,
     NodeStatus,
@@ -88,8 +89,11 @@ class FakeClient:
     def streams(self):
         return self._answer([FOLLOWING, WAITING])
 
-    def fleet(self, _stream):
-        return SimpleNamespace(warnings=[])
+    def fleet(self, stream):
+        return SimpleNamespace(stream=stream, warnings=[], formats=[])
+
+    def cluster_streams(self):
+        return ClusterStreams(streams=[], outdated_nodes=[])
 
     def peers(self):
         return self._answer([PEER, AWAY])
