@@ -93,7 +93,7 @@ def _window(jobs: Iterator[Job[T]], start: Callable[[Sequence[T]], Callable[[], 
 
 def stacked(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Stack tensors of one shape. A single one is not copied, so it may be of any size."""
-    return tensors[0][None] if len(tensors) == 1 else torch.cat(list(tensors)).unflatten(0, (len(tensors), -1))
+    return tensors[0][None] if len(tensors) == 1 else torch.unflatten(torch.cat(list(tensors)), 0, (len(tensors), -1))
 
 
 def download(tensor: torch.Tensor) -> torch.Tensor:

@@ -90,4 +90,4 @@ def _in_blocks(matrix: torch.Tensor, box: Box, block: tuple[int, int], axis: int
     padding = box.start[axis] % side, -box.stop[axis] % side
     if any(padding):
         matrix = torch.nn.functional.pad(matrix, padding if axis == -1 else (0, 0, *padding))
-    return matrix.unflatten(axis, (-1, side))
+    return torch.unflatten(matrix, axis, (-1, side))

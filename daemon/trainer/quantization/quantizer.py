@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache, partial, reduce
 from itertools import chain
@@ -142,7 +142,7 @@ class Quantizer:
     def _job(self, part: Part) -> Job[Part]:
         weight, values = self.weights[part.name], part.values
         box, elements = _placed(part.box, weight.format.block)
-        kind: Hashable = weight.format, weight.global_scale is None, self.source.specs[part.name].dtype, box
+        kind = weight.format, weight.global_scale is None, self.source.specs[part.name].dtype, box
         return Job((kind, values.dtype, values.device, part.peaks is None), part, values, elements)
 
     def _quantize(self, batch: Sequence[Part]) -> Callable[[], Iterable[tuple[NDArray[Any], ...]]]:
@@ -161,7 +161,7 @@ class Quantizer:
             scales = [download(form.scales(factors))]
         values = download(form.values(matrices, box, self._dtype(first.name), factors, gains))
 
-        def finish() -> Iterable[tuple[torch.Tensor, ...]]:
+        def finish() -> Iterable[tuple[NDArray[Any], ...]]:
             for name, *found in zip(names, *(each.tolist() for each in faults.values()), strict=True):
                 if any(found):
                     raise BadTensorError(f"tensor {name!r} {list(faults)[found.index(True)]}", remedy=_DIVERGED)
