@@ -142,7 +142,7 @@ class Quantizer:
     def _job(self, part: Part) -> Job[Part]:
         weight, values = self.weights[part.name], part.values
         box, elements = _placed(part.box, weight.format.block)
-        kind = weight.format, weight.global_scale is None, self.source.specs[part.name].dtype, box
+        kind: Any = weight.format, weight.global_scale is None, self.source.specs[part.name].dtype, box
         return Job((kind, values.dtype, values.device, part.peaks is None), part, values, elements)
 
     def _quantize(self, batch: Sequence[Part]) -> Callable[[], Iterable[tuple[NDArray[Any], ...]]]:
