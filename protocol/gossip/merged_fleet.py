@@ -15,7 +15,7 @@ from msgspec import structs
 from ..wire.manifest import FORMAT_TAG_BYTES
 from ..wire.reports import GatewayReport, Order, Role
 from .fleet_table import HostState
-from .formats import RUN_UP, Member, formats_of
+from .formats import RUN_UP, SEPARATOR, Member, formats_of, tags_of
 from .records import Records
 
 GAP_S: Final = 45.0
@@ -66,7 +66,11 @@ class Span:
         """Return whether a version is the first in a format that is not published yet, and so has unknown hosts."""
         if not (self._newest and self._newest.format and self._newest.version == version):
             return False
-        return len(self._newest.format.tags) // FORMAT_TAG_BYTES > sum(not each.is_dropped for each in self.members)
+        tags, records = self._newest.format.tags, self._records
+        awaited = {tags[at : at + FORMAT_TAG_BYTES] for at in range(0, len(tags), FORMAT_TAG_BYTES)}
+        deleted = (each.rpartition(SEPARATOR) for each in records.deleted if records.is_deleted(each))
+        names = [*(each.name for each in self.members), *(name for main, _, name in deleted if main == self.stream)]
+        return bool(awaited - {tags_of([name]) for name in names})
 
     def merge(self, hosts: Mapping[str, list[HostState]], problems: Mapping[Member, str]) -> list[HostState]:
         """List each node under the format that it serves, given the hosts of each of `streams`.

@@ -119,7 +119,7 @@ def _keep_numbers(cluster: ClusterStreams, name: str) -> None:
 
     if (main := main_stream_in(cluster, name)[0]) != name:
         versions = {each.stream: each.version for each in formats_in(cluster, main)}
-        if (newest := versions.pop(name)) > max(versions.values()):
+        if (newest := versions.pop(name)) > max(versions.values(), default=0):
             raise RefusedError(
                 f"{name} is the only format of {main} that has version {newest}",
                 remedy=f"publish a version in another format first, or delete {main} with all its formats",

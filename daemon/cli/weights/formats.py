@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING
+import time
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -11,6 +12,8 @@ from ...errors import BadInputError
 
 if TYPE_CHECKING:
     from ...client.client import Client
+
+_POLL_S: Final = 0.5
 
 option = click.option("--format", "format_name", metavar="NAME", help="One of the stream's formats, such as fp8.")
 
@@ -29,6 +32,26 @@ def chosen_stream(client: Client, stream: str, name: str | None) -> str:
         remedy = f"name one of {', '.join(streams)}" if streams else "leave --format out"
         raise BadInputError(f"stream {stream} has no format {name}", remedy=remedy)
     return streams[name]
+
+
+def await_format(client: Client, stream: str, name: str, wait_s: float) -> float:
+    """Wait while a format's first version may still come, and return the time left. Raises VersionNotReadyError."""
+    from ....protocol.gossip.formats import tags_of
+    from ...ipc.errors import VersionNotReadyError
+    from ...ipc.formats import format_name, formats_in
+
+    name, deadline_s = format_name(name), time.monotonic() + wait_s
+    while True:
+        cluster, left_s = client.cluster_streams(), deadline_s - time.monotonic()
+        names = {each.name for each in formats_in(cluster, stream)}
+        if name in names or (names and tags_of([name]) not in cluster.format_tags.get(stream, b"")):
+            return max(left_s, _POLL_S)
+        if left_s <= 0:
+            raise VersionNotReadyError(
+                f"no version of {stream} in the format {name} has arrived within {wait_s:g} s",
+                remedy="check that its trainer names that format, or wait longer",
+            )
+        time.sleep(min(left_s, _POLL_S))
 
 
 def followed_formats(client: Client, stream: str) -> dict[str, str]:

@@ -53,6 +53,8 @@ def pull(
     from ...config.units import format_size
 
     client = client_of(home, socket)
+    if wait_s and format_name is not None:
+        wait_s = formats.await_format(client, stream, format_name, wait_s)
     stream = formats.chosen_stream(client, stream, format_name)
     with console.progress(quiet=quiet or as_json) as show:
         pulled = client.pull(

@@ -135,10 +135,10 @@ class RemoteTrainers:
         await self._barrier.read_for_publish()
         entitled = await self._require_right(enter.stream, [node])
         await wait_for_evidence(self._driver.view)  # the jobs' order follows from the signed patches too
-        if enter.format and self._is_unrelated(stream, enter.stream, entitled):
+        if enter.format and await self._is_unrelated(stream, enter.stream, entitled):
             raise NotPublisherError(
                 f"the format {enter.format} needs the name of stream {stream}, which is in use",
-                remedy="give the format another name, or delete that stream",
+                remedy="give the format another name, or delete that stream and withdraw its tokens",
             )
         number = await self._number(enter, [node], publishes=False) if enter.job else 0
         self._advertise(entitled)
@@ -314,11 +314,13 @@ class RemoteTrainers:
             )
         return entitled
 
-    def _is_unrelated(self, stream: str, main: str, entitled: dict[bytes, str]) -> bool:
+    async def _is_unrelated(self, stream: str, main: str, entitled: dict[bytes, str]) -> bool:
         """Return whether a stream is no format of `main`. Until it has a version, a token of its own says so."""
         if self._gossip.head_header(stream):
             return main_stream(self._gossip, stream) != main
-        return stream in entitled.values()
+        rights = await asyncio.to_thread(invites.for_publishing, self._folder)
+        unspent = (name for name, invite in rights if invite.uses_left and time.time() < invite.expires_s)
+        return stream in (*entitled.values(), *unspent)
 
     def _require_room(self, stream: str, main: str) -> None:
         """Raise NotPublisherError if a running publish would give `main` more streams than a token may create."""

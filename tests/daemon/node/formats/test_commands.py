@@ -1,9 +1,10 @@
 """The commands that name a stream, for one with formats."""
 
+import asyncio
 import json
 
 import pytest
-from daemon.node.formats.runs import BOTH, FP8, Run, files, stream_of
+from daemon.node.formats.runs import BOTH, FP8, Run, files, new_step, stream_of
 from daemon.single import STREAM
 from support.streams import read_tree
 from support.timing import until
@@ -50,6 +51,27 @@ async def test_commands_that_read_take_a_format(root, run):
     for node, option, expected in ("head", "", {STREAM, FP8}), ("head", "--format fp8", {FP8}), ("fp8", "", {FP8}):
         slots = json.loads((await run.command(node, *f"verify --stream qwen --json {option}".split())).stdout)["slots"]
         assert {name for each in slots for name in (STREAM, FP8) if f"/{name}/" in each["path"]} == expected
+
+
+async def test_pull_waits_for_the_first_version_of_a_format(root, run):
+    await run.host("fp8")
+    line = f"pull --stream qwen --out {root / 'out'} --format"
+    assert "no version" in await said(run, "fp8", f"{line} fp8 --wait 1s", 10)
+    pulling = asyncio.create_task(said(run, "fp8", f"{line} fp8 --wait 1m"))
+    for own in new_step(*BOTH).values():
+        await asyncio.sleep(3)
+        await run.put("head", 0, own)
+    await pulling
+    assert read_tree(root / "out") == files("fp8", 0)
+    assert "name one of bf16, fp8" in await said(run, "fp8", f"{line} fp4 --wait 1m", 3)
+
+
+async def test_a_barrier_does_not_wait_for_a_deleted_format(run):
+    await run.host("bf16")
+    await run.step("head", 0)
+    await run.has(1, 0, ["bf16"])
+    await said(run, "head", "stream delete qwen.fp8 --yes")
+    await said(run, "head", "wait --stream qwen --until committed --timeout 20s")
 
 
 async def test_a_format_can_be_freed_or_deleted_alone_and_a_stream_takes_its_formats_with_it(root):

@@ -103,6 +103,16 @@ async def test_a_token_publishes_no_other_stream_and_creates_only_so_many(root, 
         assert (await run.step("trainer", 1))[0].version == 2
 
 
+async def test_a_token_does_not_take_the_name_for_which_another_token_waits(run):
+    await run.trainer("trainer", "job")
+    await run.step("trainer", 0)
+    run.head.invite(ttl_s=60, publish=stream_of("big"))
+    with pytest.raises(NotPublisherError, match=r"qwen\.big, which is in use"):
+        await run.put("trainer", 1, new_step("bf16", "big")["big"])
+    await asyncio.sleep(61)
+    assert (await run.step("trainer", 1, ("bf16", "big")))[1].version == 2
+
+
 async def test_formats_take_the_main_streams_settings_unless_they_have_a_table(root):
     tables = {STREAM: {"keep_replica": True, "full_every": 2}, stream_of("int4"): {"bands": 1}}
     async with Run(root, stream=tables) as run:
