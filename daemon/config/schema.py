@@ -570,10 +570,11 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     log: Log = Log()
 
     def of_stream(self, stream: str, main: str = "") -> Stream:
-        """Return a stream's settings. A format of `main` that has no table takes all of that one's but `base`."""
-        if stream in self.stream:
-            return self.stream[stream]
-        return msgspec.structs.replace(self.stream.get(main, Stream()), base=None)
+        """Return a stream's settings. A format of `main` that sets at most its `base` takes the rest from there."""
+        own = self.stream.get(stream, Stream())
+        if own != Stream(base=own.base):
+            return own
+        return msgspec.structs.replace(self.stream.get(main, own), base=own.base)
 
     def keeps_replica(self, stream: str, main: str = "") -> bool:
         """Return whether this node keeps whole versions of a stream even as one of its trainer nodes."""

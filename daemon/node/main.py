@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import structlog
 
-from ...protocol.gossip.formats import named_main
 from ...storage.activity import TrackedPool
 from ...storage.limits import waiting_threads
 from ..config.home import Home
@@ -81,7 +80,7 @@ def run(
 def _load(home: Home, bases: Mapping[str, Path]) -> Config:
     config = Config.load(home)
     for stream, base in bases.items():
-        changed = msgspec.structs.replace(config.of_stream(stream, named_main(stream)), base=base)
+        changed = msgspec.structs.replace(config.of_stream(stream), base=base)
         config = msgspec.structs.replace(config, stream=config.stream | {stream: changed})
     return config
 

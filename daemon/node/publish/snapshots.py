@@ -33,6 +33,7 @@ from ....protocol.chain.snapshot_policy import (
     size_of,
 )
 from ....protocol.errors import ProtocolError
+from ....protocol.gossip.formats import main_stream
 from ....protocol.ids import digest, short
 from ....protocol.wire.encryption import ChunkSealer
 from ....protocol.wire.manifest import Opening, OpeningPart, Route, Transition
@@ -109,7 +110,7 @@ class Snapshots:
         self._stream = replica.stream
         self._context = context
         self._key = key
-        self._options = options
+        self._given = options
         self._is_busy = is_busy
         self._reserve = reserve
         self._saved: Slot | None = None  # pinned until it has a snapshot
@@ -342,6 +343,12 @@ class Snapshots:
                 return False  # the rest is decided again for the next version
             await self._make(anchor, current)
         return self._chain_lost_s is None and not (due and self._staging)
+
+    @property
+    def _options(self) -> Stream:
+        """The stream's settings. It may have become a format, which inherits some, since this was made."""
+        is_further = main_stream(self._context.driver.view.records, self._stream) != self._stream
+        return self._context.options(self._stream) if is_further else self._given
 
     def _due(self, latest: Slot | PendingVersion, size_bytes: int) -> list[Anchor]:
         driver, held = self._context.driver, self._held_by_users()

@@ -1,6 +1,7 @@
 """A publish token, and the order of its jobs, hold for all formats of its stream and for nothing else."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 from daemon.node.formats.runs import BOTH, FP8, Run, new_step, stream_of
@@ -9,7 +10,7 @@ from support.ranks.socket_ranks import LAYOUT
 from support.timing import PATIENCE_S, until
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.config.schema import NOT_SERVED
+from patchswarm.daemon.config.schema import NOT_SERVED, Config, Stream
 from patchswarm.daemon.ipc.errors import LocalError, NotPublisherError
 from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
 from patchswarm.daemon.ipc.messages import Begin, Granted, Stranded
@@ -136,3 +137,9 @@ async def test_a_serving_host_that_names_the_main_stream_stores_only_its_format(
     await run.stop("fp8")
     await run.start("fp8")
     assert run.followed("fp8") == [FP8]
+
+
+def test_a_base_of_its_own_leaves_a_format_the_other_settings():
+    config = Config(stream={"s": Stream(full_every=3, base=Path("/bf16")), "s.fp8": Stream(base=Path("/fp8"))})
+    assert config.of_stream("s.fp8", "s") == Stream(full_every=3, base=Path("/fp8"))
+    assert config.of_stream("s.fp8") == config.of_stream("s.fp8", "s.fp8") == Stream(base=Path("/fp8"))
