@@ -7,12 +7,16 @@ from pathlib import Path
 import click
 
 from ...config.home import Home
-from .. import completers, console, options
+from .. import completers, console, options, sections
 from ..connect import client_of
 from . import formats
 
 
-@click.command()
+@click.command(
+    cls=sections.Command,
+    example="patchswarm pull --stream qwen --version 2 --out weights",
+    sections={"Common options": "--stream --format --out --version --wait --quiet"},
+)
 @options.stream
 @formats.option
 @click.option(

@@ -27,6 +27,8 @@ def test_a_stream_tells_its_state_and_current_version(api):
         "version": 1,
         "manifest": status["current"]["manifest"],
         "engine_settings": "",
+        "format": "",
+        "main_stream": "",
     }
 
 
