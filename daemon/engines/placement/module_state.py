@@ -123,7 +123,7 @@ def _host_sums(work: Indices, plans: ReadPlans) -> Sums:
     edges = np.outer(np.arange(threads + 1), work[:, END]) // threads
     shares[..., BEGIN], shares[..., END], shares[..., SLOT] = edges[:-1], edges[1:], np.arange(len(work))
     for_each(lambda number: numba_kernel.add_sums(shares[number], plans.code, sums[number]), range(threads), threads)
-    total: Sums = sums.sum(0)
+    total: Sums = sums.sum(0, dtype=np.uint64)
     return total
 
 

@@ -69,7 +69,7 @@ def without_warm_ups() -> Iterator[None]:
     the rank, so every rank gets an empty bar.
     """
     names = vars(sys.modules[_MLA]) if _MLA in sys.modules else {}
-    originals = {name: names[name] for name in ("tqdm", "is_global_first_rank") if name in names}
+    originals: dict[str, Any] = {name: names[name] for name in ("tqdm", "is_global_first_rank") if name in names}
 
     def sizes(*args: Any, **options: Any) -> Any:
         return () if "Pre-compiling" in options.get("desc", "") else originals["tqdm"](*args, **options)
