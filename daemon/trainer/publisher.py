@@ -82,6 +82,7 @@ class Publisher:
             its weights define `dtype="auto"`.
         shard_bytes: The most tensor bytes in one safetensors file.
         piece_bytes: How much of a tensor is copied at once. A CUDA device needs this much, and twice that pinned.
+            A sharded background publish adds buffers of four times the size, up to 64 MiB each.
         retry_s: How long each call waits while the daemon or the head is down or busy. A retry never publishes twice.
             The default is $PATCHSWARM_RETRY_S. Without that it is 0, or 30 minutes once a hook uses this object.
         engine_settings: The settings that the hosts' engines must have; see `declare`.

@@ -200,11 +200,16 @@ class Exchange:
         shapes = [cut.box.shape if quantize else self._values[cut].shape for cut in cuts]
         sizes = [prod(shape) * specs[cut.name].width_bytes for cut, shape in zip(cuts, shapes, strict=True)]
         outs = _values_in(buffer.take(_message_bytes(sizes)), sizes)
-        with self._reader.batch():
+        quantized = self._quantized_names
+        plain_bytes = sum(size for cut, size in zip(cuts, sizes, strict=True) if cut.name not in quantized)
+        reader = self._reader.in_bulk(plain_bytes)
+        with reader.batch():
             for cut, out in zip(cuts, outs, strict=True):
-                _read(self._reader, cut.name, self._value(cut), specs[cut.name], out)
-        copies = zip(cuts, outs, shapes, strict=True)
-        self._values = {cut: _tensor(out, specs[cut.name], shape) for cut, out, shape in copies}
+                _read(reader, cut.name, self._value(cut), specs[cut.name], out)
+        self._values = {
+            cut: Raw("U8", out.shape, out) if cut.name in quantized else _tensor(out, specs[cut.name], shape)
+            for cut, out, shape in zip(cuts, outs, shapes, strict=True)
+        }
         if quantize:
             self._quantization, self._quantized_names, self._quantized = None, (), iter(())
 

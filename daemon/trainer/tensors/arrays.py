@@ -24,6 +24,7 @@ DTYPES: Final = {name: short for short, name in TORCH.items()}
 
 PIECE_BYTES: Final = 16 * 1024 * 1024
 """The most bytes of a tensor that are copied at once. A CUDA device needs one such buffer, and two pinned ones."""
+_BULK_BYTES: Final = 4 * PIECE_BYTES
 
 FLOAT_NAMES: Final = {short: TORCH[short] for short in FLOAT_BYTES}
 _SPELLINGS: Final = {"FP64": "F64", "FP32": "F32", "FP16": "F16", "HALF": "F16"}
@@ -149,6 +150,15 @@ class Reader:
         self._piece_bytes = max(piece_bytes, 16)
         self._downloads = Downloads(self._piece_bytes)
         self._batching = False
+
+    def in_bulk(self, size_bytes: int) -> Reader:
+        """Return a reader for one copy of this size. Its buffers are up to four times as large, so it waits less."""
+        buffer_bytes = min(size_bytes, 4 * self._piece_bytes, _BULK_BYTES)
+        if buffer_bytes <= self._piece_bytes:
+            return self
+        reader = Reader(self._piece_bytes)
+        reader._downloads = Downloads(buffer_bytes)
+        return reader
 
     @contextlib.contextmanager
     def batch(self) -> Iterator[None]:

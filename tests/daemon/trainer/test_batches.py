@@ -1,6 +1,7 @@
 """Quantizing takes launches and waits by the batch, in bounded device memory, and its late checks name the tensor."""
 
 import asyncio
+from functools import partial
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from patchswarm.daemon.trainer.quantization import blocks
 from patchswarm.daemon.trainer.sharded import exchange, quantized_cuts
 from patchswarm.daemon.trainer.sharded.exchange import Buffer
 from patchswarm.daemon.trainer.sharded.schedule import Cut
+from patchswarm.daemon.trainer.tensors.arrays import Reader
 from patchswarm.daemon.trainer.tensors.boxes import Box
 
 pytestmark = pytest.mark.extended
@@ -57,6 +59,21 @@ def test_many_shards_take_as_many_launches_and_waits_as_few(name):
     assert all(0 < each.launches < 120 and 0 < each.waits <= 2 for each in many.values())
 
 
+def test_a_background_copy_waits_once_for_four_pieces():
+    whole = weights(32)
+    with counted_cuda() as counter:
+        job = Job([export_of(on_device(whole), None)])
+
+        def waits(_, own):
+            own._reader = Reader(2 * whole["layers.0.o_proj"].nbytes)
+            with counter.counting() as counted:
+                own.copy_into(Buffer(), quantize=True)
+            return counted.waits
+
+        assert [each.result() for each in job.each(waits)] == [4]
+        assert job.run() == bytes_of(export_of(whole, None))
+
+
 @pytest.mark.parametrize("can_pin", [True, False])
 @pytest.mark.parametrize("name", ["block FP8", "NVFP4"])
 def test_device_memory_does_not_grow_with_the_model(monkeypatch, name, can_pin):
@@ -79,6 +96,25 @@ def test_a_late_check_names_the_tensor_before_a_background_publish_has_copied_it
         errors = [each.exception() for each in job.each(lambda _, own: own.copy_into(Buffer(), quantize=True))]
     assert isinstance(errors[1], BadTensorError)
     assert "tensor 'layers.3.o_proj' has NaN or infinite values" in str(errors[1])
+
+
+@pytest.mark.parametrize("name", ["block FP8", "NVFP4"])
+def test_an_exchange_gives_the_same_bytes_after_a_run_that_took_none_and_after_the_copy(name):
+    whole = weights(3)
+    expected = bytes_of(export_of(whole, FORMATS[name]()))
+
+    def take_nothing(_, own):
+        with own.running():
+            pass
+
+    with pretend_cuda():
+        columns = (0, 40), (40, 128)
+        parts = [{key: shard(each.cuda(), (0, 8), own) for key, each in whole.items()} for own in columns]
+        job = Job([export_of(each, FORMATS[name]()) for each in parts])
+        for before in (lambda: [each.result() for each in job.each(take_nothing)], partial(job.copy, True), tuple):
+            before()
+            job.supplied.clear()
+            assert job.run() == expected
 
 
 def test_values_that_are_needed_long_after_their_scales_are_quantized_again(monkeypatch):
