@@ -116,18 +116,37 @@ FULL = {"bytes": 1024 * GIB, "patch bytes": 1.25e9, "delta bytes": 4e9, "stage":
 FULL |= {"host until delta": 8.5, "host until delta GIL": 0.5, "stage GIL": 0.6, "changes": 8e8, "seeder GIL": 0.8}
 NODE = {"begin": 0.2, "seal": 0.1, "join": 0.3, "relay": 0.1, "relay in gloo": 0.0, "report bytes": 2.5e7}
 NODE |= {"encode": 0.75 / GIB, "scan": 0.5 / GIB, "encode GIL": 0.0, "threads": 64}
+DEVICE = {
+    "BF16, blocking": {"launches": 63_000, "waits": 500, "Python": 4.8},
+    "NVFP4, blocking": {"launches": 80_000, "waits": 0, "Python": 14.0},
+    "pause, FP8": {"launches": 0, "waits": 500},
+    "pause, 4 bits": {"launches": 2000, "waits": 0},
+}
 
 
-def stages(columns=0.0, rank=0.25, **node):
+def projection(rank=0.25, **node):
     small, large = (
         {"bytes": gib * GIB, "rank": rank * gib, "join": 0.01, "commit wall": 0.11, "changed": 0.0} for gib in (1, 4)
     )
-    return Projection(small, large, 2, FULL, {16: NODE | node}, {"plan": 0.4, "columns": 1 / GIB}).stages(16, columns)
+    daemons, ranks = dict.fromkeys((1, 16), NODE | node), {"plan": 0.4, "columns": 1 / GIB}
+    return Projection(small, large, 2, FULL, daemons, ranks, DEVICE)
+
+
+def stages(columns=0.0, **options):
+    return projection(**options).stages(16, columns)
+
+
+def test_the_projection_has_the_launches_of_a_ranks_shards_and_of_the_pause():
+    own = projection()
+    assert own.stages(1, 0.0)["launches"] == pytest.approx(0.64 / 16 + 0.01)
+    assert own.stages(16, 0.0, "NVFP4")["launches"] == pytest.approx(0.82)
+    assert (own.python_s(1, 0.0), own.python_s(16, 0.0, "NVFP4")) == pytest.approx((0.3, 14.0))
 
 
 def test_the_projection_overlaps_copying_encoding_and_the_transfer():
     expected = {"plan": 0.4, "begin": 0.2, "copy": 4.0, "encode": 0.6 / 4, "commit": 0.9, "transfer": 0.0}
     expected |= {"decode": 0.5 + 8 * (0.13 / 4 + 0.87 / 16), "stage": 0.6 + 2.4 / 8, "pause": 0.2 + 4 / 8}
+    expected |= {"launches": 0.65}
     assert stages() == pytest.approx(expected)
     assert stages(columns=0.25) == pytest.approx(expected | {"copy": 6.0})
     assert stages(join=0.0, seal=0.0, **{"report bytes": 0})["transfer"] == pytest.approx(3.45 + 1 - 4.15 - 0.2)

@@ -80,7 +80,7 @@ MISSED_STEPS = 10
 SIDE_STEPS = 5
 """The steps of most rows. With the warm-up, they end before the head makes its first cumulative patch."""
 LAUNCH_TARGETS = {"launches": 100_000, "waits": 500}
-"""For each rank, quantized format and step of 1 TB."""
+"""For each rank, format and step of 1 TB."""
 LAUNCH_PLAN: dict[str, object] = {}
 """The arguments of `launches.measure`."""
 
@@ -126,6 +126,7 @@ class Report:
         self._rows = rows
         self._full: Figures = {}
         self._daemons: dict[int, Figures] = {}
+        self._device: dict[str, Figures] = {}
 
     def ordinary(self) -> None:
         """Run the rows that share a fleet under the main conditions."""
@@ -168,7 +169,7 @@ class Report:
                 small = run.steps(self._side_steps)
             self._gil("sharded gil", ("trainer1", "host"), small, large)
             ranks = self.document["trainer ranks"] = trainer_side.of_ranks(setup)
-            projection = Projection(small, large, setup.trainers, self._full, self._daemons, ranks)
+            projection = Projection(small, large, setup.trainers, self._full, self._daemons, ranks, self._device)
             print(projection.table(), flush=True)
             stages = self.document["projection"] = {name: projection.stages(*each) for name, each in TRAINERS.items()}
             limit_s = 5 if "EPYC" in Path("/proc/cpuinfo").read_text() else 10
@@ -183,10 +184,11 @@ class Report:
                 command = [*python, str(Path(__file__).with_name("launches.py")), plan]
                 if (done := subprocess.run(command, stdout=subprocess.PIPE, check=False)).returncode:
                     raise SystemExit(f"error: {title}: counting failed")
-                counts = self.document[title] = json.loads(done.stdout)
-                print(f"{title}\n{device_table(counts)}", flush=True)
-        for name in (each for each in counts if not each.startswith(("BF16", "pause"))):
-            self.targets += [Target(f"{name}: {key}", counts[name][key], most) for key, most in LAUNCH_TARGETS.items()]
+                self._device = self.document[title] = json.loads(done.stdout)
+                print(f"{title}\n{device_table(self._device)}", flush=True)
+        for name, counts in self._device.items():
+            if not name.startswith(("BF16, unsharded", "pause")):
+                self.targets += [Target(f"{name}: {key}", counts[key], most) for key, most in LAUNCH_TARGETS.items()]
 
     def trainer(self, layers: int) -> None:
         """Run a trainer node's encoder, and the start and the commit of the synthetic model's publish."""
@@ -440,8 +442,8 @@ def main() -> int:
             report.terabyte(arguments.layers)
         if rows & {"trainer", "project"}:
             report.trainer(arguments.layers)
-        if rows & {"sharded", "project"}:
-            report.sharded()
         if rows & {"launches", "project"}:
             report.launches(build)
+        if rows & {"sharded", "project"}:
+            report.sharded()
     return close(report.document, report.targets, arguments.json)

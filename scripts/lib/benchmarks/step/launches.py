@@ -3,7 +3,8 @@
 The model is Kimi K2 under FSDP2 on 128 ranks, with one tensor for each expert. The rank runs the code of a real
 publish on shards of their real shapes, from the global scales to the daemon's buffers. Only the first sixteenth of each
 tensor is planned, which the ranks of its node hold. They answer with zeros. The counts of a few layers are scaled up,
-which also multiplies the fixed costs.
+which also multiplies the fixed costs. Python's work for each shard is timed on the CPU, with shards that are so narrow
+that the arithmetic takes little of that time.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from math import prod
 from types import SimpleNamespace
@@ -52,6 +55,9 @@ FORMATS: dict[str, Callable[[], Format] | None] = {
     "INT4": lambda: ServedGroups("INT4", 32, ("I32", "BF16")),
 }
 _BATCHES_AT_ONCE = 16
+_NARROW = 32
+"""The columns of a timed shard, which are one group of scales."""
+_TIMINGS = 3
 _DENSE = {
     "input_layernorm": (7168,),
     "q_a_proj": (1536, 7168),
@@ -117,8 +123,7 @@ def count_publish(counter: Any, shards: Mapping[str, torch.Tensor], form: Format
     group: Any = SimpleNamespace(rank=RANK, waits_together=True, outbox=lambda *_: None, swap=_swap, release=tuple)
     memory = memoryview(ring := Ring(-1, 2 * _BATCHES_AT_ONCE * BATCH_BYTES))
     device = next(iter(shards.values())).device
-    assert ring.register(device)
-    assert ring.reaches(device, memory)
+    assert device.type == "cpu" or (ring.register(device) and ring.reaches(device, memory))
     buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
     reply = SimpleNamespace(buffer=0, counts=None)
     channel: Any = SimpleNamespace(memory=memory, buffers=buffers, send=lambda _: None, receive=lambda _: reply)
@@ -140,7 +145,21 @@ def count_publish(counter: Any, shards: Mapping[str, torch.Tensor], form: Format
     return found
 
 
-def count_pause(counter: Any, layout_name: str) -> dict[str, int]:
+@contextmanager
+def _timing() -> Iterator[SimpleNamespace]:
+    found, start_s = SimpleNamespace(), time.thread_time()
+    yield found
+    found.seconds = time.thread_time() - start_s
+
+
+def time_publish(shapes: Mapping[str, tuple[int, ...]], form: Format | None) -> dict[str, float]:
+    """Return the least CPU seconds of each way of `count_publish`, for narrow shards in host memory."""
+    shards = {name: torch.randn(rows, *[_NARROW] * len(rest)).bfloat16() for name, (rows, *rest) in shapes.items()}
+    runs = [count_publish(SimpleNamespace(counting=_timing), shards, form) for _ in range(_TIMINGS)]
+    return {way: min(each[way].seconds for each in runs) for way in runs[0]}
+
+
+def count_pause(counter: Any, layout_name: str) -> dict[str, float]:
     """Count one batch of a delta's writes with its check, and scale that to CHANGES. The engine's own work is extra."""
     from benchmarks.engine_device import COLUMNS, LAYOUTS, RANKS, Model
     from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap, write_all
@@ -173,18 +192,21 @@ def count_pause(counter: Any, layout_name: str) -> dict[str, int]:
     return {key: batches * each + vars(sampling)[key] for key, each in vars(writing).items()}
 
 
-def measure(layers: int = 1, experts: int = 384, formats: list[str] | None = None) -> dict[str, dict[str, int]]:
-    """Return the launches and waits of a step of the whole model, by format and way."""
+def measure(layers: int = 1, experts: int = 384, formats: list[str] | None = None) -> dict[str, dict[str, float]]:
+    """Return the launches, the waits and Python's seconds in a step of the whole model, by format and way."""
     logging.getLogger("patchswarm.daemon.engines.placement.devices").disabled = True  # no Triton is expected here
-    figures = {}
+    shapes, figures = shard_shapes(layers, experts), dict[str, dict[str, float]]()
+    forms = {name: make() if (make := FORMATS[name]) else None for name in formats or FORMATS}
+    torch.set_num_threads(1)
+    for name, form in forms.items():
+        for way, seconds in time_publish(shapes, form).items():
+            figures[f"{name}, {way}"] = {"Python": seconds * LAYERS / layers, "shards": len(shapes) * LAYERS // layers}
     with importlib.import_module("support.engines.launch_counter").counted_cuda() as counter:
-        shapes = shard_shapes(layers, experts)
         pool = torch.randn(max(map(prod, shapes.values()))).bfloat16().cuda()
         shards = {name: pool[: prod(shape)].view(shape) for name, shape in shapes.items()}
-        for name in formats or FORMATS:
-            form = make() if (make := FORMATS[name]) else None
+        for name, form in forms.items():
             for way, counts in count_publish(counter, shards, form).items():
-                figures[f"{name}, {way}"] = {key: each * LAYERS // layers for key, each in vars(counts).items()}
+                figures[f"{name}, {way}"] |= {key: each * LAYERS // layers for key, each in vars(counts).items()}
         for name, layout in {"FP8": "FP8, tiled", "4 bits": "4 bits, nibbles moved"}.items():
             figures[f"pause, {name}"] = count_pause(counter, layout)
     return figures

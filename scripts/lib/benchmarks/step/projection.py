@@ -3,6 +3,7 @@
 The host, the engine's rank and the daemons' work per tensor were measured at that size, so only the division of their
 time among threads is projected. The ranks' copy and the encoder are scaled by bytes. A stage takes its time under the
 GIL plus its other CPU time spread over its threads, or as long as its memory traffic takes, if longer.
+Launches on a GPU and waits for it are counted, and take the upper end of `LAUNCH_S`.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ NODES = 16
 LAUNCH_S = 5e-6, 10e-6
 """The range of the host's time for one launch on a GPU. A wait takes twice that."""
 TRAINERS = {
-    "whole tensors": (1, 0.0),
-    "a third in columns": (1, 1 / 3),
-    "every tensor on all nodes": (NODES, 0.0),
-    "both": (NODES, 1 / 3),
+    "whole tensors": (1, 0.0, "BF16"),
+    "a third in columns": (1, 1 / 3, "BF16"),
+    "every tensor on all nodes": (NODES, 0.0, "BF16"),
+    "both": (NODES, 1 / 3, "BF16"),
+    "on all nodes, to block FP8": (NODES, 0.0, "block FP8"),
+    "on all nodes, to NVFP4": (NODES, 0.0, "NVFP4"),
 }
-"""The nodes that each tensor spans, and the share of column shards. Tensor parallelism cuts `down_proj` so."""
+"""The nodes that each tensor spans, the share of column shards, and the format. Tensor parallelism cuts `down_proj` so.
+
+A rank's shards grow in number with the nodes. The format changes only its launches and Python's work.
+"""
 
 _ENCODING_THREADS = min(CORES, RANKS_PER_NODE * THREADS_PER_RANK)
 _COPY_PASSES = 3
@@ -53,7 +59,7 @@ class Projection:
     """The figures that a projection rests on.
 
     `small` and `large` are of two models that `trainers` nodes published, and `full` is of the row `terabyte`.
-    `daemons` and `ranks` come from `trainer_side.measurement`.
+    `daemons` and `ranks` come from `trainer_side.measurement`, and `device` is of the row `launches`.
     """
 
     small: Figures
@@ -62,8 +68,9 @@ class Projection:
     full: Figures
     daemons: Mapping[int, Figures]
     ranks: Figures
+    device: Mapping[str, Figures]
 
-    def stages(self, spans: int, columns: float) -> dict[str, float]:
+    def stages(self, spans: int, columns: float, form: str = "BF16") -> dict[str, float]:
         """Return the seconds that each stage adds, for an entry of `TRAINERS`."""
         node, node_bytes = self.daemons[spans], self.full["bytes"] / NODES
         rank_bytes = node_bytes / RANKS_PER_NODE
@@ -76,14 +83,20 @@ class Projection:
             arrived_s = max(arrived_s, ready_s) + share * self.full["patch bytes"] / LINK_BYTES_PER_S
         relay_s = node["relay"] + max(node["relay in gloo"], (NODES - 1) * node["report bytes"] / LINK_BYTES_PER_S)
         commit_s = node["seal"] + relay_s + node["join"] + self.large["commit wall"] - self.large["join"]
+        pause = self.device["pause, 4 bits" if form.endswith("4") else "pause, FP8"]
         return {
             "plan": self.ranks["plan"],
             "begin": node["begin"],
             "copy": copy_s,
+            "launches": _launch_s(self.device[f"{form}, blocking"]) * spans / NODES + _launch_s(pause),
             "encode": encoded_s - copy_s,
             "commit": commit_s,
             "transfer": max(arrived_s - encoded_s - commit_s, 0.0),
         } | host_stages(self.full)
+
+    def python_s(self, spans: int, _columns: float, form: str = "BF16") -> float:
+        """Return the seconds of Python's work for each of a rank's shards, which no stage has."""
+        return self.device[f"{form}, blocking"]["Python"] * spans / NODES
 
     def table(self) -> str:
         """Return the assumptions and a Markdown table."""
@@ -94,11 +107,12 @@ class Projection:
         )
         overlap = "Encode is what the daemons add to the ranks' copy. Transfer is what is left after the commit."
         pause = f"The engine's weights are in host memory. On one thread, the pause takes {self.full['pause']:.1f} s."
-        names = [*self.stages(1, 0.0), "total"]
+        names = [*self.stages(1, 0.0), "total", "with Python's work for each shard"]
         lines = [machine, overlap, pause, f"| trainer | {' | '.join(names)} |", "|---" * (len(names) + 1) + "|"]
         for name, trainer in TRAINERS.items():
             seconds = list(self.stages(*trainer).values())
-            lines.append(f"| {name} | {' | '.join(f'{each:.1f} s' for each in (*seconds, sum(seconds)))} |")
+            totals = sum(seconds), sum(seconds) + self.python_s(*trainer)
+            lines.append(f"| {name} | {' | '.join(f'{each:.1f} s' for each in (*seconds, *totals))} |")
         return "\n".join(lines)
 
     def _rounds(self, node: Figures, supply_s: float) -> list[tuple[float, float]]:
@@ -129,12 +143,19 @@ class Projection:
 
 
 def device_table(counts: Mapping[str, Figures]) -> str:
-    """Return a Markdown table of the row `launches`, with the time that they would add to the copy or to the pause."""
-    lines = ["| 1 TB, one rank | launches | waits | projected time |", "|---" * 4 + "|"]
+    """Return a Markdown table of the row `launches`, with their projected time and Python's."""
+    lines = ["| 1 TB, one rank | launches | waits | projected time | Python's work |", "|---" * 5 + "|"]
     for name, each in counts.items():
-        low_s, high_s = (launch_s * (each["launches"] + 2 * each["waits"]) for launch_s in LAUNCH_S)
-        lines.append(f"| {name} | {each['launches']:,} | {each['waits']:,} | {low_s:.2g} to {high_s:.2g} s |")
+        low_s, high_s = (_launch_s(each, one_s) for one_s in LAUNCH_S)
+        python_s = each.get("Python", 0.0)
+        python = f"{1e3 * python_s / each['shards']:.2f} ms a shard, {python_s:.0f} s" if python_s else ""
+        cells = name, f"{each['launches']:,}", f"{each['waits']:,}", f"{low_s:.2g} to {high_s:.2g} s", python
+        lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def _launch_s(counts: Figures, one_s: float = LAUNCH_S[1]) -> float:
+    return one_s * (counts["launches"] + 2 * counts["waits"])
 
 
 def job_bytes(size_bytes: float, patch_bytes: float) -> int:
