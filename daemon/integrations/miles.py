@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import logging
 import sys
+import traceback
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from typing import Any, Final
@@ -70,13 +71,16 @@ def _label_samples() -> None:
     sample.update_from_meta_info = update_and_label
     for key in LABELS:
         setattr(sample, key, property(partial(_label, key)))
-    for module in filter(None, map(sys.modules.get, _LOGGING)):
-        if log := getattr(module, "log_rollout_data", None):
-            vars(module)["log_rollout_data"] = partial(_log_with_formats, log, TrainerMetrics())
+    # Ray pickles a class with `@ray.remote` by value, so its methods have other globals than their module.
+    callers = (frame.f_globals for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001
+    scope = next((each for each in callers if each.get("__name__") in _LOGGING), {})
+    if log := scope.get("log_rollout_data"):
+        scope["log_rollout_data"] = partial(_log_with_formats, log, TrainerMetrics())
 
 
 def _label(key: str, sample: Any) -> str | None:
-    return joined_labels(getattr(call, "origin", {}) for call in sample.weight_versions).get(key)
+    calls = (each for each in sample.weight_versions if getattr(each, "spans", True))  # an abort may leave no token
+    return joined_labels(getattr(call, "origin", {}) for call in calls).get(key)
 
 
 def _log_with_formats(

@@ -106,7 +106,8 @@ class StepLog:
             if world_size() > 1:
                 with contextlib.suppress(RuntimeError):
                     _store().set(_KEY, json.dumps([rollout_id, self._values]))
-        if self._formats:
+        # A user's conversion may turn a sample into any number of rows.
+        if self._formats and not getattr(args, "custom_convert_samples_to_train_data_path", None):
             self._compare_logprobs(rollout_id, data)
         return log(rollout_id, args, data, *more, **named)
 

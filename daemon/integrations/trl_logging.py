@@ -79,7 +79,11 @@ def add_samples(publisher: Publisher, versions: list[int], current: int, formats
 
 
 def merge_ranks(publisher: Publisher, own: TrainerMetrics) -> None:
-    """Move what each rank has recorded in `own` to the metrics of rank 0. All ranks must call it."""
-    for values in collective.from_all_ranks(own.collect()):
+    """Move what each rank has recorded in `own` to the metrics of rank 0. All ranks must call it.
+
+    A rank of 0.5.0 does not, so beside one only the values of rank 0 count.
+    """
+    collected = own.collect()
+    for values in collective.from_all_ranks(collected) if collective.all_know_formats() else [collected]:
         if global_rank() == 0:
             metrics_of(publisher).merge(values)

@@ -296,9 +296,9 @@ def _missing_correction(args: Any) -> str:
     """Return how to make the loss use the sampler's logprobs, or "" if it does."""
     if getattr(args, "off_policy_mask_threshold", None) is not None:
         return ""
-    if not args.use_vllm:
+    if not getattr(args, "use_vllm", False):
         return f"replace GRPOTrainer by patchswarm.integrations.trl_grpo.FleetGRPOTrainer, with {_CORRECTION}=True"
-    return "" if getattr(args, _CORRECTION) else f"set {_CORRECTION}=True in GRPOConfig"
+    return "" if getattr(args, _CORRECTION, False) else f"set {_CORRECTION}=True in GRPOConfig"
 
 
 def _warn_of_loss(trainer: Any) -> None:

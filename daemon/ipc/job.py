@@ -26,7 +26,7 @@ ATTEMPT: Final = "\0"
 
 _MAX_NAME: Final = 512
 _THIS_PROCESS: Final = PROCESS + secrets.token_hex(8)
-_FALLBACK: Final = ContextVar("job", default="")
+_FALLBACK: Final[ContextVar[str]] = ContextVar("job")
 RETRY_LIMIT_S: Final = ContextVar("retry_s", default=0.0)
 """The `retry_s` of the current call, in the trainer and in the daemon that serves it."""
 SILENT_S: Final = 120
@@ -64,7 +64,7 @@ def with_attempt(name: str, attempt: str) -> str:
 
 def job_and_attempt() -> str:
     """Return this process's job, or "" outside `as_trainer` if it has no name. In a pod, its Ray job is the attempt."""
-    name, ray = job_name() or _FALLBACK.get(), sys.modules.get("ray")
+    name, ray = job_name() or _FALLBACK.get(""), sys.modules.get("ray")
     with contextlib.suppress(AttributeError):  # an older Ray, or Ray Client
         if name and ray and pod_attempt() and ray.is_initialized():  # elsewhere, Ray jobs may take turns under one name
             context = ray.get_runtime_context()  # job IDs start again in each session
@@ -96,9 +96,12 @@ def retrying_for(limit_s: float) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def as_trainer() -> Iterator[None]:
-    """Treat this process as its own job if no job is named. A one-off command is not a job, and supersedes none."""
-    before = _FALLBACK.set(_THIS_PROCESS)
+def as_trainer(*, is_job: bool = True) -> Iterator[None]:
+    """Treat this process as its own job if no job is named. A one-off command is not a job, and supersedes none.
+
+    The outermost context decides, so a command that uses a trainer's code enters one with `is_job=False`.
+    """
+    before = _FALLBACK.set(_FALLBACK.get(_THIS_PROCESS if is_job else ""))
     try:
         yield
     finally:

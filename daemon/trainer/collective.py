@@ -56,6 +56,11 @@ def has_older_ranks() -> bool:
     return world_size() > 1 and not _pulse().link.waits_together
 
 
+def all_know_formats() -> bool:
+    """Return whether no rank runs 0.5.0 or earlier. Only the job's first call in this module is collective."""
+    return world_size() == 1 or _pulse().link.knows_beats
+
+
 def wait_for_ranks(timeout_s: float) -> None:
     """Wait for ranks that an outage holds up, outside the training group, whose watchdog would end the job."""
     if world_size() > 1 and _pulse().link.waits_together:

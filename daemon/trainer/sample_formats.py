@@ -21,7 +21,7 @@ _METRIC: Final = re.compile(r"format/([^/]+)/(\w+)")
 
 def names_in(label: str | None) -> list[str]:
     """Return the formats, or the kinds of device, that a sample's label names."""
-    return (label or UNKNOWN).split(_AND)
+    return [name.strip() for name in (label or UNKNOWN).split(_AND)]  # a host with unlike devices says "A + B"
 
 
 def label_of(names: Iterable[str]) -> str:

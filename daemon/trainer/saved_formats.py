@@ -11,6 +11,7 @@ from ..client.client import Client
 from ..errors import BadInputError
 from ..ipc.engine_settings import Declarable, Declaration
 from ..ipc.formats import Formats, formats_in
+from ..ipc.job import as_trainer
 from ..ipc.schemas import PublishResult, StreamFormat
 from .export.model_export import open_reference
 from .publisher import Publisher
@@ -47,6 +48,7 @@ class FolderPublisher(Publisher):
             raise BadInputError("--fp8-power-of-two needs a format in block FP8", remedy="leave it out")
         self._power_of_two = power_of_two
 
+    @as_trainer(is_job=False)
     def send(self, folder: Path, **options: Any) -> PublishResult:
         """Do as `publish`, and return the result for all formats."""
         self.publish(folder, fp8_power_of_two=self._power_of_two, **options)

@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 import numpy as np
 
 from ...errors import BadInputError
-from ...trainer.sample_formats import joined_labels
+from ...trainer.sample_formats import LABELS, joined_labels
 from ..completion import Completer
 from ..endpoint import Endpoint, RolloutError, Turn
 from ..engines import Experts, Images, Request, SglangResponse, TopLogprobs, VllmResponse
@@ -151,6 +151,7 @@ class Generator:
         )
         self._steps: dict[int, int] = {}
         self._has_seen_images = False
+        self._has_formats = bool(options.formats)
         self._turns: OrderedDict[str, _LastTurn] = OrderedDict()
         # Ray limits an actor's concurrent calls, so waiting calls could shut out the call that they wait for.
         self._asking_oldest, self._asking_step = asyncio.Lock(), asyncio.Lock()
@@ -184,10 +185,12 @@ class Generator:
             digest = _digest((prompt_ids + tokens.token_ids)[:-1], request.images)
             turn = _LastTurn(answer.end, weakref.ref(tokens.routed_experts), digest)
         labels: dict[str, Any] = {}
-        if (turns := before.turns() if before.turns else None) or "weight_format" in answer.origin:
+        if (turns := before.turns() if before.turns else None) or answer.origin or self._has_formats:
             turns = turns or _Turns()
             turns.append(answer.turn(len(tokens.token_ids), answer.start, answer.end))
-            turn, labels = replace(turn, turns=weakref.ref(turns)), {**joined_labels(turns), "fleet_turns": turns}
+            turn = replace(turn, turns=weakref.ref(turns))
+            # verl cannot join its workers' batches unless all have the same keys, and a host may name neither label.
+            labels = {**dict.fromkeys(LABELS), **joined_labels(turns), "fleet_turns": turns}
         first, last = await self._step_of(answer.start), await self._step_of(answer.end)
         self._turns[session] = turn
         self._turns.move_to_end(session)

@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import math
 import os
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -40,7 +41,7 @@ from ...ipc.formats import Formats
 from ...ipc.schemas import ClusterStreams, PublishResult, VersionInfo
 from ...ipc.text import check_label
 from ...runtime.signals import on_stop
-from ...runtime.threads import shielded, within
+from ...runtime.threads import finish, shielded, within
 from .. import staging
 from ..errors import StagingError
 from ..file_filter import DEFAULT_EXCLUDES
@@ -460,7 +461,8 @@ class Watcher:
     async def _send(self, folder: FolderState, label: str, *, copy: bool = False) -> PublishResult:
         stream, allow = self._options.stream, self._options.allow_incomplete
         if self._formats and not folder.delta:
-            return await asyncio.to_thread(self._send_formats, self._formats, folder, label)
+            stop = threading.Event()
+            return await finish(asyncio.to_thread(self._send_formats, self._formats, folder, label, stop), stop.set)
         try:
             async with self._in_thread(self._prepared(folder, copy=copy)) as prepared:
                 result = await self._client.publish(
@@ -478,11 +480,17 @@ class Watcher:
             return await self._send(folder, label, copy=True)
         return prepared.finish(result)
 
-    def _send_formats(self, publisher: FolderPublisher, folder: FolderState, label: str) -> PublishResult:
+    def _send_formats(
+        self, publisher: FolderPublisher, folder: FolderState, label: str, stop: threading.Event
+    ) -> PublishResult:
+        def check(_progress: object) -> None:
+            if stop.is_set():  # this closes the connection, and the daemon abandons the version
+                raise asyncio.CancelledError
+
         options = self._options
         passed = {"dtype": options.dtype, "keep": options.keep, "allow_incomplete": options.allow_incomplete}
         with self._saved(folder).prepared() as prepared:  # which adds the side files
-            return publisher.send(prepared.path, label=label, exclude=(), **passed)
+            return publisher.send(prepared.path, label=label, exclude=(), progress=check, **passed)
 
     @contextlib.contextmanager
     def _prepared(self, folder: FolderState, *, copy: bool) -> Iterator[Prepared]:

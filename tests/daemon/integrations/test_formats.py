@@ -2,6 +2,8 @@
 
 import asyncio
 import shutil
+import threading
+import time
 from argparse import Namespace
 from functools import partial
 from pathlib import Path
@@ -11,13 +13,15 @@ import pytest
 from click.testing import CliRunner
 from daemon.single import head_of
 
-from patchswarm import BadInputError, Client, Publisher
+from patchswarm import BadInputError, Client, Publisher, TrainerMetrics
 from patchswarm.daemon.cli.weights.publish import publish
 from patchswarm.daemon.client.aio_client import AsyncClient
-from patchswarm.daemon.integrations import openrlhf, skyrl, slime
+from patchswarm.daemon.integrations import openrlhf, skyrl, slime, trl_logging
 from patchswarm.daemon.integrations.verl_backend.options import options_of
 from patchswarm.daemon.ipc.engine_settings import Declaration
 from patchswarm.daemon.ipc.errors import PublishBusyError
+from patchswarm.daemon.ipc.job import job_and_attempt
+from patchswarm.daemon.trainer import collective
 from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
 from patchswarm.daemon.trainer.watch.watcher_state import open_record
 from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback
@@ -118,6 +122,49 @@ async def test_the_command(job):
     assert await job.published() == [[(1, "a"), (2, "")]] * 2
     assert Declaration.decode((await asyncio.to_thread(job.client.versions, "qwen.fp8"))[0].engine_settings).binding
     assert "--version cannot be used with --formats" in (await run("--version", "0")).stderr
+
+
+@pytest.mark.extended
+async def test_the_command_names_no_job_that_would_supersede_a_trainer(job, monkeypatch):
+    send, jobs = Client.publish, []
+    monkeypatch.setattr(Client, "publish", lambda *args, **more: jobs.append(job_and_attempt()) or send(*args, **more))
+    line = [str(job.base), "--stream", "qwen", "--socket", str(job.client.socket), "--formats", job.formats]
+    await asyncio.to_thread(CliRunner().invoke, publish, line)
+    await asyncio.to_thread(Publisher("qwen", formats=job.formats).publish, job.base)
+    assert [bool(each) for each in jobs] == [False, False, True, True]
+
+
+@pytest.mark.extended
+async def test_a_stopped_watch_abandons_its_publish(job, root, monkeypatch):
+    out, send, sent, sending = root / "out", Client.publish, [], threading.Event()
+
+    def encode_for_long(client, path, *, stream, progress, **more):
+        sending.set()
+        for _ in range(200 if progress else 0):
+            progress(None)
+            time.sleep(0.01)
+        sent.append(stream)
+        return send(client, path, stream=stream, **more)
+
+    monkeypatch.setattr(Client, "publish", encode_for_long)
+    (shutil.copytree(job.base, out / "step_1") / "STABLE").touch()
+    options = Options(directory=out, stream="qwen", formats=job.formats, poll_s=0.01)
+    with open_record(root / "state", "qwen", out) as record:
+        async with AsyncClient(job.client.socket) as client:
+            watching = asyncio.ensure_future(Watcher(options, client, job.client, record, print).run(asyncio.Event()))
+            assert await asyncio.to_thread(sending.wait, 30)
+            watching.cancel()
+            await asyncio.wait([watching])
+    assert (watching.cancelled(), sent) == (True, [])
+
+
+def test_trl_waits_for_no_rank_of_0_5_0(monkeypatch):
+    monkeypatch.setattr(collective, "world_size", lambda: 2)
+    monkeypatch.setattr(collective, "_pulse", lambda: SimpleNamespace(link=SimpleNamespace(knows_beats=False)))
+    publisher, own = SimpleNamespace(_metrics=TrainerMetrics()), TrainerMetrics()
+    own.add_formats(["fp8"])
+    trl_logging.merge_ranks(publisher, own)
+    assert publisher._metrics.collect()["patchswarm/format/fp8/samples"] == 1
 
 
 @pytest.mark.extended

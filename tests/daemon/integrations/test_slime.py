@@ -166,6 +166,9 @@ def test_the_log_has_each_formats_share_and_all_ranks_differences(hook, head, ru
     expected = {"fp8/share": 0.75, "bf16/share": 0.25, "fp8/logprob_diff": 4, "bf16/logprob_diff": 1}
     assert logged.items() >= {(f"patchswarm/format/{name}", each) for name, each in expected.items()}
     assert caplog.text.count("pass --use-tis") == (not use_tis)
+    run.args.custom_convert_samples_to_train_data_path = "one.row_for_each_turn"
+    last_stages[1].log_rollout_data(6, run.args, batches[2] | {"partition": [8, 9]})
+    assert last_stages[0].log_perf_data(6, run.args, extra_metrics={}) == {}
 
 
 @pytest.mark.parametrize("entry", [str, Namespace])
@@ -181,10 +184,12 @@ def test_miles_labels_a_sample_by_its_calls_and_logs_the_shares(load, monkeypatc
 
     executor = Namespace(log_rollout_data=lambda _step, _args, _samples, extra, _time: extra)
     monkeypatch.setitem(sys.modules, "miles.utils.types", Namespace(Sample=Sample))
-    monkeypatch.setitem(sys.modules, "miles.ray.rollout.rollout_executor", executor)
-    load("patchswarm.integrations.miles.data_source")(args := Namespace(sglang_router_ip=None), repr)
+    executor.__name__, args = "miles.ray.rollout.rollout_manager", Namespace(sglang_router_ip=None)
+    # Ray's copy of the actor class has globals that belong to no module.
+    eval("hook(args, repr)", vars(executor), {"hook": load("patchswarm.integrations.miles.data_source"), "args": args})
     assert executor.log_rollout_data(0, args, [Sample(None)], None, 1) is None
     samples = [Sample("fp8", "fp8"), Sample("fp8", "bf16")]
+    samples[0].weight_versions.insert(0, Namespace(spans=[]))  # aborted before it began
     assert [(each.weight_format, each.device_kind) for each in samples] == [("fp8", None), ("bf16+fp8", None)]
     logged = executor.log_rollout_data(1, args, samples, {"own": 1}, 1)
     assert (logged["own"], logged["patchswarm/format/_mixed/share"], caplog.text.count("--use-tis")) == (1, 0.5, 1)

@@ -466,6 +466,13 @@ async def test_a_turn_continues_in_its_format_and_the_first_turns_fields_name_al
     assert (await generate())["extra_fields"]["weight_format"] == "fp8"
 
 
+async def test_a_job_with_formats_has_the_same_fields_from_a_host_that_names_none(job):
+    generate = await job.start(formats="bf16,fp8=128")
+    old = (await generate("old"))["extra_fields"]
+    job.format = "fp8"
+    assert (old.keys(), old["weight_format"]) == ((await generate())["extra_fields"].keys(), None)
+
+
 @pytest.mark.parametrize("correction", [{}, {"rollout_is": "token"}, {"bypass_mode": True}], ids=str)
 def test_a_batch_counts_without_its_padding(monkeypatch, caplog, correction):
     turns = {"a": ["fp8"], "b": ["bf16", "fp8"], "padding": ["fp8"]}
