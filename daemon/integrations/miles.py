@@ -70,7 +70,7 @@ def _label_samples() -> None:
 
     sample.update_from_meta_info = update_and_label
     for key in LABELS:
-        setattr(sample, key, property(partial(_label, key)))
+        setattr(sample, key, _Label(key))
     # Ray pickles a class with `@ray.remote` by value, so its methods have other globals than their module.
     callers = (frame.f_globals for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001
     scope = next((each for each in callers if each.get("__name__") in _LOGGING), {})
@@ -78,9 +78,16 @@ def _label_samples() -> None:
         scope["log_rollout_data"] = partial(_log_with_formats, log, TrainerMetrics())
 
 
-def _label(key: str, sample: Any) -> str | None:
-    calls = (each for each in sample.weight_versions if getattr(each, "spans", True))  # an abort may leave no token
-    return joined_labels(getattr(call, "origin", {}) for call in calls).get(key)
+class _Label:
+    """Computes one label of a sample. Unlike a property, it gives way to a value that the user's code assigns."""
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+
+    def __get__(self, sample: Any, _kind: type) -> str | None:
+        versions = getattr(sample, "weight_versions", ())
+        calls = (each for each in versions if getattr(each, "spans", True))  # an abort may leave no token
+        return joined_labels(getattr(call, "origin", {}) for call in calls).get(self._key)
 
 
 def _log_with_formats(

@@ -191,6 +191,8 @@ def test_miles_labels_a_sample_by_its_calls_and_logs_the_shares(load, monkeypatc
     samples = [Sample("fp8", "fp8"), Sample("fp8", "bf16")]
     samples[0].weight_versions.insert(0, Namespace(spans=[]))  # aborted before it began
     assert [(each.weight_format, each.device_kind) for each in samples] == [("fp8", None), ("bf16+fp8", None)]
+    samples[0].weight_format = "mine"
+    assert samples[0].weight_format == "mine"
     logged = executor.log_rollout_data(1, args, samples, {"own": 1}, 1)
     assert (logged["own"], logged["patchswarm/format/_mixed/share"], caplog.text.count("--use-tis")) == (1, 0.5, 1)
 
