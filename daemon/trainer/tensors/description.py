@@ -13,6 +13,8 @@ from .arrays import Cast, Spec, identity, spec_of
 METADATA: Final = {"format": "pt"}
 SCALE: Final = "_scale_inv"
 """The suffix that turns the name of an FP8 weight into that of its block scales."""
+_LARGE_ELEMENTS: Final = 1 << 27
+"""A group whose inputs are this large is quantized and freed before the next is gathered or converted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,13 +115,21 @@ class Export:
 
         Small weights of successive groups are quantized together. Quantized outputs are in host memory.
         """
-        inputs = ((group, {name: whole(tensor) for name, tensor in group.inputs.items()}) for group in groups)
-        if self.quantization:
-            yield from self.quantization.outputs(inputs)
-            return
-        for group, tensors in inputs:
-            yield from group.convert(tensors)
-            tensors.clear()  # before the next group is gathered
+
+        def inputs(group: Group) -> dict[str, Any]:
+            return {name: whole(tensor) for name, tensor in group.inputs.items()}
+
+        waiting: list[Group] = []
+        for group in groups:
+            if not self.quantization:
+                yield from group.convert(inputs(group))
+                continue
+            waiting.append(group)
+            if sum(prod(each.shape) for each in group.inputs.values()) >= _LARGE_ELEMENTS:
+                yield from self.quantization.outputs((each, inputs(each)) for each in waiting)
+                waiting = []
+        if waiting:
+            yield from self.quantization.outputs((each, inputs(each)) for each in waiting)
 
 
 def export_tensors(tensors: Mapping[str, Any], cast: Cast) -> Export:

@@ -16,6 +16,7 @@ from support.daemons.trainer_head import tensors_of
 from support.engines.launch_counter import Counts, counted_cuda
 from support.engines.pretend_cuda import pretend_cuda
 from support.ranks.rank_threads import Job, bytes_of, shard
+from torch.multiprocessing.reductions import StorageWeakRef
 from workloads.quantized_checkpoints import write_like, write_quantized
 
 from patchswarm import BadTensorError, Publisher
@@ -23,6 +24,7 @@ from patchswarm.daemon.trainer.quantization import blocks
 from patchswarm.daemon.trainer.sharded import exchange, quantized_cuts
 from patchswarm.daemon.trainer.sharded.exchange import Buffer
 from patchswarm.daemon.trainer.sharded.schedule import Cut
+from patchswarm.daemon.trainer.tensors import description
 from patchswarm.daemon.trainer.tensors.arrays import Reader
 from patchswarm.daemon.trainer.tensors.boxes import Box
 
@@ -84,6 +86,18 @@ def test_device_memory_does_not_grow_with_the_model(monkeypatch, name, can_pin):
         cuda.can_pin, cuda.limit_bytes = can_pin, 24 * at_once
         written = job.run()
     assert written == bytes_of(export_of(whole, FORMATS[name]()))
+
+
+def test_a_large_gathered_weight_is_freed_before_the_next_is_gathered(monkeypatch):
+    monkeypatch.setattr(description, "_LARGE_ELEMENTS", 8 * 128)
+    export, copies = export_of(weights(3), FORMATS["block FP8"]()), []
+
+    def gather(tensor):
+        assert all(each.expired() for each in copies)
+        copies.append(StorageWeakRef((copy := tensor.clone()).untyped_storage()))
+        return copy
+
+    assert len(dict(export.outputs(export.groups, gather))) == 2 * len(copies) == 6
 
 
 @pytest.mark.parametrize("name", QUANTIZED)
