@@ -119,8 +119,9 @@ NAMES_VARIABLE: Final = "proc.ps_names"
 """The names of those that are not dropped, each after a colon."""
 READS_VARIABLE: Final = "proc.ps_reads"
 """Is 1 while `placement` looks for demands in the bodies that HAProxy cannot see, except for those of sessions."""
-READ_S: Final = 3600
-"""How long it reads all such bodies after a gateway has refused one for its format."""
+BODY_HEADER: Final = "X-Patchswarm-Body"
+"""If the stream has formats, says whether a body may demand any. A response has it if its request's body may have."""
+DEMANDS: Final = "demands"
 DEMAND_HEADER: Final = "X-Weight-Version-Formats"
 PREFER_HEADER: Final = "X-Patchswarm-Prefer-Format"
 POOL_HEADER: Final = "X-Patchswarm-Pool"
@@ -137,8 +138,9 @@ _MAX_FILES: Final = 524288
 _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
 _SERVER_HEADER: Final = "X-Patchswarm-Server"
-_BODY_HEADER: Final = "X-Patchswarm-Body"
-"""If the stream has formats, says whether a body may demand any."""
+_DEMANDERS: Final = f"{BACKEND}-demanders"
+"""A table of the clients that have sent a demand in a body within the last hour: `ADDRESS`, or `ADDRESS:missed` if a
+gateway has refused one that nobody had read. Only they pay for having their large bodies read."""
 _CHECK_TIMEOUT_S: Final = 30
 _MAX_PATTERNED: Final = 256
 _BLIND: Final = 3
@@ -162,43 +164,48 @@ _BOUND: Final = f"""\
     acl held req.hdrs -u {HELD_ACLS[0]} -i -m reg
     acl held_in_body req.body -u {HELD_ACLS[1]} -m reg
     http-request set-header {BOUND_HEADER} true if held || has_body held_in_body
-    acl has_formats req.hdr({_BODY_HEADER}) -m found
+    acl has_formats req.hdr({BODY_HEADER}) -m found
     acl may_demand req.hdr(Content-Encoding) -m found
     acl may_demand req.body -m reg '"formats"[[:space:]]*:[[:space:]]*[[]'
-    http-request set-header {_BODY_HEADER} demands if has_formats has_body may_demand"""
+    http-request add-header {BODY_HEADER} {DEMANDS} if has_formats has_body may_demand"""
 _POOLING: Final = f"""\
-    acl mixed var({FORMATS_VARIABLE}) -m int gt 0
     acl in_header req.hdr({DEMAND_HEADER}) -m found
-    acl in_body req.hdr({_BODY_HEADER}) -m str demands
-    http-request set-var(txn.demands) bool(true) if mixed in_header || in_body
+    acl in_body req.hdr({BODY_HEADER}) -m str {DEMANDS}
+    http-request set-var(txn.demands) bool(true) if mixed in_header || mixed in_body
     acl demands var(txn.demands) -m found
     # A request would like the format that it prefers, or else its session's, if that can be used.
     http-request set-var(txn.own) int(0) if mixed
     http-request set-var(txn.own) var(txn.home),table_gpt0({POOLS}) if mixed
     http-request set-var(txn.liked) req.hdr({PREFER_HEADER},1),lower,crc32 if mixed
     http-request set-var(txn.wish) int(0) if mixed
-    http-request set-var(txn.wish) var(txn.own) if {{ var(txn.own),concat(:open),table_gpt0({POOLS}) gt 0 }}
-    http-request set-var(txn.wish) var(txn.liked) if {{ var(txn.liked),concat(:open),table_gpt0({POOLS}) gt 0 }}
-    http-request set-var(txn.pool) var(txn.wish)
+    http-request set-var(txn.wish) var(txn.own) if mixed {{ var(txn.own),concat(:open),table_gpt0({POOLS}) gt 0 }}
+    http-request set-var(txn.wish) var(txn.liked) if mixed {{ var(txn.liked),concat(:open),table_gpt0({POOLS}) gt 0 }}
+    http-request set-var(txn.pool) var(txn.wish) if mixed
     acl allowed req.hdr({DEMAND_HEADER}),lower,crc32,sub(txn.pool) -m int eq 0
     http-request set-var(txn.pool) int(0) if mixed in_header !allowed
     http-request set-var(txn.pool) req.hdr({DEMAND_HEADER}),lower,crc32 if mixed {{ req.hdr_cnt({DEMAND_HEADER}) eq 1 }}
     # A session's first attempt leaves it to its gateway to check a demand in the body.
     acl at_home var(txn.pool),sub(txn.own) eq 0
-    http-request set-var(txn.pool) int(0) if in_body !at_home || in_body {{ var(txn.attempts) -m int gt 0 }}
+    http-request set-var(txn.pool) int(0) if mixed in_body !at_home
+    http-request set-var(txn.pool) int(0) if mixed in_body {{ var(txn.attempts) -m int gt 0 }}
     acl free var(txn.placed) -m int eq {ANYWHERE}
     http-request set-var(txn.pool) var(txn.placed) if mixed {{ var(txn.placed) -m int gt 0 }}
     # A request's last run is not left to a format in which the others have failed.
     http-request set-var(txn.pool) int(0) if mixed free || mixed !demands {{ var(txn.runs) -m int ge {RUNS - 1} }}
     acl pooled var(txn.pool),concat(:all),table_gpt0({POOLS}) gt 0
     acl may_hide var({READS_VARIABLE}) -m int gt 0
-    acl has_hidden date,sub(proc.ps_missed) lt {READ_S}
+    acl may_hide req.hdr({BODY_HEADER}) -m str likely
+    acl has_hidden req.hdr({BODY_HEADER}) -m str missed
     acl unseen var(txn.unread) -m found
     http-request set-var(txn.unread) bool(true) if demands !pooled || mixed METH_POST !in_header has_hidden
-    http-request set-var(txn.unread) bool(true) if may_hide METH_POST !in_header !pooled
-    http-request set-var(txn.unread) bool(true) if may_hide METH_POST !in_header !at_home"""
+    http-request set-var(txn.unread) bool(true) if mixed may_hide METH_POST !in_header !pooled
+    http-request set-var(txn.unread) bool(true) if mixed may_hide METH_POST !in_header !at_home"""
 """Sets `txn.pool`, to 0 for any format. A request that `demands` formats and is not `pooled` needs `placement`."""
 _PICKING: Final = f"""\
+    # A stream without formats skips the remaining rules for requests.
+    acl mixed var(txn.pool) -m found
+    http-request del-header {REQUEST_HEADER} unless mixed
+    http-request allow unless mixed
     acl pinned var(txn.place) -m int gt {ANYWHERE}
     acl has_open var(txn.pool),concat(:open),table_gpt0({POOLS}) gt 0
     http-request set-var(txn.list) var(txn.pool),concat(:all) unless pinned
@@ -217,8 +224,9 @@ _PICKING: Final = f"""\
     acl astray var(txn.pool),sub(txn.own) -m int gt 0
     acl home_up var(txn.home),concat(:up),table_gpt0({POOLS}) gt 0
     http-request set-var(txn.leaves) bool(true) if astray || pooled !home_up
-    acl leaves var(txn.leaves) -m found"""
-_IN_POOL: Final = f"""\
+    http-request del-header {REQUEST_HEADER}
+    http-request del-header {POOL_HEADER}
+    http-request del-header {BODY_HEADER}
     stick match var(txn.list),concat(:,txn.turn) table {POOLS} if pooled
     stick match var(txn.list),concat(:,txn.next) table {POOLS} if pooled"""
 _NAMING: Final = "\n".join(
@@ -249,9 +257,12 @@ _UNREPEATED: Final = f"""\
 """`unseen` holds for a request with one attempt if HAProxy cannot tell which gateways can serve it."""
 _PLACING: Final = f"""\
 {_UNREPEATED}
-    http-request set-var(txn.placed) sc_get_gpt(5,0)
-    http-request set-var(txn.placed) req.hdr({POOL_HEADER}),add(0)
+    acl mixed var({FORMATS_VARIABLE}) -m int gt 0
+    http-request set-var(txn.placed) sc_get_gpt(5,0) if mixed
+    http-request set-var(txn.placed) req.hdr({POOL_HEADER}),add(0) if mixed
 {_POOLING}
+    http-request set-var(txn.hides) bool(true) if mixed in_body !in_header
+    http-response set-header {BODY_HEADER} {DEMANDS} if {{ var(txn.hides) -m found }}
     http-request set-var(txn.place) sc_get_gpt(0,0)
     # A request does not spend its whole wait at one host if another format could serve it.
     acl last_rescue var(txn.attempts) -m int eq {RESCUES[-1]}
@@ -564,8 +575,9 @@ frontend {FRONTEND}
     http-request del-header {PLACE_HEADER}
     http-request del-header {BOUND_HEADER}
     http-request del-header {POOL_HEADER}
-    http-request del-header {_BODY_HEADER}
-    http-request set-header {_BODY_HEADER} plain if {{ var({FORMATS_VARIABLE}) -m int gt 0 }}
+    http-request del-header {BODY_HEADER}
+    acl mixed var({FORMATS_VARIABLE}) -m int gt 0
+    http-request set-header {BODY_HEADER} plain if mixed
 {_BOUND}
     http-request set-header {FLOOR_HEADER} %[var({FLOOR_VARIABLE})]
     http-request set-header {REQUEST_HEADER} %[uuid]
@@ -582,11 +594,18 @@ frontend {FRONTEND}
     http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS} if retried
     http-response set-status 409 if {{ res.hdr({STATUS_HEADER}) -m str 409 }}
     http-after-response set-var({REFUSED_VARIABLE}) var({REFUSED_VARIABLE},0),add(1) if METH_POST {{ status 503 }}
+    # `attempts` does the rest for a request that is retried.
+    http-request allow if retried
 {session}
+    http-request allow unless mixed
+    http-request add-header {BODY_HEADER} likely if {{ src,in_table({_DEMANDERS}) }}
+    http-request add-header {BODY_HEADER} missed if {{ src,concat(:missed),in_table({_DEMANDERS}) }}
 {_POOLING}
-    http-request set-var(txn.named) bool(true) if in_header
+    http-request set-var(txn.unnamed) bool(true) unless in_header
     acl wrong_format res.hdr({WRONG_FORMAT_HEADER}) -m found
-    http-response set-var(proc.ps_missed) date if wrong_format !retried !{{ var(txn.named) -m found }}
+    http-response track-sc0 src,concat(:missed) table {_DEMANDERS} if {{ var(txn.unnamed) -m found }} wrong_format
+    http-response track-sc0 src table {_DEMANDERS} if mixed {{ res.hdr({BODY_HEADER}) -m found }}
+    http-response del-header {BODY_HEADER} if mixed
     use_backend {API_BACKEND} if for_api {{ nbsrv({API_BACKEND}) gt 0 }}
 {large_route}\
     use_backend {BACKEND}-retry if retried
@@ -618,7 +637,7 @@ backend {BACKEND}
     timeout queue 4h
 {common}
 {_STICK if self.balance == "roundrobin" else _BY_LOAD}
-{_IN_POOL}
+{_PICKING}
 {_GUARDING}
     option httpchk
     # Without this rule, 3.3 and later would also send Host as SNI.
@@ -634,11 +653,14 @@ backend {DIRECT}
     retries 0
 {common}
 {_STICK}
-{_IN_POOL}
+{_PICKING}
     stick match var(txn.slot) table {SLOTS}
 
 backend {POOLS}
     stick-table type string len 32 size 1m expire 25h store server_id,gpt0
+
+backend {_DEMANDERS}
+    stick-table type string len 64 size 64k expire 1h
 
 backend {SLOTS}
     stick-table type integer size 64k store server_id
@@ -677,10 +699,7 @@ backend {BACKEND}-ca
         return f"""\
     option http-server-close
     acl again req.hdr({ATTEMPT_HEADER}) -m str again
-{_PICKING}
-    http-request del-header {REQUEST_HEADER}
-    http-request del-header {POOL_HEADER}
-    http-request del-header {_BODY_HEADER}
+    acl leaves var(txn.leaves) -m found
     # A late answer from a session's former gateway must not bring it back there.
     acl refusal status ge 500
     acl refusal res.hdr({UNREADY_HEADER}) -m found

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import random
 import time
 import zlib
@@ -22,14 +21,14 @@ from ..gateway.constraint import ANY, Constraint
 from ..gateway.errors import GatewayError, InvalidConstraintError, RetryableError
 from ..gateway.proxy.request_body import find_constraint
 from ..ipc.schemas import StreamFormat
-from .config import ATTEMPTS, DEMAND_HEADER, POOL_HEADER, READ_S, RESCUES
+from .config import ATTEMPTS, POOL_HEADER, RESCUES
 from .forwarding import HeldRequest
 from .haproxy import ServerStats
 from .workers import Gateway
 
 _POLL_S: Final = 0.25
-_PLAIN_BODIES: Final = 256
-"""After so many large bodies, the next ones pass unread unless a body has had a demand within READ_S."""
+_FIRST_BODIES: Final = 256
+"""After so many large bodies, the next ones pass unread, unless their client has had a demand in a body."""
 
 
 class FormatUnavailableError(RetryableError):
@@ -77,7 +76,7 @@ class Formats:
         self.waiting: defaultdict[str, float] = defaultdict(float)
         """The requests that wait for a host of each format. One that demands several counts in equal parts."""
         self.refused: Counter[str] = Counter()
-        self._plain_bodies, self._demanded_s = 0, -math.inf
+        self._large_bodies = 0
 
     @property
     def live(self) -> list[str]:
@@ -86,9 +85,8 @@ class Formats:
 
     @property
     def reads_bodies(self) -> bool:
-        """Whether a body that HAProxy cannot see may hide a demand."""
-        is_likely = self._plain_bodies < _PLAIN_BODIES or time.monotonic() < self._demanded_s + READ_S
-        return len(self.live) > 1 and is_likely
+        """Whether to look for a demand in the bodies that HAProxy cannot see, whoever sends them."""
+        return len(self.live) > 1 and self._large_bodies < _FIRST_BODIES
 
     def read(self, waiting: HeldRequest) -> Wants:
         """Return what a request wants. Raises InvalidConstraintError if it demands a format that the stream lacks."""
@@ -101,9 +99,7 @@ class Formats:
             raise InvalidConstraintError(
                 f"stream {self._stream} has no format {unknown[0]}", remedy=f"name one of {', '.join(self.known)}"
             )
-        if constraint.formats and DEMAND_HEADER not in request.headers:
-            self._demanded_s = time.monotonic()
-        self._plain_bodies += attempts(request) == 1 and not constraint.formats
+        self._large_bodies += attempts(request) == 1
         names = {str(pool_id(each)): each for each in self.known}
         wish, _, blamed = request.headers.get(POOL_HEADER, "").partition("/")
         return Wants(constraint, names.get(wish, ""), names.get(blamed, ""))

@@ -30,19 +30,20 @@ def render_format_metrics(
     """Return the same load for each format, if the stream has any. `serving` is by format.
 
     The requests that wait for any host are divided among the formats, in proportion to their serving hosts.
+    A format without any counts as having one, or its pool would never be started.
     """
-    shares = {name: serving.get(name, 0) for name in formats.live}
-    shares = shares if any(shares.values()) else dict.fromkeys(shares, 1)
+    shares = {name: serving.get(name) or 1 for name in formats.live}
     pools = []
-    for name in formats.known:
+    for name, own in formats.known.items():
+        labels = [stream, name, "true" if own.stream == stream else "false"]
         servers = [each for each in stats.servers if each.format == name]
         hosts = [each for each in fleet.hosts if each.format == name] if fleet else []
         queued = sum(each.queued for each in servers) + formats.waiting[name]
         queued += stats.queued * shares[name] / sum(shares.values()) if name in shares else 0
-        pools.append(_Pool([stream, name], servers, hosts, serving.get(name, 0), queued, formats.refused[name]))
+        pools.append(_Pool(labels, servers, hosts, serving.get(name, 0), queued, formats.refused[name]))
     refused = "Requests that demanded a format, and that this router refused for lack of a host"
     return generate_latest(
-        _Families(_load("patchswarm_route_format", ["stream", "format"], pools, refused) if pools else ())
+        _Families(_load("patchswarm_route_format", ["stream", "format", "main"], pools, refused) if pools else ())
     )
 
 

@@ -32,7 +32,17 @@ from ..gateway.proxy.request_body import find_constraint
 from ..gateway.sessions import SessionTable, owner_of, session_of
 from ..ipc.errors import LocalError
 from ..ipc.holds import HELD_HEADER, HELD_STREAM_HEADER
-from .config import ANYWHERE, ATTEMPTS, PASSED, PLACE_HEADER, POOL_HEADER, PREFER_HEADER, held_pattern
+from .config import (
+    ANYWHERE,
+    ATTEMPTS,
+    BODY_HEADER,
+    DEMANDS,
+    PASSED,
+    PLACE_HEADER,
+    POOL_HEADER,
+    PREFER_HEADER,
+    held_pattern,
+)
 from .fan_out import FanOut, NoGatewayError, Target
 from .formats import Formats, Wants, pool_id
 from .forwarding import HeldRequest, Spool, has_passed
@@ -146,6 +156,8 @@ class Placement:
 
     async def _only_attempt(self, waiting: HeldRequest, wants: Wants, made: int) -> web.StreamResponse:
         """Forward a request that HAProxy will not repeat, and try elsewhere if it has met the wrong gateway."""
+        if wants.constraint.formats:  # so that HAProxy sends the client's next large bodies here too
+            waiting.headers[BODY_HEADER] = DEMANDS
         for tried in range(_FORMAT_TRIES):  # HAProxy turns to any format if it finds a host gone
             if tried:
                 await asyncio.sleep(2 * _POLL_S)

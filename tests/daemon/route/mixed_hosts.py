@@ -84,6 +84,14 @@ class MixedFleet:
         await self.syncer.sync()
         await self.syncer._steer(self.haproxy, 0)
 
+    @contextlib.asynccontextmanager
+    async def client_at(self, address):
+        """Send requests from another loopback address."""
+        before, connector = self.session, aiohttp.TCPConnector(local_addr=(address, 0))
+        async with aiohttp.ClientSession(self.url, connector=connector) as self.session:
+            yield
+        self.session = before
+
     async def post(self, headers=None, size=1, **constraint):
         """Send a request whose constraint comes last. `host` is the one that has answered it."""
         body = json.dumps({"prompt": "x" * size, "weight_version": constraint})
@@ -138,6 +146,7 @@ async def mixed_fleet(counts, *, printed_in=None, **settings):
         task = asyncio.create_task(syncer.run(fleet.haproxy, await enter(_serve_api(syncer.api, syncer.extend))))
         stack.push_async_callback(asyncio.wait, [task])
         stack.callback(task.cancel)
-        fleet.session = await enter(aiohttp.ClientSession(f"http://127.0.0.1:{config.listen[1]}"))
+        fleet.url = f"http://127.0.0.1:{config.listen[1]}"
+        fleet.session = await enter(aiohttp.ClientSession(fleet.url))
         await fleet.using(len(fleet.hosts))
         yield fleet

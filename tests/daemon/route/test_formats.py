@@ -25,8 +25,9 @@ from patchswarm import AsyncClient, FleetStatus, RolloutError
 from patchswarm.daemon.gateway.load import LoadReport
 from patchswarm.daemon.ipc.schemas import StreamFormat
 from patchswarm.daemon.route import balancer, fan_out, formats, haproxy, holds, main
-from patchswarm.daemon.route.config import DEMAND_HEADER, METRICS_PATH, PREFER_HEADER
+from patchswarm.daemon.route.config import BODY_HEADER, DEMAND_HEADER, METRICS_PATH, PREFER_HEADER
 from patchswarm.daemon.route.haproxy import ServerStats, Stats
+from patchswarm.daemon.route.metrics import render_format_metrics
 from patchswarm.daemon.route.workers import Worker
 from patchswarm.protocol.gossip.formats import tags_of
 from patchswarm.protocol.wire.manifest import Format
@@ -119,7 +120,7 @@ async def test_ordinary_requests_wishes_and_sessions_stay_on_the_fast_path(balan
 
 @pytest.mark.extended
 async def test_large_bodies_are_read_only_while_they_may_hide_a_demand(monkeypatch):
-    monkeypatch.setattr(formats, "_PLAIN_BODIES", 2)
+    monkeypatch.setattr(formats, "_FIRST_BODIES", 2)
     async with mixed_fleet({"bf16": 2, "fp8": 1}) as fleet:
         ((session,),) = (await fleet.sessions("fp8", 1)).values()
         await fleet.formats(None, SIZES[-1:] * 2)
@@ -133,6 +134,26 @@ async def test_large_bodies_are_read_only_while_they_may_hide_a_demand(monkeypat
 
 
 @pytest.mark.extended
+async def test_a_clients_demands_leave_the_large_bodies_of_others_on_the_fast_path(monkeypatch):
+    monkeypatch.setattr(formats, "_FIRST_BODIES", 1)
+    async with mixed_fleet({"bf16": 2, "fp8": 1}) as fleet:
+        ((session,),) = (await fleet.sessions("fp8", 1)).values()
+        for number, size in enumerate(reversed(SIZES), 2):
+            async with fleet.client_at(f"127.0.0.{number}"):
+                assert BODY_HEADER not in (await fleet.post(None, size, formats=["fp8"])).headers
+                await fleet.using(3)
+                assert await fleet.formats(None, SIZES[-1:] * 3, formats=["fp8"]) == {"fp8"}
+                asked = fleet.asked
+                assert await fleet.formats(session, SIZES[-1:], formats=["fp8"]) == {"fp8"}
+                assert (await fleet.post(session, SIZES[-1], formats=["typo"])).status == 503
+                for headers in None, session:
+                    async with fleet.client_at("127.0.0.1"):
+                        await fleet.formats(headers, SIZES[-1:])
+                assert fleet.asked == asked
+                assert (await fleet.post(session, SIZES[-1], formats=["typo"])).status == 400
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["dies", "refuses", "lags", "falls behind", "leaves", "changes its format"])
 async def test_a_session_stays_on_its_format_without_its_host_and_leaves_with_the_last(fault):
     async def strike(hosts):
@@ -140,6 +161,7 @@ async def test_a_session_stays_on_its_format_without_its_host_and_leaves_with_th
             fleet.versions = dict.fromkeys(fleet.versions, fleet.versions["bf16"] + (1 if fault == "lags" else 2))
             for each in set(sound) - set(hosts):
                 each.version = fleet.versions["bf16"]
+            await fleet.syncer.sync()
         for each in hosts:
             sound.remove(each)
             each.status, each.is_listed = (
@@ -290,6 +312,14 @@ async def test_the_formats_metrics_add_up_to_the_streams():
         for each in fleet.hosts:
             each.released.set()
         assert {each.status for each in await asyncio.gather(*requests)} == {200}
+
+
+def test_a_format_without_hosts_has_a_share_of_the_queue_and_the_first_is_marked():
+    known = formats.Formats("s", list)
+    known.known = {name: StreamFormat(name=name, stream=own, version=1) for name, own in (("a", "s"), ("b", "s.b"))}
+    samples = samples_of(render_format_metrics("s", Stats(queued=8), None, {"a": 3}, known).decode())
+    queued = (each for each in samples if each.name == "patchswarm_route_format_queued_requests")
+    assert [(each.labels["main"], each.value) for each in queued] == [("true", 6), ("false", 2)]
 
 
 def test_no_session_moves_for_an_idle_host_of_another_format():
