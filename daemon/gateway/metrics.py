@@ -25,7 +25,6 @@ class _StatusCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         status, info = self._status, self._status.verification
         yield GaugeMetricFamily("patchswarm_gateway_ready", "1 if the gateway is ready", status.ready)
-        yield GaugeMetricFamily("patchswarm_gateway_active_requests", "Requests in the engine", status.active_requests)
         streams = GaugeMetricFamily("patchswarm_gateway_stream_ready", "1 if the stream is ready", labels=["stream"])
         for each in status.streams:
             streams.add_metric([each.stream], not status.health({"stream": each.stream}))

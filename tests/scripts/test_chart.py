@@ -387,24 +387,36 @@ def test_a_new_pool_leaves_the_running_hosts_alone_and_no_selector_reaches_anoth
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
-def test_each_pool_scales_on_its_own_requests_and_its_share_of_the_queue(tmp_path):
-    scaled = {name: each["spec"] for (kind, name), each in render(**LAYOUTS["pools"]).items() if kind == "ScaledObject"}
-    assert {name: each["scaleTargetRef"]["name"] for name, each in scaled.items()} == {
-        name: name for name in ("run-serve", "run-serve-h100")
-    }
-    series = {("gateway_active_requests", "serve-h100-0"): 7, ("route_queued_requests", "route-0"): 400}
-    series |= {("route_refused_requests_total", "route-0"): 0, ("gateway_active_requests", "serve-b200-0"): 1000}
+@pytest.mark.parametrize(
+    ("first", "refused", "expected"),
+    [("bf16", 0, (40, 101)), ("", 0, (40, 101)), ("bf16", 1, (41, 101)), ("", None, (291, None))],
+)
+def test_each_pool_scales_on_its_share_of_its_formats_requests(tmp_path, first, refused, expected):
+    """Demands for fp8 are being refused, and `refused` other requests. With None, the stream has no formats."""
+    objects = render(**LAYOUTS["pools"] | {"hosts": {"format": first}})
+    scaled = {name: each["spec"] for (kind, name), each in objects.items() if kind == "ScaledObject"}
+    assert [each["scaleTargetRef"]["name"] for each in scaled.values()] == ["run-serve", "run-serve-h100"]
+    loads = {("", ""): (50, 40, 200, 5 + (refused or 0))}
+    if refused is not None:
+        loads["format_", ',format="bf16",main="true"'] = 30, 10, 0, 0
+        loads["format_", ',format="fp8",main="false"'] = 20, 30, 200, 5
+    names = "engine_running_requests", "engine_waiting_requests", "queued_requests", "refused_requests_total"
     test = {
         "input_series": [
             {
-                "series": f'patchswarm_{name}{{namespace="rl",release="run",instance="run-{pod}"}}',
-                "values": f"{value}x9",
+                "series": f'patchswarm_route_{prefix}{name}{{namespace="rl",release="run"{labels}}}',
+                "values": f"0+{value}x9" if name.endswith("total") else f"{value}x9",
             }
-            for (name, pod), value in series.items()
+            for (prefix, labels), values in loads.items()
+            for name, value in zip(names, values, strict=True)
         ],
         "promql_expr_test": [
-            {"expr": scaled[name]["triggers"][0]["metadata"]["query"], "eval_time": "5m", "exp_samples": [{"value": n}]}
-            for name, n in (("run-serve", 300), ("run-serve-h100", 107))
+            {
+                "expr": each["triggers"][0]["metadata"]["query"],
+                "eval_time": "5m",
+                "exp_samples": [{"value": value}] if value else [],
+            }
+            for each, value in zip(scaled.values(), expected, strict=True)
         ],
     }
     (tmp_path / "test.json").write_text(json.dumps({"tests": [test | {"interval": "1m"}]}))
