@@ -41,8 +41,6 @@ class FormatChoice:
     def __init__(self, client: AsyncClient, stream: str, name: str, tell: Callable[[str], None] = _log.info) -> None:
         self._client, self._stream, self._name, self._tell = client, stream, name, tell
         self.reason = f"asking the cluster for the formats of stream {stream}"
-        self.is_unpublished = False
-        """Whether the cluster is heard, and the format's first version is yet to come."""
 
     async def stream(self, *, gives_up: bool) -> str:
         """Wait until the format is known, and return its stream.
@@ -62,7 +60,7 @@ class FormatChoice:
                 self._say(error.args[0])
             else:
                 wrong_s = 0.0
-                self._say(self._awaited(cluster), is_unpublished=is_heard)
+                self._say(self._awaited(cluster))
                 # The daemon then leaves a format that this home served before, and is ready for the first version.
                 if all(each.stream != self._further for each in cluster.streams):
                     with contextlib.suppress(LocalError):
@@ -114,24 +112,28 @@ class FormatChoice:
                 self._say("waiting for the daemon" + ("" if isinstance(error, NotRunningError) else f": {error}"))
             await asyncio.sleep(_POLL_S)
 
-    def _say(self, reason: str, *, is_unpublished: bool = False) -> None:
-        self.is_unpublished = is_unpublished
+    def _say(self, reason: str) -> None:
         if reason != self.reason:
             self.reason = reason
             self._tell(reason)
 
 
 async def watch_formats(client: AsyncClient, model: Follower) -> None:
-    """Warn whenever the trainer drops the model's format, and of other formats that take room here, until cancelled."""
+    """Warn if the model's format is dropped or replaced, and of other formats that take room here, until cancelled."""
     stream, said, settled_s = model.target.stream, dict[str, str](), time.monotonic() + _SETTLED_S
+    first = ""
     while True:
         await asyncio.sleep(_WATCH_S)
         if not (model.view.format and model.view.status):
             continue
+        first = first or model.view.format
         with contextlib.suppress(LocalError):
             cluster, main = await client.cluster_streams(), model.view.main_stream or stream
             formats = (cluster.formats or {}).get(main, [])
             due = dict(_drop(formats, main, stream))
+            if model.view.format != first:
+                text = f"stream {stream} now has the format {model.view.format} instead of {first}"
+                due[text] = f"restart this host with --format {first} if it needs that one"
             if time.monotonic() >= settled_s and not model.view.status.publisher:
                 due |= _other_formats(cluster, formats, stream)
             for text in due.keys() - said.keys():

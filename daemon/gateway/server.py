@@ -301,7 +301,8 @@ async def with_format(
             return Status(ready=False, reasons=[choice.reason], engine=config.engine, weight_format=config.format)
 
         async def health(request: web.Request) -> web.StreamResponse:
-            is_ok = choice.is_unpublished and request.query.get("unpublished") == "ok"
+            # Once the stream has any version, a rolling update must not replace hosts that serve by hosts that wait.
+            is_ok = request.query.get("unpublished") == "ok" and await is_unpublished(client, config.stream)
             body = {"ready": is_ok, "reasons": [] if is_ok else [choice.reason]}
             return web.json_response(body, status=200 if is_ok else 503)
 

@@ -17,10 +17,12 @@ from ...protocol.gossip.formats import format_stream
 from ..client.aio_client import AsyncClient
 from ..config.home import Home
 from ..config.units import format_address
+from ..errors import DaemonError
 from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway, with_format
 from ..gateway.update import links
 from ..gateway.update.supervised import SupervisedUpdater
 from ..ipc.errors import LocalError
+from ..ipc.formats import main_stream_in
 from ..node.systemd import ServiceManager
 from ..runtime import allocator
 from ..runtime.signals import serve_until_stopped
@@ -68,6 +70,8 @@ class Settings:
     bars: Bars | None
     as_json: bool
     group: GroupSettings | None = None
+    unless_ordinary: Mapping[str, DaemonError] = field(default_factory=dict)
+    """By stream, the error with which `serve` ends if its signed header shows that it is a further format."""
 
 
 def run(settings: Settings) -> None:
@@ -151,6 +155,8 @@ class _Host:
         self._is_started = True
         self.own(self.stop.wait())
         self.own(self._feed_watchdog())
+        if settings.unless_ordinary:
+            self.own(_refuse_formats(self.client, settings.unless_ordinary))
         if settings.home is None:
             tell_of_foreign_daemon(stream, settings.base)
             asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: None)
@@ -260,6 +266,16 @@ async def _keep_fresh(credentials: Credentials, shared: links.Links) -> None:
         credentials.refresh()
         with contextlib.suppress(LocalError):  # the next use of a missing link reports the error
             shared.restore()
+
+
+async def _refuse_formats(client: AsyncClient, errors: Mapping[str, DaemonError]) -> None:
+    while True:
+        with contextlib.suppress(LocalError):
+            cluster = await client.cluster_streams()
+            for stream, error in errors.items():
+                if main_stream_in(cluster, stream)[0] != stream:
+                    raise error
+        await asyncio.sleep(_REFRESH_S)
 
 
 async def _end(task: asyncio.Task[object]) -> None:

@@ -221,15 +221,14 @@ def serve(
     _report_support(command)
 
     if home.is_initialised():
-        _refresh(home, token, joining, [*early.streams, *early.adapter_patterns], reconfigure=reconfigure)
+        _refresh(home, token, joining, _to_follow(config, early), reconfigure=reconfigure)
         config = connect.config_of(home)
     elif token:
         token = setup.read_token(token)
         _refuse_publish_token(token)
         joining["rebuild"] = joining["rebuild"] or _choose_rebuild(home, joining["slot_dir"], command, early.update)
-        known = (
-            list(early.adapters.values()) if early.format else early.streams
-        )  # the main stream may be another format
+        # The main stream may be another format.
+        known = list(early.adapters.values()) if early.format else early.streams
         _join(home, token, socket, joining, known, as_json=as_json)
         config = connect.config_of(home)
     elif socket is None:
@@ -237,9 +236,8 @@ def serve(
     daemon = socket.expanduser().absolute() if socket else config.local.socket
     is_ours = home.is_initialised() and daemon == config.local.socket and os.access(home.root, os.W_OK)
     settings = gateway_config(config, daemon)
-    if is_ours:
-        _refuse_trainer_home(home, config, settings.streams)
-    for name in (*settings.streams, *settings.adapter_patterns) if is_ours else ():
+    unless_ordinary = _refuse_trainer_home(home, config, settings) if is_ours else {}
+    for name in _to_follow(config, settings) if is_ours else ():
         if not config.streams.follows(name, named_main(name)):
             raise BadInputError(f"this host does not follow {name}", remedy=f"change streams.follow in {home.config}")
     main.run(
@@ -259,6 +257,7 @@ def serve(
             bars=console.paced_bar if console.is_watched(quiet=as_json) else None,
             as_json=as_json,
             group=_group(home, config, settings, nodes.count, group_port, group_token) if group_token else None,
+            unless_ordinary=unless_ordinary,
         )
     )
 
@@ -333,20 +332,39 @@ def _refuse_publish_token(token: str) -> None:
             )
 
 
-def _refuse_trainer_home(home: Home, config: Config, streams: list[str]) -> None:
-    """Raise HomeError if the home's daemon would never download one of these streams."""
+def _to_follow(config: Config, gateway: GatewayConfig) -> list[str]:
+    """Return the streams and patterns that the home must follow. It may list a format without its main stream."""
+    from ....protocol.gossip.formats import format_stream
+
+    further = format_stream(gateway.stream, gateway.format)
+    model = further if gateway.format and config.streams.follows(further) else gateway.stream
+    return [*gateway.adapters.values(), model, *gateway.adapter_patterns]
+
+
+def _refuse_trainer_home(home: Home, config: Config, gateway: GatewayConfig) -> dict[str, HomeError]:
+    """Raise HomeError if the home's daemon would never download one of the gateway's streams.
+
+    Return the errors of those for which that holds only if they are formats of the token's stream.
+    """
+    from ....protocol.gossip.formats import format_stream, named_main
     from ...node.pki.identity import Identity
     from ...node.pki.publish_right import PublishRight
 
     right = PublishRight.load(home.keys) if os.access(home.keys, os.R_OK) else None
-    if not right or right.stream not in streams or config.keeps_replica(right.stream):
-        return
-    if Identity.load(home).publisher_key is None:  # it may have become the head since
-        raise HomeError(
-            f"{home.root} joined with a publish token, so it keeps no copy of {right.stream}",
-            remedy=f"run 'patchswarm leave --home {home.root}' and use a token without --publish, "
-            f"or set keep_replica for the stream in {home.config}",
-        )
+    if not right or Identity.load(home).publisher_key is not None:  # it may have become the head since
+        return {}
+    main, errors = right.stream, {}
+    for name in gateway.streams:
+        kept = format_stream(name, gateway.format) if gateway.format and name == gateway.stream == main else name
+        if main in {name, named_main(name)} and not config.keeps_replica(kept, main):
+            errors[name] = HomeError(
+                f"{home.root} joined with a publish token, so it keeps no copy of {name}",
+                remedy=f"run 'patchswarm leave --home {home.root}' and use a token without --publish, "
+                f"or set keep_replica for the stream in {home.config}",
+            )
+    if main in errors:
+        raise errors[main]
+    return errors
 
 
 def _refresh(home: Home, token: str | None, joining: dict[str, Any], streams: list[str], *, reconfigure: bool) -> None:

@@ -39,6 +39,10 @@ class HostView:
     hold_problem: str = ""
     is_apart: bool = False
     """Whether the engine is held, or has yet to catch up after a hold."""
+    format: str = ""
+    """The format of the newest version, or "" if the stream has no formats."""
+    main_stream: str = ""
+    """The stream of which this one is a further format, or ""."""
     _last_stop = "", 0  # the manifest where `logged_stop` last ended, and how many steps were pending then
 
     def is_news(self, status: StreamStatus) -> bool:
@@ -48,6 +52,8 @@ class HostView:
     def observe(self, status: StreamStatus, known: list[VersionInfo] | None, now_s: float) -> None:
         """Take the daemon's status and, if that is news, its versions."""
         before, self.status, self.failure = self.current, status, ""
+        if status.head:  # a daemon that has lost its records changes nothing in the engine
+            self.format, self.main_stream = status.head.format, status.head.main_stream
         if self.current != before:
             self.since_s = now_s
         if known is None:
@@ -86,15 +92,10 @@ class HostView:
         head = self.status.head if self.status else None
         return None if head is None else (head.epoch, head.version)
 
-    @property
-    def format(self) -> str:
-        """The format of that version, or "" if the stream has no formats."""
-        return self.status.head.format if self.status and self.status.head else ""
-
-    @property
-    def main_stream(self) -> str:
-        """The stream of which this one is a further format, or ""."""
-        return self.status.head.main_stream if self.status and self.status.head else ""
+    def format_of(self, manifest: str) -> str:
+        """Return a version's format. The listing of an old pin lacks it, but a hold remembers it."""
+        versions = filter(None, (self.hold_target, *self.known))
+        return next((each.format for each in versions if each.manifest == manifest), self.format)
 
     def is_below(self, order: Order, floor: Order) -> bool:
         """Return whether a version is older than a router's floor, which may have the epoch of another format."""

@@ -416,6 +416,10 @@ class Proxy:
         """Refuse a demand for formats that this engine cannot meet."""
         if constraint.formats is None or constraint.allows(own := self._format(follower)):
             return
+        if follower and not own and (applied := self._gate.applied(follower.target.stream)):
+            may_come = not follower.view.format or constraint.allows(follower.view.format)
+            if may_come and not constraint.satisfied_by(applied.version):
+                return  # the version for which it waits may be the first that has a format
         views = [each.view for each in (self._followers.get(""), follower) if each]
         asked = f"the request asks for {' or '.join(constraint.formats)}"
         if own or any(each.format for each in views):
@@ -424,7 +428,8 @@ class Proxy:
         if any(each.head is None for each in views):
             raise EngineUnavailableError(f"{asked}, and this host knows no version yet", remedy="try again")
         raise InvalidConstraintError(
-            f"{asked}, but this stream has no formats", remedy="leave formats out, or name them on the trainer"
+            f"{asked}, but this stream has no formats",
+            remedy="leave formats out, name them on the trainer, or upgrade this host's daemon if it runs 0.5.0",
         )
 
     def _check_hold(self, request: web.Request, stream: str, constraint: Constraint) -> None:

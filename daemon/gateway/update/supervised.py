@@ -64,9 +64,7 @@ class SupervisedUpdater(Updater):
         version does not fit the model, and EngineGoneError.
         """
         held = msgspec.convert(lease.info, VersionInfo, from_attributes=True)
-        view = self.context.model.view  # a lease does not name its format
-        name = next((each.format for each in view.known if each.manifest == held.manifest), view.format)
-        held = msgspec.structs.replace(held, format=name)
+        held = msgspec.structs.replace(held, format=self.context.model.view.format_of(held.manifest))
         async with self.context.model_lock, self.context.engine_lock:
             began_s, model = time.monotonic(), self.context.model
             self.gate.dispatch(events.started(self.state.why(Fault.DOWN) or "it is starting"))

@@ -240,7 +240,9 @@ class VersionSwitch:
         # What is cached under an older version's key may come from later weights, and no label can say "9, then 5".
         is_held = self._state.streams[load.stream].hold is not None
         goes_back = load.applied.order < load.before.order if load.before else is_held
-        drain = Drain.ALL if goes_back or self._endangers_adapters else drain
+        # Nor can a label name two formats. A stream that is deleted may return in another one.
+        leaves_format = load.before and load.before.format not in {"", load.applied.format}
+        drain = Drain.ALL if goes_back or leaves_format or self._endangers_adapters else drain
         cut = WeightVersionMovedError(f"the engine is updating to version {load.applied.version}; retry")
         load_s, guard = self._context.limits.load_s, partial(self.checked, load)
         gate.dispatch(events.stepped(load.stream, Event.HELD))

@@ -14,11 +14,13 @@ from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.gateway import format_choice
 from patchswarm.daemon.gateway.access import FLOOR_HEADER, NODE_HEADER, STREAM_HEADER, UNREADY_HEADER
 from patchswarm.daemon.gateway.control.pause_state import PAUSE_HEADER, now_ms
+from patchswarm.daemon.gateway.core.view import HostView
 from patchswarm.daemon.gateway.errors import WRONG_FORMAT_HEADER
 from patchswarm.daemon.gateway.format_choice import UNKNOWN_S
 from patchswarm.daemon.gateway.load import SLOW_FAILURE_HEADER
 from patchswarm.daemon.gateway.server import GatewayConfig, with_format
 from patchswarm.daemon.ipc.fleet import Controller
+from patchswarm.daemon.ipc.schemas import HoldInfo, StreamState, StreamStatus, VersionInfo
 from patchswarm.protocol.wire.control import PauseState, RouterKey, encode_pause, sign
 
 FP8 = f"{STREAM}.fp8"
@@ -132,6 +134,60 @@ async def test_a_running_gateway_names_a_format_from_the_first_version_that_has_
     await node.commit(2, format_name="bf16")
     await gateway.at(2)
     assert (await complete(gateway, formats=["bf16"])).json()["weight_format"] == "bf16"
+
+
+@simulated
+@pytest.mark.parametrize("is_announced", [False, True])
+async def test_a_demand_waits_for_the_first_version_that_has_a_format(open_serving, node, vllm, is_announced):
+    gateway = await open_serving(vllm)
+    if is_announced:
+        await node.announce(2)
+        node.books[STREAM].format = "bf16"
+        await gateway.until(lambda status: status.streams[0].head == 2)
+    later = {"X-Weight-Version-Min": "2", "X-Weight-Version-Wait": "20"}
+    own, other = (asyncio.create_task(complete(gateway, later, [name])) for name in ("bf16", "fp8"))
+    await asyncio.sleep(3)
+    assert (own.done(), other.done()) == (False, is_announced)
+    await node.commit(2, format_name="bf16")
+    assert ((await own).json()["weight_format"], refusal(await other)) == ("bf16", (503, "WrongFormat"))
+
+
+@simulated
+async def test_no_request_runs_on_into_another_format(open_gateway, node, vllm, monkeypatch):
+    monkeypatch.setattr(format_choice, "_log", log := Mock())
+    await node.commit(1, format_name="bf16")
+    await (gateway := await open_gateway(vllm)).at(1)
+    await vllm.allow(0)
+    running = asyncio.create_task(complete(gateway, formats=["bf16"], max_tokens=9))
+    await asyncio.sleep(6)
+    await node.commit(2, epoch=2, format_name="fp8")  # after a deletion
+    await asyncio.sleep(6)
+    await vllm.allow(100)
+    answer = (await running).json()
+    assert (answer["weight_format"], answer["weight_version_end"]) == ("bf16", 1)
+    await gateway.at(2)
+    assert refusal(await complete(gateway, formats=["bf16"])) == (503, "WrongFormat")
+    assert [call.args[0] for call in log.warning.call_args_list] == [
+        "stream qwen now has the format fp8 instead of bf16"
+    ]
+
+
+@simulated
+async def test_a_format_stays_with_its_router_while_the_daemon_knows_no_head(open_fp8, node):
+    gateway = await open_fp8()
+    node.books[FP8].head = None
+    await gateway.until(lambda status: status.streams[0].head is None)
+    assert (await complete(gateway, ROUTED)).status == 200
+    assert (await gateway.ask("/health", headers=ROUTED)).status == 200
+
+
+def test_an_engine_that_starts_on_an_old_pin_gets_the_format_that_its_hold_remembers():
+    pin = VersionInfo(stream=FP8, epoch=1, version=1, label="", manifest="a", size_bytes=1, proven=False, pinned=True)
+    hold = HoldInfo(name="own", version=1, initial=1, target=msgspec.structs.replace(pin, format="fp8"))
+    fields = {"current": None, "head": None, "lag": 0, "lag_s": 0.0, "proven": False, "holds": [hold]}
+    view = HostView("own", initial_hold=1)
+    view.observe(StreamStatus(stream=FP8, state=StreamState.CURRENT, **fields), [pin], 0.0)
+    assert view.format_of("a") == "fp8"
 
 
 @simulated

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import re
 
 import aiohttp
 import pytest
@@ -15,6 +16,8 @@ from support.engines import stand_in_engine
 from support.timing import until
 
 from patchswarm import AsyncClient
+from patchswarm.daemon.cli.cluster import setup
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.serve.nodes.group_token import VARIABLE
 from patchswarm.protocol.gossip.formats import tags_of
@@ -64,7 +67,7 @@ async def test_hosts_wait_for_the_first_publish_and_then_store_only_their_format
             await host.answering("/health?unpublished=ok&held=ok", lambda code, _: code == 200)
         code, body = await further.ask("/v1/completions", REQUEST)
         assert (code, body["error"]["type"]) == (503, "EngineUnavailable")
-        assert "waiting for the first version of stream qwen in the format fp8" in further.log
+        await further.until(lambda: "waiting for the first version of stream qwen in the format fp8" in further.log)
         async with further.session.get(further.url + "/patchswarm/metrics") as liveness:
             assert liveness.status == 200
         await publish(head, root, 1, only=["bf16"])
@@ -88,6 +91,7 @@ async def test_a_wrong_name_gets_the_right_ones_and_a_signal_ends_the_wait(head,
     async with serve("a", "--format", "fp4") as waiting:
         await head.publish("qwen", folder_of(root, 1, "bf16"))
         await waiting.until(lambda: "so far its trainer names no formats" in waiting.log)
+        await waiting.answering("/health?unpublished=ok&held=ok", lambda code, _: code == 503)
         waiting.process.terminate()
         assert await waiting.ended() == 0
     await publish(head, root, 2)
@@ -95,6 +99,31 @@ async def test_a_wrong_name_gets_the_right_ones_and_a_signal_ends_the_wait(head,
         assert await wrong.ended() == Exit.BAD_INPUT
         assert "stream qwen has no format fp4; it has bf16, fp8" in wrong.log.splitlines()[-1]
     assert stored(root / "a") == []
+
+
+@pytest.mark.slow
+async def test_a_trainers_home_refuses_its_streams_format_but_serves_a_stream_that_is_only_named_so(head, root, serve):
+    await publish(head, root, 1)
+    await head.publish("qwen.old", folder_of(root, 7, "bf16"))
+    home, token = Home.at(root / "a"), head.invite(uses=1, publish="qwen")
+    await asyncio.to_thread(setup.enroll, token, home, site="b", listen="", advertise=(), quiet=True)
+    home.config.write_text(re.sub(r"(?m)^follow = .*", 'follow = ["qwen", "qwen.old"]', home.config.read_text()))
+    async with serve("a", stream="qwen.fp8") as host:
+        assert await host.ended() == Exit.HOME
+        assert "so it keeps no copy of qwen.fp8" in host.log.splitlines()[-1]
+    async with serve("a", stream="qwen.old") as host:
+        await host.serving(1)
+        assert await generated(host) == (1, 7)
+
+
+@pytest.mark.slow
+async def test_a_home_that_follows_only_one_format_serves_it(head, root, serve):
+    await publish(head, root, 1)
+    home, joining = Home.at(root / "a"), {"site": "b", "listen": "", "advertise": (), "quiet": True}
+    await asyncio.to_thread(setup.enroll, head.invite(), home, streams={"follow": ("qwen.fp8",)}, **joining)
+    async with serve("a", "--format", "fp8", "--reconfigure") as host:
+        await host.serving(1)
+        assert (await generated(host), stored(home.root)) == ((1, 801), ["qwen.fp8"])
 
 
 @pytest.mark.slow
