@@ -247,7 +247,10 @@ _GUARDING: Final = f"""\
     http-response wait-for-body time 30s if guarded {{ status 400 }}
     acl blames_demand res.body -i -m sub formats
     http-response set-var(txn.misread) bool(true) if guarded {{ status 400 }} {{ res.body_len gt 0 }} blames_demand
-    http-response set-var(proc.ps_unguarded) date if {{ var(txn.misread) -m found }}
+    # One of the right format refuses it until it has loaded the stream's first version with formats.
+    acl wrong_format res.hdr({WRONG_FORMAT_HEADER}) -m found
+    acl in_pool srv_id,table_gpt0({POOLS}),sub(txn.pool) eq 0
+    http-response set-var(proc.ps_unguarded) date if {{ var(txn.misread) -m found }} || guarded wrong_format in_pool
     http-response set-status 503 if {{ var(txn.misread) -m found }}"""
 _UNREPEATED: Final = f"""\
     acl has_api nbsrv({API_BACKEND}) gt 0

@@ -14,8 +14,9 @@ import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
+from ...protocol.wire.reports import Order
 from ..gateway.access import attempts
 from ..gateway.constraint import ANY, Constraint
 from ..gateway.errors import GatewayError, InvalidConstraintError, RetryableError
@@ -45,6 +46,15 @@ class Wants:
     wish: str = ""
     blamed: str = ""
     """Is empty if that attempt only lacked its version."""
+
+
+class _Kind(NamedTuple):
+    """What a choice needs to know of a gateway. A fleet of any size has few kinds."""
+
+    format: str
+    listed: bool
+    serving: Order | None
+    newest: Order | None
 
 
 def pool_id(name: str) -> int:
@@ -77,6 +87,11 @@ class Formats:
         """The requests that wait for a host of each format. One that demands several counts in equal parts."""
         self.refused: Counter[str] = Counter()
         self._large_bodies = 0
+        self._kinds: Counter[_Kind] | None = None
+
+    def refresh(self) -> None:
+        """Note that `usable` may return other gateways now."""
+        self._kinds = None
 
     @property
     def live(self) -> list[str]:
@@ -114,7 +129,11 @@ class Formats:
         if self.known and made in RESCUES:
             await asyncio.sleep(_POLL_S)  # the selector may not know yet why the last attempts failed
         while self.known:
-            usable = [each for each in self._usable() if constraint.allows(each.format)]
+            if self._kinds is None:
+                self._kinds = Counter(
+                    _Kind(each.format, each.listed, each.serving, each.newest) for each in self._usable()
+                )
+            usable = {each: count for each, count in self._kinds.items() if constraint.allows(each.format)}
             chosen = self._best(usable, wants, is_last=made >= RESCUES[-1]) if usable else ""
             if made in RESCUES and usable:
                 is_done = any(_serves(each, constraint) for each in usable if chosen in {"", each.format})
@@ -127,7 +146,7 @@ class Formats:
             await self._wait(() if usable else constraint.formats or (), min(left_s, _POLL_S))
         return ""
 
-    def _best(self, usable: list[Gateway], wants: Wants, *, is_last: bool) -> str:
+    def _best(self, usable: dict[_Kind, int], wants: Wants, *, is_last: bool) -> str:
         """Choose among the formats of these gateways, in proportion to their numbers.
 
         Until the last choice, one that will have the version is as good as one that serves it. Otherwise, the first
@@ -145,7 +164,8 @@ class Formats:
             return wants.wish
         if best == present and not wants.constraint.formats:
             return ""
-        return random.choice([each.format for each in usable if each.format in best])  # noqa: S311
+        weights = [count * (each.format in best) for each, count in usable.items()]
+        return random.choices(list(usable), weights)[0].format  # noqa: S311
 
     async def _wait(self, names: Collection[str], delay_s: float) -> None:
         for name in names:
@@ -163,11 +183,11 @@ class Formats:
         return FormatUnavailableError(f"no host of the format {' or '.join(names)} is ready{notes}")
 
 
-def _serves(gateway: Gateway, constraint: Constraint) -> bool:
+def _serves(gateway: _Kind, constraint: Constraint) -> bool:
     return gateway.listed and gateway.serving is not None and constraint.satisfied_by(gateway.serving[1])
 
 
-def _awaits(gateway: Gateway, constraint: Constraint) -> bool:
+def _awaits(gateway: _Kind, constraint: Constraint) -> bool:
     """Return whether a gateway's format has an acceptable version that the gateway has not passed."""
     first = constraint.first_from(gateway.serving[1] if gateway.serving else 0)
     return gateway.listed and first is not None and gateway.newest is not None and first <= gateway.newest[1]

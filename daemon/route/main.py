@@ -137,6 +137,7 @@ class _Syncer:
                 await router.separate_formats(
                     len(formats.known), formats.live, table, reads_bodies=formats.reads_bodies
                 )
+            formats.refresh()
 
     async def _steer_without_daemon(self, router: Haproxy, api_port: int) -> None:
         while True:
@@ -194,6 +195,7 @@ class _Syncer:
                     self._fleet_log.failures(fleet.hosts)
                     await self._note_formats(self.router, fleet)
                     await self._send_list(self.router)
+                self._formats.refresh()
                 if not answers:  # the registration then expires, so that barriers do not wait for a dead HAProxy
                     return
             await self._register()
@@ -201,6 +203,7 @@ class _Syncer:
     async def _note_formats(self, router: Haproxy, fleet: FleetStatus) -> None:
         gateways, had_formats = self._selector.gateways, bool(self._formats.known)
         self._formats.known = {each.name: each for each in fleet.formats if each.name}
+        self._formats.refresh()
         router.formats = {server_name(path): each.format for each in gateways if each.format for path in each.paths}
         behind = (each for each in gateways if each.listed and each.serving and each.newest)
         self._steering.loading = {each.format for each in behind if each.serving != each.newest and not each.is_stuck}

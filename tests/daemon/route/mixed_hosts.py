@@ -31,6 +31,7 @@ class Host:
     def __init__(self, name):
         self.format, self.version, self.status, self.is_listed, self.is_old = name, 1, 200, True, False
         self.received = self.running = 0
+        self.predates_formats = False
         self.released, self._serials = asyncio.Event(), itertools.count()
         self.released.set()
 
@@ -41,7 +42,7 @@ class Host:
         constraint = find_constraint(request, parse_body(await request.read(), strict=True))
         if self.is_old and constraint.formats:
             return web.json_response({"error": f"{DEMAND_HEADER} is not a request header"}, status=400)
-        if not constraint.allows(self.format):
+        if not constraint.allows("" if self.predates_formats else self.format):
             error = WrongFormatError(f"the engine has the format {self.format}")
             return web.json_response(error.body, status=error.status, headers=error.headers)
         if not constraint.satisfied_by(self.version):

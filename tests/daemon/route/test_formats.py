@@ -7,6 +7,7 @@ import subprocess
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
@@ -22,6 +23,7 @@ import patchswarm
 from daemon.gateway import host
 from daemon.route import reported
 from patchswarm import AsyncClient, FleetStatus, RolloutError
+from patchswarm.daemon.gateway.constraint import Constraint
 from patchswarm.daemon.gateway.load import LoadReport
 from patchswarm.daemon.ipc.schemas import StreamFormat
 from patchswarm.daemon.route import balancer, fan_out, formats, haproxy, holds, main
@@ -270,6 +272,27 @@ async def test_a_gateway_of_an_earlier_release_serves_sessions_among_formats():
         assert await fleet.formats(session) == {"bf16"}
         assert fleet.of("bf16")[0].received == 1 + 1 + 8
         assert (await fleet.post({DEMAND_HEADER: "bf16"})).status == 400
+
+
+@pytest.mark.extended
+async def test_sessions_are_served_at_once_by_hosts_whose_version_is_from_before_the_formats():
+    async with mixed_fleet({"bf16": 1, "fp8": 1}) as fleet:
+        ((bf16, (session,)),) = (await fleet.sessions("bf16", 1)).items()
+        bf16.predates_formats, bf16.received = True, 0
+        assert await fleet.formats(session) == {"bf16"}
+        assert bf16.received == 1 + 8
+
+
+async def test_waiting_demands_share_one_look_at_the_hosts():
+    usable = Mock(return_value=[])
+    known = formats.Formats("s", usable)
+    known.known = {"a": StreamFormat(name="a", stream="s", version=1)}
+    wants = formats.Wants(Constraint(formats=("a",), wait_s=600))
+    waiting = asyncio.gather(*(known.choose(wants, 0, 1) for _ in range(100)))
+    await until(lambda: known.waiting["a"] == 100)
+    usable.return_value = [SimpleNamespace(format="a", listed=True, serving=(1, 1), newest=(1, 1))]
+    known.refresh()
+    assert (await waiting, usable.call_count) == (["a"] * 100, 2)
 
 
 @pytest.mark.slow
