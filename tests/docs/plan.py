@@ -77,7 +77,7 @@ SHELL = {
         **dict.fromkeys(("flags=", "patchswarm check", "patchswarm init", "patchswarm serve"), Run()),
         **dict.fromkeys(("python train.py", "patchswarm wait", "curl -s http", "curl -s -X POST", "kill"), Run()),
     },
-    "docs/formats.md": {"patchswarm serve": Read("needs the engine", ("tests/daemon/serve",))},
+    "docs/formats.md": {"patchswarm serve": Read("needs the engine", ("tests/engines/test_formats.py",))},
     "docs/check.md": {"patchswarm check": _CHECK},
     "docs/deploy.md": {
         **dict.fromkeys(

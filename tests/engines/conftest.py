@@ -67,6 +67,7 @@ ARGUMENTS = {
     "vllm-two-hosts": "",
     "vllm-served": "",
     "vllm-adapter-training": "",
+    "vllm-two-formats": "",
     "sglang-served": "",
     "vllm-moe-served-once": "",
     "sglang-moe-tp2-served-once": "--tp-size 2",
@@ -123,7 +124,7 @@ NEED_ENGINES += ["test_on_demand.py", "test_hangs.py", "test_nodes.py", "test_tu
 NEED_ENGINES += ["test_sessions.py", "test_load.py", "test_check.py", "test_coverage.py", "test_releases.py"]
 NEED_ENGINES += ["test_verl_images.py", "test_recipe_settings.py", "test_declared_settings.py", "test_top_logprobs.py"]
 NEED_ENGINES += ["test_quantized.py", "test_fleet_events.py", "test_tutorial.py", "test_declared_flags.py"]
-NEED_ENGINES += ["test_adapter_forms.py", "test_adapter_training.py", "test_serve_adapters.py"]
+NEED_ENGINES += ["test_adapter_forms.py", "test_adapter_training.py", "test_serve_adapters.py", "test_formats.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py", "test_vouch.py", "test_layer_sample.py"]
 
 

@@ -24,7 +24,7 @@ from . import task
 from .results import Comparison, Move, Run
 
 _LOAD: Final = re.compile(r'"message":"moved".*"version":(\d+),"method":"(\w+)"')
-_TRL_FLAGS: Final = ("--logprobs-mode", "processed_logprobs", "--generation-config", "vllm")
+TRL_FLAGS: Final = ("--logprobs-mode", "processed_logprobs", "--generation-config", "vllm")
 
 
 class Evaluator:
@@ -51,15 +51,15 @@ class Evaluator:
         )
         if compare:
             cluster.head.client.pull(STREAM, self._folder / f"step-{step}", version)
-            self._logprobs[step] = _logprobs(cluster.endpoint, headers)
+            self._logprobs[step] = logprobs_of(cluster.endpoint, headers)
 
     def compare_with_fresh_engines(self) -> None:
         """Start vLLM without patchswarm on the files of each of the two steps that were kept."""
         for step, other in zip(self._logprobs, reversed(self._logprobs), strict=True):
             with RealEngine(
-                "vllm", self._folder / f"step-{step}", self._folder, plugin=False, arguments=_TRL_FLAGS
+                "vllm", self._folder / f"step-{step}", self._folder, plugin=False, arguments=TRL_FLAGS
             ) as engine:
-                fresh = _logprobs(engine.url, {})
+                fresh = logprobs_of(engine.url, {})
             different = (sum(a != b for a, b in zip_longest(fresh, self._logprobs[each])) for each in (step, other))
             self._run.comparisons.append(Comparison(step, len(fresh), *different))
 
@@ -70,7 +70,7 @@ def loads_of(host: Host) -> list[tuple[int, str]]:
     return [(int(version), method) for version, method in _LOAD.findall(log)]
 
 
-def _logprobs(url: str, headers: Mapping[str, str]) -> list[tuple[str, float]]:
+def logprobs_of(url: str, headers: Mapping[str, str]) -> list[tuple[str, float]]:
     """Return all tokens' logprobs along seeded samples. They go one by one, as a batch's shape affects rounding."""
     found = []
     for seed, prompt in enumerate(task.HELD_OUT):
