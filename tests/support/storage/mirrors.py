@@ -20,7 +20,7 @@ from local_fleet.local_servers import find_nginx, run_nginx, run_seaweedfs
 
 
 class _Quiet(http.server.SimpleHTTPRequestHandler):
-    def log_message(self, format: str, *args: object) -> None:  # noqa: A002 -- the base class's name
+    def log_message(self, format: str, *args: object) -> None:
         pass
 
 
