@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from ...protocol.errors import MessageError
 from ...protocol.gossip.formats import format_stream
@@ -17,6 +17,7 @@ from .schemas import ClusterStreams, StreamFormat
 Recipe = str | os.PathLike[str] | int | None
 """How a format is made: as with this `quantize_like`, as with this `fp8_block`, or with None unquantized."""
 Formats = Mapping[str, Recipe] | str
+_QUANTIZED: Final = re.compile("(fp|int|w)[468]")
 
 
 def format_name(text: object) -> str:
@@ -49,7 +50,14 @@ def read_formats(given: Formats, stream: str = "") -> dict[str, Recipe]:
             check_stream_name(format_stream(stream or "x", name))
         except MessageError as error:
             raise BadInputError(f"the format {name} needs a stream of its own, but {error}") from None
-        found[name] = recipe
+        is_size = isinstance(recipe, str) and recipe.isascii() and recipe.isdecimal()
+        found[name] = int(str(recipe)) if is_size else recipe
+    unchanged = [name for name, recipe in found.items() if recipe is None]
+    if len(unchanged) > 1 and (name := next(filter(_QUANTIZED.search, unchanged), "")):
+        raise BadInputError(
+            f"the formats {' and '.join(unchanged)} would be equal, because a name alone quantizes nothing",
+            remedy=f"name the quantized checkpoint, as in {name}=/models/{name}",
+        )
     if not 0 < len(found) <= MAX_FORMATS:
         raise BadInputError(f"{len(found)} formats are named", remedy=f"name 1 to {MAX_FORMATS}")
     return found
@@ -57,9 +65,7 @@ def read_formats(given: Formats, stream: str = "") -> dict[str, Recipe]:
 
 def _parsed(item: str) -> tuple[str, Any]:
     name, equals, recipe = (each.strip() for each in item.partition("="))
-    if not equals or recipe.lower() in {"none", "null"}:
-        return name, None
-    return name, int(recipe) if recipe.isascii() and recipe.isdecimal() else recipe
+    return name, recipe if equals and recipe.lower() not in {"none", "null"} else None
 
 
 def formats_in(cluster: ClusterStreams, stream: str) -> list[StreamFormat]:

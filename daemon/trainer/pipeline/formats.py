@@ -21,7 +21,7 @@ from ...errors import BadInputError, DaemonError
 from ...ipc.errors import LocalError, PublishBusyError
 from ...ipc.formats import Recipe, formats_in
 from ...ipc.schemas import ClusterStreams, PublishResult
-from ..errors import DaemonUnavailableError
+from ..errors import DaemonUnavailableError, LayoutChangedError
 from ..outage import TRANSIENT, Patience
 from ..retry import first_number, repeating
 from .dispatcher import Finish
@@ -58,6 +58,8 @@ class Output:
             if self.name and not error.detail.startswith("format "):  # a background publish's is raised again
                 error.detail = f"format {self.name}: {error.detail}"
                 error.args = (error.detail,)
+                if isinstance(error, LayoutChangedError) and not (error.remedy or self.request.target.last):
+                    error.remedy = "if the stream had no formats so far, list first the one that its hosts serve"
             raise
 
 

@@ -139,6 +139,8 @@ async def test_formats_are_added_to_a_running_stream_dropped_and_added_again(run
     def test():
         assert [run.step(), run.step()] == [1, 2]
         assert run.client.cluster_streams().formats == {}
+        with pytest.raises(LayoutChangedError, match="list first the one that its hosts serve"):
+            run.step("fp8", "bf16")
         assert run.step("bf16", "fp8") == 3
         assert run.listed() == {"bf16": ("s", 3), "fp8": ("s.fp8", 3)}
 
@@ -347,6 +349,7 @@ async def test_calls_that_contradict_formats_are_refused(run):
         ({"4bit": None}, "starting with a letter"),
         ("fp8,FP8=/a", "named twice"),
         ({"fp8": True}, "cannot be made from True"),
+        ("bf16,fp8", "bf16 and fp8 would be equal"),
         ("fp8=", "cannot be made from ''"),
         ({f"f{n}": None for n in range(9)}, "name 1 to 8"),
         ("sixteen-letters-", "needs a stream of its own"),
@@ -355,3 +358,8 @@ async def test_calls_that_contradict_formats_are_refused(run):
 def test_bad_formats_are_refused_with_the_cause(given, text):
     with pytest.raises(BadInputError, match=text):
         read_formats(given, "s" * 50)
+
+
+def test_text_and_a_mapping_of_texts_are_read_alike():
+    expected = {"bf16": None, "fp8": 128, "fp4": "/a=b"}
+    assert read_formats(" BF16=none, fp8 = 128,fp4=/a=b") == read_formats(expected | {"fp8": "128"}) == expected
