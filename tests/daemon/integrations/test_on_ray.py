@@ -25,8 +25,10 @@ import aiohttp
 import hydra
 import msgspec
 import ray
+import transfer_queue as tq
 from cpu_frameworks.ray_isolation import ray_environment
 from demo_rl import verl_run, verl_tool  # noqa: F401 -- it registers a tool and a parser
+from omegaconf import OmegaConf
 from real_engines.models import write_model
 from support.daemons.routed_fleet import TokenVllm, fingerprint, routed_fleet
 from support.trainers.hf_models import load, save_base, step, torch
@@ -41,12 +43,13 @@ from verl.tools.function_tool import FUNCTION_TOOL_REGISTRY
 from verl.utils.config import omega_conf_to_dataclass
 from verl.utils.dataset.rl_dataset import RLHFDataset
 from verl.utils.import_utils import import_external_libs
+from verl.utils.tensordict_utils import list_of_dict_to_tensordict
 from verl.workers.rollout.llm_server import FullyAsyncLLMServerClient, LLMServerManager
 from verl.workers.rollout.replica import TokenOutput, get_rollout_replica_class
 
 from patchswarm import BadInputError, Publisher
 from patchswarm.daemon.integrations.engines import Request, VllmResponse
-from patchswarm.daemon.integrations.verl_backend import backend
+from patchswarm.daemon.integrations.verl_backend import backend, generator, tracking
 from patchswarm.integrations.openrlhf import publish_updates
 
 pytestmark = pytest.mark.timeout(1200)
@@ -182,6 +185,37 @@ async def test_a_tool_agent_finishes_a_preempted_turn_on_another_host(cluster, s
     assert [(body["max_tokens"], len(body["prompt"])) for body in requests[1:]] == [(12, end - 11), (7, end - 6)]
     starts = [body.get("routed_experts_prompt_start", 0) for body in requests]
     assert starts == ([0, positions[11], moved] if whose == "ours" else [0, 0, 0])
+
+
+def test_the_formats_of_a_batch_are_read_from_verls_queue(cluster, caplog):
+    storage = "transfer_queue.backend.SimpleStorage.num_data_storage_units=1"
+    config = documented(storage, "+actor_rollout_ref.rollout.engine_kwargs.patchswarm.formats={bf16:null,fp8:128}")
+    given = {
+        "endpoint": "a:1",
+        "stream": "a",
+        **OmegaConf.to_container(config.actor_rollout_ref.rollout.engine_kwargs.patchswarm),
+    }
+    assert backend.options_of(given).formats == {"bf16": None, "fp8": 128}
+    rows = [
+        {
+            "extra_fields": {"fleet_turns": generator._Turns({"weight_format": name} for name in names)},
+            "rollout_log_probs": torch.zeros(length),
+            "old_log_probs": -torch.arange(float(length)),
+            "response_mask": torch.arange(length).clamp(max=1),
+        }
+        for names, length in ((["fp8"], 4), (["fp8", "bf16"], 2), (["fp8"], 9))
+    ]
+    tq.init(config.transfer_queue)
+    try:
+        fields, tags = list_of_dict_to_tensordict(rows), [{"is_padding": each} for each in (False, False, True)]
+        batch = tq.kv_batch_put(keys=["a", "b", "c"], partition_id="train", fields=fields, tags=tags)
+        tracking.record_formats()
+        tracking._recording(lambda _, batch: batch)(SimpleNamespace(config=config), batch)
+    finally:
+        tq.close()
+    expected = {"fp8/share": 0.5, "fp8/logprob_diff": 2, "_mixed/logprob_diff": 1}
+    assert tracking.unlogged().collect().items() >= {(f"patchswarm/format/{k}", v) for k, v in expected.items()}
+    assert caplog.text.count("rollout_correction.rollout_is") == 1
 
 
 def test_a_failed_background_publish_ends_the_job(cluster):
