@@ -7,6 +7,7 @@ X-Weight-Version-Formats: fp8, bf16
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from typing import Annotated, Final
@@ -81,11 +82,7 @@ class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def __str__(self) -> str:
         given = {name: getattr(self, name) for name in (*BOUNDS, "formats")}
-        return ", ".join(
-            f"{name} {list(value) if isinstance(value, tuple) else value}"
-            for name, value in given.items()
-            if value is not None
-        )
+        return ", ".join(f"{name} {json.dumps(value)}" for name, value in given.items() if value is not None)
 
 
 ANY: Final = Constraint()
@@ -108,9 +105,8 @@ def _of_body(body: msgspec.Raw | None) -> Constraint:
     try:
         return msgspec.json.decode(body, type=Constraint | None) or ANY
     except msgspec.DecodeError as error:
-        raise InvalidConstraintError(
-            f'weight_version: {_said(error)}; give an object such as {{"min_version": 7}}'
-        ) from None
+        example = '{"formats": ["fp8"]}' if "format" in str(error).lower() else '{"min_version": 7}'
+        raise InvalidConstraintError(f"weight_version: {_said(error)}; give an object such as {example}") from None
 
 
 def _normalized(constraint: Constraint) -> Constraint:
@@ -160,7 +156,9 @@ def _merge(body: Constraint, headers: Constraint) -> Constraint:
     for field in HEADERS.values():
         ours, theirs = getattr(body, field), getattr(headers, field)
         if ours is not None and theirs is not None and ours != theirs:
-            raise ContradictoryConstraintError(f"{field} is {ours} in the body and {theirs} in the headers")
+            raise ContradictoryConstraintError(
+                f"{field} is {json.dumps(ours)} in the body and {json.dumps(theirs)} in the headers"
+            )
         values[field] = theirs if ours is None else ours
     return Constraint(**values)
 

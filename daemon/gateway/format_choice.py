@@ -14,12 +14,13 @@ from typing import Final
 
 import structlog
 
-from ...protocol.gossip.formats import format_stream, tags_of
+from ...protocol.gossip.formats import SEPARATOR, format_stream, named_main, tags_of
 from ...protocol.wire.manifest import FORMAT_TAG_BYTES
 from ..client.aio_client import AsyncClient
 from ..config.schema import NOT_SERVED
 from ..errors import BadInputError
 from ..ipc.errors import LocalError, NotRunningError
+from ..ipc.first_format import misnamed_format
 from ..ipc.fleet import Registration
 from ..ipc.formats import formats_in, main_stream_in
 from ..ipc.schemas import ClusterStreams, StreamFormat
@@ -119,26 +120,42 @@ class FormatChoice:
 
 
 async def watch_formats(client: AsyncClient, model: Follower) -> None:
-    """Warn if the model's format is dropped or replaced, and of other formats that take room here, until cancelled."""
+    """Warn if the model's format is dropped, deleted or replaced, and of others that take room, until cancelled."""
     stream, said, settled_s = model.target.stream, dict[str, str](), time.monotonic() + _SETTLED_S
     first = ""
     while True:
         await asyncio.sleep(_WATCH_S)
-        if not (model.view.format and model.view.status):
+        if not model.view.format and (model.view.status or named_main(stream) == stream):
             continue
         first = first or model.view.format
         with contextlib.suppress(LocalError):
             cluster, main = await client.cluster_streams(), model.view.main_stream or stream
             formats = (cluster.formats or {}).get(main, [])
-            due = dict(_drop(formats, main, stream))
+            absence = dict(_absence(cluster, main, stream))
+            model.view.absence = "".join(f"{text}; {remedy}" for text, remedy in absence.items())
+            due = absence | dict(_drop(formats, main, stream))
             if model.view.format != first:
                 text = f"stream {stream} now has the format {model.view.format} instead of {first}"
                 due[text] = f"restart this host with --format {first} if it needs that one"
-            if time.monotonic() >= settled_s and not model.view.status.publisher:
+            if time.monotonic() >= settled_s and model.view.status and not absence and not model.view.status.publisher:
                 due |= _other_formats(cluster, formats, stream)
             for text in due.keys() - said.keys():
                 _log.warning(text, remedy=due[text])
             said = due
+
+
+def _absence(cluster: ClusterStreams, main: str, stream: str) -> Iterator[tuple[str, str]]:
+    """Yield why a format's stream gets no versions. If its main stream is deleted too, it is like any deleted one."""
+    deleted = cluster.deletions.keys() - {each.stream for each in cluster.streams if not each.deleted}
+    if error := misnamed_format(cluster, stream):
+        main, _, name = stream.rpartition(SEPARATOR)
+        text = f"stream {stream} was deleted, and {name} is now the first format of {main}"
+        yield text if stream in deleted else error.detail, f"restart this host with --stream {main} --format {name}"
+    elif stream in deleted and main not in deleted:
+        yield (
+            f"this host's format was deleted from stream {main}",
+            "start this host with another --format, or name this one on the trainer again",
+        )
 
 
 def _drop(formats: list[StreamFormat], main: str, stream: str) -> Iterator[tuple[str, str]]:

@@ -225,6 +225,7 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
     stale = staleness.reason(lag, lag_s) or (unknown if staleness.versions or staleness.seconds else "")
     if follower.is_outdated(applied):
         stale = f"it lacks version {follower.floor[1]}, which has answered the trainer's update call"
+    stale, failure = follower.view.absence or stale, follower.view.absence or follower.view.failure
     if stream.hold is not None:
         lag, lag_s, stale = 0, 0.0, ""
     refusal = None if mover.state.blocked else mover.settings.refusal(stream.name)
@@ -242,5 +243,5 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
         failure=planning.failure(mover.state, stream),
         state=stream.phase.value,
         settings_problem=refusal.args[0] if refusal else "",
-        reasons=stream.reasons(stale if applied else follower.view.failure, is_blocked=bool(mover.state.blocked)),
+        reasons=stream.reasons(stale if applied else failure, is_blocked=bool(mover.state.blocked)),
     )

@@ -12,6 +12,7 @@ from typing import Final
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..errors import Exit
 from ..ipc.errors import LocalError, NotRunningError, UnknownStreamError
+from ..ipc.first_format import misnamed_format
 from ..ipc.progress_text import describe_pace, describe_progress
 from ..ipc.schemas import Backlog, ClusterStream, Progress, StreamState, StreamStatus, VersionInfo, position
 from .other_nodes import OtherNodes
@@ -159,7 +160,10 @@ async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> tuple[str, 
         return f"asking the cluster for the latest version of stream {stream}", False
     known: dict[str, ClusterStream] = {}
     with contextlib.suppress(LocalError):
-        known = {each.stream: each for each in (await client.cluster_streams()).streams if not each.deleted}
+        cluster = await client.cluster_streams()
+        if error := misnamed_format(cluster, stream):
+            return str(error), False
+        known = {each.stream: each for each in cluster.streams if not each.deleted}
     if (found := known.get(stream)) and found.version is not None:
         if not found.followed:
             return f"waiting for the daemon to follow stream {stream}; see streams.follow in its config.toml", True

@@ -71,12 +71,15 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
     from ...client.admin import spread
     from ...config.schema import Config
     from ...ipc.errors import PublishBusyError, UnknownStreamError
+    from ...ipc.first_format import misnamed_format
     from ...ipc.schemas import StreamState
     from ...node.pki.identity import Identity
 
     client = client_of(home, None)
     cluster = _caught_up(client)
     found = next((each for each in cluster.streams if each.stream == name and not each.deleted), None)
+    if error := misnamed_format(cluster, name):
+        raise UnknownStreamError(error.detail, remedy="it can only be deleted together with all other formats")
     if found is None:
         raise UnknownStreamError(f"the cluster has no stream {name!r}", remedy="see 'patchswarm stream list'")
     doomed = [*_further_formats(cluster, name), found]  # the stream is last, so that the command can be repeated

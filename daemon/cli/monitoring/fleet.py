@@ -12,6 +12,7 @@ from ...config.home import Home
 from ...config.units import format_duration, format_names, format_size
 from .. import console, options
 from ..connect import client_of
+from ..weights.formats import check_name
 
 if TYPE_CHECKING:
     from ...ipc.fleet import FleetHost, FleetStatus, Until
@@ -42,7 +43,8 @@ def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> Non
 
     A stream with formats also gets the column FORMAT, and a line for each format.
     """
-    status = client_of(home, socket).fleet(stream)
+    check_name(client := client_of(home, socket), stream)
+    status = client.fleet(stream)
     if as_json:
         console.print_json(status)
     else:
@@ -156,6 +158,7 @@ def wait(
     from ...ipc.fleet import unfit_hosts
 
     start_s, client = time.monotonic(), client_of(home, socket)
+    check_name(client, stream)
     try:
         with console.steps(quiet=as_json) as show:
             turn_s = _SHOW_S if console.is_watched(quiet=as_json) else timeout_s

@@ -12,16 +12,43 @@ from ...errors import BadInputError
 
 if TYPE_CHECKING:
     from ...client.client import Client
+    from ...ipc.schemas import StreamFormat
 
 _POLL_S: Final = 0.5
 
 option = click.option("--format", "format_name", metavar="NAME", help="One of the stream's formats, such as fp8.")
 
 
+def check_name(client: Client, stream: str) -> None:
+    """Raise UnknownStreamError for the name STREAM.FORMAT of a first format."""
+    from ....protocol.gossip.formats import named_main
+    from ...ipc.errors import LocalError
+    from ...ipc.first_format import misnamed_format
+
+    error = None
+    if named_main(stream) != stream:
+        with contextlib.suppress(LocalError):  # the command's own call says what is wrong
+            error = misnamed_format(client.cluster_streams(), stream)
+    if error:
+        raise error
+
+
+def all_formats(client: Client, stream: str) -> list[StreamFormat]:
+    """Return the formats of which `stream` is one, with the main stream's first. An ordinary stream has none."""
+    from ...ipc.errors import LocalError
+    from ...ipc.formats import main_stream_in
+
+    with contextlib.suppress(LocalError):  # the command has done its work
+        cluster = client.cluster_streams()
+        return (cluster.formats or {}).get(main_stream_in(cluster, stream)[0], [])
+    return []
+
+
 def chosen_stream(client: Client, stream: str, name: str | None) -> str:
     """Return the stream of the format `name`, or `stream` without one. Raises BadInputError."""
     from ...ipc.formats import format_name, formats_in
 
+    check_name(client, stream)
     if name is None:
         here = followed_formats(client, stream)
         if here and stream not in here.values():

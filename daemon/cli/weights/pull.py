@@ -64,6 +64,15 @@ def pull(
         pulled = client.pull(
             stream, out, version=number, wait_s=wait_s, progress=lambda done, total: show("pull", done, total)
         )
+    listed = formats.all_formats(client, stream) if number is None else []
+    for each in listed:
+        if each.stream == stream and each.dropped:
+            others = ", ".join(other.name for other in listed if not other.dropped)
+            click.echo(
+                f"warning: the trainer has dropped this format after version {each.version}; "
+                f"version {max(other.version for other in listed)} is only in {others or listed[0].stream}",
+                err=True,
+            )
     if as_json:
         console.print_json({"version": pulled, "out": str(out)})
     elif quiet:

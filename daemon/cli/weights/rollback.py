@@ -33,16 +33,21 @@ def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, soc
 
     Run it on the head. Stop the trainer first, or its next step replaces the rollback.
     """
+    formats.check_name(client := client_of(home, socket), stream)
     with console.steps(quiet=as_json) as show:
         show(f"rebuilding and publishing version {to}")
-        result = client_of(home, socket).rollback(stream, to, label=label)
+        result = client.rollback(stream, to, label=label)
     if as_json:
         console.print_json(result)
     else:
         for warning in result.warnings:
             click.echo(f"warning: {warning}", err=True)
-        patch = format_size(result.patch_bytes)
-        click.echo(f"published {stream} version {result.version} with the files of version {to}; patch {patch}")
+        listed = formats.all_formats(client, result.stream)
+        moved = {each.stream: f" in {each.name}" for each in listed if each.name and each.version == result.version}
+        main = listed[0].stream if moved else stream
+        for own, where in (moved or {result.stream: ""}).items():
+            patch = f"; patch {format_size(result.patch_bytes)}" if own == result.stream else ""
+            click.echo(f"published {main} version {result.version}{where} with the files of version {to}{patch}")
 
 
 @click.command()
@@ -56,7 +61,7 @@ def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | 
 
     A pin is a full copy in the home, of each format that the node has. Pin on the head to be able to roll back to it.
     """
-    client = client_of(home, socket)
+    formats.check_name(client := client_of(home, socket), stream)
     with console.steps(quiet=as_json) as show:
         show(f"rebuilding version {version}")
         pinned = client.pin(stream, version)
@@ -78,6 +83,7 @@ def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | 
 @options.socket
 def unpin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | None) -> None:
     """Delete this node's pinned copy of a version, in all formats."""
-    client_of(home, socket).unpin(stream, version)
+    formats.check_name(client := client_of(home, socket), stream)
+    client.unpin(stream, version)
     text = f"unpinned {stream} version {version}"
     console.print_result({"stream": stream, "version": version, "pinned": False}, text, as_json=as_json)

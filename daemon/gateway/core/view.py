@@ -43,6 +43,8 @@ class HostView:
     """The format of the newest version, or "" if the stream has no formats."""
     main_stream: str = ""
     """The stream of which this one is a further format, or ""."""
+    absence: str = ""
+    """Why this format's stream does not exist although its main stream does, with the remedy, or ""."""
     _last_stop = "", 0  # the manifest where `logged_stop` last ended, and how many steps were pending then
 
     def is_news(self, status: StreamStatus) -> bool:
@@ -51,7 +53,7 @@ class HostView:
 
     def observe(self, status: StreamStatus, known: list[VersionInfo] | None, now_s: float) -> None:
         """Take the daemon's status and, if that is news, its versions."""
-        before, self.status, self.failure = self.current, status, ""
+        before, self.status, self.failure, self.absence = self.current, status, "", ""
         if status.head:  # a daemon that has lost its records changes nothing in the engine
             self.format, self.main_stream = status.head.format, status.head.main_stream
         if self.current != before:

@@ -275,6 +275,28 @@ async def test_a_gateway_waits_for_its_format_and_a_wrong_name_gets_the_right_on
 
 
 @simulated
+async def test_a_wrong_demand_gets_an_example_in_json(open_fp8):
+    gateway = await open_fp8()
+    for demand in {"formats": "fp8"}, {"format": "fp8"}:
+        answer = await complete(gateway, weight_version=demand)
+        assert 'such as {"formats": ["fp8"]}' in answer.json()["error"]["message"]
+    answer = await complete(gateway, {"X-Weight-Version-Formats": "fp8"}, ["bf16"])
+    assert 'formats is ["bf16"] in the body and ["fp8"] in the headers' in answer.json()["error"]["message"]
+
+
+@simulated
+async def test_a_gateway_that_names_the_first_format_as_a_stream_says_where_it_is(
+    open_gateway, node, vllm, monkeypatch
+):
+    monkeypatch.setattr(format_choice, "_log", log := Mock())
+    await node.commit(1, format_name="bf16")
+    gateway = await open_gateway(vllm, stream=f"{STREAM}.bf16")
+    await asyncio.sleep(80)
+    assert ["bf16 is the first format of qwen" in call.args[0] for call in log.warning.call_args_list] == [True]
+    assert "with --stream qwen --format bf16" in str((await gateway.ask("/health")).json()["reasons"])
+
+
+@simulated
 async def test_a_host_warns_once_of_its_dropped_format_and_of_others_that_it_stores(
     open_gateway, node, vllm, monkeypatch
 ):

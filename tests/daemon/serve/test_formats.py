@@ -177,6 +177,37 @@ async def test_the_nodes_of_an_engine_must_have_one_format_under_either_of_its_n
 
 
 @pytest.mark.slow
+async def test_the_host_of_a_deleted_format_is_not_ready_and_says_why(head, root, serve):
+    async def delete(stream):
+        assert (await head.command("stream", "delete", stream, "--yes")).returncode == 0
+
+    async def unready(host, why):
+        await host.answering("/health", lambda code, body: code == 503 and why in str(body))
+        await host.until(lambda: why in host.log)
+
+    await publish(head, root, 1)
+    async with serve("a", "--format", "fp8", command=patched("daemon.gateway.format_choice", "_WATCH_S = 0.1")) as host:
+        await host.serving(1)
+        await delete("qwen.fp8")
+        await unready(host, "format was deleted from stream qwen")
+        await publish(head, root, 2)
+        await host.serving(2)
+        await host.answering("/health", lambda code, _: code == 200)
+        await delete("qwen")
+        await head.publish("qwen", folder_of(root, 3, "fp8"), format=Format("fp8", False, bytes(8), tags_of(["fp8"])))
+        await unready(host, "fp8 is now the first format of qwen")
+        host.process.terminate()
+        await host.ended()
+    async with serve("a", stream="qwen.fp8") as host:
+        await host.until(lambda: "fp8 is the first format of qwen" in host.log)
+        host.process.terminate()
+        await host.ended()
+    async with serve("a", "--format", "fp8") as host:
+        await host.serving(3)
+        assert await generated(host) == (3, 803)
+
+
+@pytest.mark.slow
 async def test_the_gateway_command_takes_a_format(head, root):
     await publish(head, root, 1)
     async with ContractVllm() as engine, aiohttp.ClientSession() as session:

@@ -66,6 +66,31 @@ async def test_pull_waits_for_the_first_version_of_a_format(root, run):
     assert "name one of bf16, fp8" in await said(run, "fp8", f"{line} fp4 --wait 1m", 3)
 
 
+async def test_a_rollback_prints_each_format_that_moved(run):
+    await run.step("head", 0, (*BOTH, "int4"))
+    await run.step("head", 1)
+    for version, stream in (3, STREAM), (4, FP8):
+        text = await said(run, "head", f"rollback --stream {stream} --to 1")
+        assert all(f"published qwen version {version} in {name} with the files of version 1" in text for name in BOTH)
+        assert "int4" not in text
+
+
+async def test_the_first_format_is_not_found_under_a_name_of_its_own(root, run):
+    await run.step("head", 0)
+    lines = f"pull --out {root / 'out'}", "pin --version 1", "unpin --version 1", "rollback --to 1", "fleet", "wait"
+    for line in (*(f"{each} --stream" for each in lines), "versions --stream", "stream delete --yes"):
+        assert "bf16 is the first format of qwen" in await said(run, "head", f"{line} qwen.bf16", 7)
+
+
+async def test_pull_warns_of_a_dropped_format(root, run):
+    await run.step("head", 0, (*BOTH, "int4"))
+    await run.step("head", 1, ["fp8"])
+    options = {"": True, "--format int4": True, "--format fp8": False, "--version 1": False}
+    for option, warns in options.items():
+        text = await said(run, "head", f"pull --stream qwen {option} --out {root / str(len(option))}")
+        assert ("dropped this format after version 1; version 2 is only in fp8" in text) == warns
+
+
 async def test_a_barrier_does_not_wait_for_a_deleted_format(run):
     await run.host("bf16")
     await run.step("head", 0)
