@@ -134,9 +134,9 @@ class History:
                 f"a publish came between two formats, so version {version} returned as {numbers}",
                 remedy="stop the trainer, and roll back again",
             )
-        own, *others = results
-        warnings = [*own.warnings, *(f"{each.stream}: {text}" for each in others for text in each.warnings)]
-        return msgspec.structs.replace(own, warnings=warnings)
+        first, *others = results
+        warnings = [*first.warnings, *(f"{each.stream}: {text}" for each in others for text in each.warnings)]
+        return msgspec.structs.replace(first, warnings=warnings)
 
     async def _formats_with(self, stream: str, version: int) -> dict[str, Format | None]:
         """Return the formats of a rollback, by their streams. Dropped ones return only if no other has the version."""
