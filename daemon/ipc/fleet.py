@@ -9,7 +9,7 @@ import msgspec
 from ...protocol.ids import StreamName
 from ...protocol.wire.manifest import Cause, CheckResult, EngineState, Phase, Reload, ShortId
 from ...protocol.wire.reports import MAX_REACHED, SettingsReport, UpdateCall
-from .public_paths import by_field_names, use_public_paths
+from .public_paths import by_field_names, use_public_paths, with_new_fields
 from .schemas import StreamFormat
 
 Until = Literal["committed", "serving"]
@@ -108,7 +108,7 @@ class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
     formats: list[StreamFormat] = []
     """If the stream has formats, `hosts` has the hosts of all of them, and `latest` is the newest version of any."""
 
-    __reduce__ = by_field_names
+    __reduce__ = with_new_fields("formats")
 
 
 class BarrierResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ import msgspec
 
 from ...protocol.wire.manifest import Format
 from ..errors.problem import Problem as Problem  # noqa: PLC0414 -- exported from here too
-from .public_paths import by_field_names, use_public_paths
+from .public_paths import by_field_names, use_public_paths, with_new_fields
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
@@ -58,6 +58,8 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     format: str = ""
     """The name of its format, if it was published with one."""
 
+    __reduce__ = with_new_fields("format")
+
 
 class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
     """A delta that is ready. The version that it leads to is signed, but need not be committed on this node yet."""
@@ -80,6 +82,8 @@ class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
     engine_settings: str = ""
     """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
     format: str = ""
+
+    __reduce__ = with_new_fields("format")
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,6 +168,8 @@ class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
     format_tags: dict[str, bytes] = {}
     """For those streams, `Format.tags` of the newest step. They also show the formats that it has yet to reach."""
 
+    __reduce__ = with_new_fields("formats", "format_tags")
+
 
 class VersionLife(msgspec.Struct, frozen=True, kw_only=True):
     """What happened to a version on this node."""
@@ -194,6 +200,8 @@ class HeadInfo(msgspec.Struct, frozen=True, kw_only=True):
     format: str = ""
     main_stream: str = ""
     """The stream of which this one is a further format."""
+
+    __reduce__ = with_new_fields("format", "main_stream")
 
 
 class StreamState(StrEnum):

@@ -109,7 +109,7 @@ def test_every_class_that_processes_share_reaches_a_rank_of_0_5_0_and_returns():
     modules = [importlib.import_module(each.name) for each in pkgutil.iter_modules(ipc.__path__, f"{ipc.__name__}.")]
     classes = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
     classes = [each for each in classes if each.__module__ == "patchswarm" or each.__module__.startswith(ipc.__name__)]
-    never_sent = ("Accepted", "MakeRoom", "ObjectRequest")
+    never_sent = ("Accepted", "MakeRoom", "ObjectRequest", "StreamFormat")
     classes = [each for each in classes if each.__name__ not in never_sent]
     sent = [*classes, Rule.SERVED, NoRule.NEW]
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
@@ -137,6 +137,7 @@ def example_of(kind):
 def test_every_public_error_and_result_that_ray_pickles_reaches_a_process_of_0_5_0_and_returns(dumps):
     public = (getattr(patchswarm, name) for name in patchswarm.__all__)
     classes = [each for each in public if each.__module__ == "patchswarm" or each.__module__.startswith(ipc.__name__)]
+    classes.remove(patchswarm.StreamFormat)  # it travels only inside other results
     assert len(classes) > 50
     sent = [*classes, *map(example_of, classes)]
     echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
@@ -160,6 +161,22 @@ def test_a_process_of_0_5_0_skips_a_hosts_traffic():
     line = [*released_python(SIXTH), "-c", echo]
     back = subprocess.run(line, input=(data := pickle.dumps(host)), capture_output=True, check=True).stdout
     assert (pickle.loads(data), pickle.loads(back)) == (host, known)
+
+
+@pytest.mark.extended
+def test_a_process_of_0_5_0_skips_formats():
+    own = [patchswarm.StreamFormat(name="fp8", stream="s.fp8", version=2)]
+    known = [
+        patchswarm.FleetStatus(stream="s", epoch=1, latest=2, hosts=[example_of(patchswarm.FleetHost)]),
+        patchswarm.ClusterStreams(streams=[], outdated_nodes=[]),
+        *map(example_of, (patchswarm.VersionInfo, patchswarm.HeadInfo)),
+    ]
+    added = {"formats": own}, {"formats": {"s": own}, "format_tags": {"s": b"\xff"}}, *[{"format": "fp8"}] * 2
+    sent = [msgspec.structs.replace(each, **more) for each, more in zip(known, added, strict=True)]
+    echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    line = [*released_python(SIXTH), "-c", echo]
+    back = subprocess.run(line, input=(data := pickle.dumps(sent)), capture_output=True, check=True).stdout
+    assert (pickle.loads(data), pickle.loads(back)) == (sent, known)
 
 
 @pytest.mark.slow
