@@ -487,17 +487,11 @@ class Publisher:
             if background or not isinstance(own, str | os.PathLike) or is_auto(request.dtype):
                 request = replace(request, latest=stages.cache.latest(request.target))
             plan = stages.planner.plan(own, request, exclude, keep, like)
-            if background:
-                finish = stages.dispatcher.snapshot(plan, request)
-                check()
-                return finish
-            send = stages.dispatcher.checked(plan, request)
-
-            def send_unchanged() -> PublishResult:
-                check()
-                return send()
-
-            return send_unchanged
+            if not background:
+                return stages.dispatcher.checked(plan, replace(request, check_source=check))
+            finish = stages.dispatcher.snapshot(plan, request)
+            check()
+            return finish
 
         return self._begin(outputs, begin)
 

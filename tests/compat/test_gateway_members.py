@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from patchswarm import StreamState, StreamStatus
 from patchswarm.daemon.gateway.admission import AdmissionGate
 from patchswarm.daemon.gateway.drivers.openai import OpenAiEngine
 from patchswarm.daemon.gateway.drivers.sglang import SglangEngine
@@ -71,7 +72,7 @@ def test_a_follower_assigns_before_the_constructor_and_sees_our_assignments():
             self.status, self.held = None, []
             super().__init__(None, Target("s"), lambda: None)
 
-    Watching().view.observe(None, None, 0)
+    Watching().view.observe(StreamStatus(stream="s", state=StreamState.WAITING), None, 0)
     assert failures == ["the daemon has not been contacted yet", ""]
 
 

@@ -54,7 +54,7 @@ class HostView:
     def observe(self, status: StreamStatus, known: list[VersionInfo] | None, now_s: float) -> None:
         """Take the daemon's status and, if that is news, its versions."""
         before, self.status, self.failure, self.absence = self.current, status, "", ""
-        if status and status.head:  # a daemon that has lost its records changes nothing in the engine
+        if status.head:  # a daemon that has lost its records changes nothing in the engine
             self.format, self.main_stream = status.head.format, status.head.main_stream
         if self.current != before:
             self.since_s = now_s

@@ -47,6 +47,8 @@ class Request:
     timeout_s: float = RANKS_TIMEOUT_S
     held: ExitStack = field(default_factory=ExitStack)
     """Releases the copies of the weights, once no format may have to be sent again."""
+    check_source: Callable[[], None] = lambda: None
+    """Runs before each attempt to send a directory, and raises if that no longer has the step of the other formats."""
 
     def __post_init__(self) -> None:
         require_label(self.label)

@@ -120,6 +120,7 @@ class CheckpointSender:
 
     @as_trainer()
     def _send_once(self, directory: Path, request: Request, version: int | None) -> PublishResult:
+        request.check_source()
         # A subclass of `Client` that was written for an earlier release does not take the argument.
         named: dict[str, Any] = {"format": own} if (own := request.target.format) else {}
         return request.target.client.publish(

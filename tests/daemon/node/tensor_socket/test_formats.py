@@ -363,3 +363,17 @@ def test_bad_formats_are_refused_with_the_cause(given, text):
 def test_text_and_a_mapping_of_texts_are_read_alike():
     expected = {"bf16": None, "fp8": 128, "fp4": "/a=b"}
     assert read_formats(" BF16=none, fp8 = 128,fp4=/a=b") == read_formats(expected | {"fp8": "128"}) == expected
+
+
+async def test_a_folder_that_is_saved_again_while_a_format_waits_out_an_outage_is_refused(run):
+    def publish(directory, *, stream, **options):
+        if stream == "s.b" and outages:
+            run.train().save_pretrained(directory)
+            raise outages.pop()
+        return send(directory, stream=stream, **options)
+
+    send, outages = run.client.publish, [PublishBusyError("busy")]
+    publisher = Publisher("s", client=run.client, formats="a,b", retry_s=60)
+    with mock.patch.object(run.client, "publish", publish), pytest.raises(BadSourceError, match="between two formats"):
+        await asyncio.to_thread(publisher.publish, run.root / "plain")
+    assert await asyncio.to_thread(run.listed) == {"a": ("s", 1)}
