@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final, Literal, get_type_hints
 import msgspec
 
 from ...protocol.errors import MessageError
-from ...protocol.gossip.formats import format_stream
+from ...protocol.gossip.formats import format_stream, named_main
 from ...protocol.ids import FORMAT_NAME, check_stream_name, check_stream_pattern, matches_stream
 from ..errors import BadInputError, ConfigError
 from .home import WATCH, Home, write_private
@@ -297,6 +297,10 @@ class Stream(Section, frozen=True):
     def always_anchors(self) -> bool:
         """Whether cumulative patches are made even if no host can use them."""
         return self.anchor_every is not _Unset.ANCHOR_EVERY
+
+
+class _Defaults(Stream, frozen=True):
+    """A table that spells out defaults. It equals no `Stream`, so its format does not inherit other values."""
 
 
 class Local(Section, frozen=True):
@@ -605,12 +609,20 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 _check_stream(name)
             except ValueError as error:
                 raise ConfigError(f"{where}: stream.{name}: {error}") from None
-        values["stream"] = {name: convert(table, Stream, where, f"stream.{name}") for name, table in streams.items()}
+        values["stream"] = {name: _stream(name, table, where) for name, table in streams.items()}
         config = _resolve(cls(**values), home.root)
         for folder in (home.keys, home.invites, home.chunks, *(home.root / name for name in ("pins", "shares", WATCH))):
             if config.storage.slot_dir.is_relative_to(folder):
                 raise ConfigError(f"{where}: storage.slot_dir: the daemon uses {folder} itself; choose another place")
         return config
+
+
+def _stream(name: str, table: Mapping[str, Any], where: str) -> Stream:
+    """Convert the table [stream.NAME]. Raises ConfigError."""
+    own: Stream = convert(table, Stream, where, f"stream.{name}")
+    if named_main(name) != name and table.keys() - {"base"} and own == Stream(base=own.base):
+        return _Defaults(*msgspec.structs.astuple(own))
+    return own
 
 
 def _refuse_misplaced(raw: Mapping[str, Any], where: str) -> None:

@@ -10,6 +10,7 @@ from support.ranks.socket_ranks import LAYOUT
 from support.timing import PATIENCE_S, until
 
 from patchswarm import AsyncClient
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import NOT_SERVED, Config, Stream
 from patchswarm.daemon.ipc.errors import LocalError, NotPublisherError
 from patchswarm.daemon.ipc.fleet import Registration, ServedVersion
@@ -143,3 +144,10 @@ def test_a_base_of_its_own_leaves_a_format_the_other_settings():
     config = Config(stream={"s": Stream(full_every=3, base=Path("/bf16")), "s.fp8": Stream(base=Path("/fp8"))})
     assert config.of_stream("s.fp8", "s") == Stream(full_every=3, base=Path("/fp8"))
     assert config.of_stream("s.fp8") == config.of_stream("s.fp8", "s.fp8") == Stream(base=Path("/fp8"))
+
+
+@pytest.mark.parametrize(("line", "keeps"), [("keep_replica = false", False), ('base = "/fp8"', True), ("", True)])
+def test_a_format_may_set_a_key_back_to_its_default(tmp_path, line, keeps):
+    config = Config.parse(f'[stream.s]\nkeep_replica = true\n[stream."s.fp8"]\n{line}', Home(tmp_path))
+    assert config.keeps_replica("s.fp8", "s") == keeps
+    assert not config.of_stream("s.fp8", "s").always_anchors
