@@ -169,7 +169,7 @@ def lead(base: Path, trained: Any, options: dict[str, Any], others: list[bytes])
         vars(publish).update(_daemons=daemons, _latest=known)
         plans.append(publish._plan_with(Rule.SERVED))  # noqa: SLF001
         publish._new_exchange(plans[-1].schedule)  # noqa: SLF001
-        return lambda: mock.MagicMock(engine_settings="")
+        return lambda: mock.MagicMock(version=1, engine_settings="")
 
     with mock.patch.object(publisher.ShardedPublisher, "begin", plan_only):
         leader = Publisher("policy", client=Client(base / "no-daemon"), side_files=base)
