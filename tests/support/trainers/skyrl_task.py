@@ -33,8 +33,8 @@ def note(kind, **fields):
         print(json.dumps(fields), file=file)
 
 
-async def complete(self, session, request, oldest, original=Completer.complete):
-    answer = await original(self, session, request, oldest)
+async def complete(self, session, request, oldest, original=Completer.complete, **options):
+    answer = await original(self, session, request, oldest, **options)
     labels = {"start": answer.start, "end": answer.end, "gateway": answer.gateway, "session": session}
     tokens = {"prompt": request.prompt_ids, "ids": answer.body.token_ids, "logprobs": answer.body.log_probs}
     note("turns", temperature=request.sampling["temperature"], **labels, **tokens)
