@@ -126,7 +126,9 @@ class History:
 
     def check_weights(self, who: object, version: int, label: str, weights: Weights, stream: str = STREAM) -> None:
         """Check the tensors that a reader has got, also against those of the first reader in another format."""
-        first, step = self._steps.setdefault(version, (stream, converted(weights, stream)))
+        if version not in self._steps:  # an engine changes its tensors in place
+            self._steps[version] = stream, {name: each.copy() for name, each in converted(weights, stream).items()}
+        first, step = self._steps[version]
         if first != stream:
             if not are_equal(converted(weights, stream), step):
                 self._world.fail("number", f"{who} has version {version} of {stream}, which is another step in {first}")
