@@ -87,6 +87,8 @@ class View:
 
         self.joins: dict[str, tuple[int, int, int]] = {}
         """The progress of each stream that is being fetched by blocks, as `fetching` returns it."""
+        self.inherited: set[str] = set()
+        """The streams to which a head that has just been restored has not yet begun to publish."""
         self._first_seen_s: dict[str, dict[tuple[int, int], float]] = {}  # when each version was first seen
         self._recipes: dict[str, tuple[set[bytes], Recipe | None]] = {}  # by stream: the starts, and the answer
 

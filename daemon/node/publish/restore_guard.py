@@ -88,6 +88,10 @@ async def wait_for_peers(swarm: View, home: Path) -> bool:
 
 async def wait_for_metadata(view: View, stream: str, *, is_restored: bool = False) -> None:
     """Delay a publish while a seeding head gets back metadata that new hosts need. Its loss would cost a snapshot."""
+    if is_restored:  # only the first publish is told, but it holds for each stream and format
+        view.inherited.update(view.records.streams)
+    is_inherited = stream in view.inherited
+    view.inherited.discard(stream)
     if not view.is_seeding(stream) or not any(state.stream == stream for state in view.wanted_metadata()):
         return
     chain = view.needed_chain(stream)
@@ -99,7 +103,7 @@ async def wait_for_metadata(view: View, stream: str, *, is_restored: bool = Fals
             return
         if left < least:
             deadline_s = time.monotonic() + _METADATA_STALL_S
-            if is_restored and least == math.inf:  # it has been asking each peer since that connected
+            if is_inherited and least == math.inf:  # it has been asking each peer since that connected
                 asked_s = max((peer.since_s for peer in view.connected()), default=math.inf)
                 deadline_s = min(deadline_s, max(asked_s + _METADATA_STALL_S, time.monotonic() + SYNC_S))
             least = left

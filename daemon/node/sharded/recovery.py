@@ -219,7 +219,20 @@ class ShareRecovery:
         while self._context.driver.view.transition_to(stream, parent) is None or gossip.lacks_records(stream):
             with contextlib.suppress(StorageError):
                 await self._reader.patches.patch_to(parent)
+            if self._is_parent_lost():
+                return
             await asyncio.sleep(_POLL_S)
+
+    def _is_parent_lost(self) -> bool:
+        """Whether its metadata was lost with a head, and the stream has no host that could yet dial in with it."""
+        stream, gossip, now_s = self._grant.stream, self._view.records, time.monotonic()
+        patches = gossip.patches_to(stream, self._grant.parent)
+        return (
+            bool(patches)
+            and all(self._view.is_metadata_lost(each, now_s) for each in patches)
+            and not gossip.lacks_records(stream)
+            and not any(head.stream == stream for record in gossip.nodes.values() for head in record.all_heads)
+        )
 
     async def _meet_neighbors(self) -> None:
         """Wait for a new daemon's connections, because the head can only pass on whole blocks."""

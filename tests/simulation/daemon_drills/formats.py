@@ -126,6 +126,24 @@ def a_restored_head_learns_a_formats_number_from_the_host_of_another(s):
     assert versions(s, [kept, s.fleet.join(streams=[FURTHER])]) == [4, 4]
 
 
+@drill(kind=Kind.TOKEN, formats=FORMATS, loses_head=True, tier="extended")
+def a_new_head_waits_briefly_for_the_lost_metadata_of_a_format_without_a_host(s):
+    two_hosts(s)
+    s.fleet.back_up()
+    s.trainer.start_job([s.trainer.new_node()])
+    heads = Heads(s.fleet, s.trainer)
+    assert [heads.step(), heads.step()] == [1, 2]
+    heads.hooks.stop()
+    s.trainer.end_job()
+    heads.lose(Loss.DESTROYED)
+    heads.provide(s.fleet.backups[-1], moves=False).start()
+    s.trainer.start_job([s.trainer.new_node()])
+    s.sleep(20)
+    began_s = s.world.scheduler.now_s
+    assert heads.step() == 3
+    assert s.world.scheduler.now_s - began_s < 8  # neither 12 s on the head, nor 15 s on the trainer node
+
+
 @drill(formats=BOTH, has_mirror=True, tier="extended")
 def a_restored_head_learns_a_formats_number_from_the_mirror(s):
     assert publish(s, PLAIN) == 1
