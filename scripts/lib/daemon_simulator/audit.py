@@ -167,7 +167,7 @@ class Audit:
 
         def find(name: bytes, size: int) -> bytes | None:
             paths = (Path(self.of[each].path_of(name)) for each in machines)
-            return next((path.read_bytes() for path in paths if path.exists()), None) or self.mirror.chunk(name, size)
+            return stored.intact_chunk(name, paths) or self.mirror.chunk(name, size)
 
         patches = [each for each in patches if each.stream == host.stream]
         version, latest = self.of[host].mark, self.history.latest_in(host.stream)

@@ -79,7 +79,7 @@ def check_storage(fleet: Fleet) -> None:
 
     def find(name: bytes, _size: int) -> bytes | None:
         paths = (each.home / "chunks" / name[:1].hex() / name.hex() for each in fleet.machines)
-        return next((path.read_bytes() for path in paths if path.exists()), None)
+        return stored.intact_chunk(name, paths)
 
     owners = {
         name.hex(): stream

@@ -38,8 +38,12 @@ def converted(weights: Weights, stream: str) -> Weights:
 
 
 def save(folder: Path, weights: Weights, streams: Iterable[str]) -> list[Path]:
-    """Write what a directory gives in the formats of these streams, and return the folders."""
+    """Write what a directory gives in the formats of these streams, and return the folders.
+
+    `folder` itself is always among them, since the real `Publisher` watches it even if the first format is dropped.
+    """
     folders = {each: _folder_of(folder, each) for each in streams}
+    folders.setdefault(STREAM, folder)
     for stream, own in folders.items():
         own.mkdir(exist_ok=True)
         for name, data in checkpoint(converted(weights, stream)).items():

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from msgspec import msgpack
 
+from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.encryption import index_entries, open_blob
 from patchswarm.protocol.wire.manifest import BlobRef, Route, Transition
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -80,6 +81,11 @@ def patches_in(records: Iterable[tuple[int, bytes]], stream: str = STREAM) -> li
     """Return a stream's patches among signed records."""
     found = (_patch(data) for kind, data in records if kind == ObjectKind.TRANSITION)
     return [each for each in found if each.stream == stream]
+
+
+def intact_chunk(name: bytes, paths: Iterable[Path]) -> bytes | None:
+    """Return a chunk from the first of these files that has it whole. A power cut may have torn an unsynced one."""
+    return next((data for path in paths if path.exists() and digest(data := path.read_bytes()) == name), None)
 
 
 def has_blob(blob: BlobRef, chunks: Chunks) -> bool:
