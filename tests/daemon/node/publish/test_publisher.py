@@ -33,6 +33,7 @@ class Head:
             unconfirmed=lambda: "",
             is_seeding=lambda _: False,
             follows=lambda _: True,
+            inherited=set(),
             engine_settings=lambda _: "latest",
         )
         self.driver = SimpleNamespace(
