@@ -230,7 +230,6 @@ class ShareRecovery:
         return (
             bool(patches)
             and all(self._view.is_metadata_lost(each, now_s) for each in patches)
-            and not gossip.lacks_records(stream)
             and not any(head.stream == stream for record in gossip.nodes.values() for head in record.all_heads)
         )
 

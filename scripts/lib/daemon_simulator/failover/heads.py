@@ -141,7 +141,10 @@ class Heads:
         world, took_s = self.world, self.world.scheduler.now_s - self._started_s
         if took_s - min(self._stranded_s, CHAIN_WAIT_S) > TARGET_S:
             world.fail("failover", f"the hosts got version {version} only {took_s:.1f} s after the new head's start")
-        for stream in sorted({each.stream for each in self.fleet.working_hosts} or self.fleet.streams):
+        # A format with neither a host nor a mirror may have no earlier version left to make a step from.
+        hosted = {each.stream for each in self.fleet.hosts}
+        kept = [each for each in self.fleet.streams if world.scenario.has_mirror or each in hosted]
+        for stream in sorted({each.stream for each in self.fleet.working_hosts} or kept):
             steps = (each for each in self.signatures.patches[version] if each.source and each.stream == stream)
             sizes = [sum(part.size for part in each.parts) for each in steps]
             if not sizes or min(sizes) > world.scenario.model_bytes / 8:
