@@ -64,9 +64,9 @@ class _RemoteLedger:
 class FleetClient(LLMServerClient):
     """What the agent loops call. Each of their processes gets a copy, and sends its requests to the router itself."""
 
-    def __init__(self, config: Any, options: Options, policy: Policy, ledger: Any) -> None:
+    def __init__(self, config: Any, options: Options, policy: Policy, ledger: Any, same_keys: bool = False) -> None:
         super().__init__(config)
-        self._arguments = options, policy, _RemoteLedger(ledger)
+        self._arguments = options, policy, _RemoteLedger(ledger), same_keys
 
     @functools.cached_property
     def _generator(self) -> Generator:
@@ -140,7 +140,8 @@ class FleetReplica(RolloutReplica):
             logging.getLogger("patchswarm").warning("unlike with verl's own engines, %s", each)
         if self.options.formats and not self._is_v1:  # the batches of verl 0.9's other trainers are not counted
             warn_unless_corrected(self._published_formats, config)
-        return FleetClient(config, self.options, self.setup.policy(ranks, is_async=is_async), self.ledger)
+        policy = self.setup.policy(ranks, is_async=is_async)
+        return FleetClient(config, self.options, policy, self.ledger, same_keys=not self._is_v1)
 
     async def update(self, workers: list[Any], step: int | None) -> dict[str, float]:
         """Publish the actor's weights, once per step, and require them of later requests. Returns metrics."""

@@ -139,9 +139,12 @@ def _centering_fields(top: TopLogprobs | None) -> dict[str, Any]:
 
 
 class Generator:
-    """Serves the agent loops of one process. All turns of a trajectory come from one process."""
+    """Serves the agent loops of one process. All turns of a trajectory come from one process.
 
-    def __init__(self, options: Options, policy: Policy, steps: Steps) -> None:
+    With `same_keys`, only a job that names formats gets labels, because the hosts of an adapter's base may differ.
+    """
+
+    def __init__(self, options: Options, policy: Policy, steps: Steps, same_keys: bool = False) -> None:
         self._options = options
         self._policy = policy
         self._ledger = steps
@@ -152,6 +155,7 @@ class Generator:
         self._steps: dict[int, int] = {}
         self._has_seen_images = False
         self._has_formats = bool(options.formats)
+        self._same_keys = same_keys
         self._turns: OrderedDict[str, _LastTurn] = OrderedDict()
         # Ray limits an actor's concurrent calls, so waiting calls could shut out the call that they wait for.
         self._asking_oldest, self._asking_step = asyncio.Lock(), asyncio.Lock()
@@ -185,7 +189,8 @@ class Generator:
             digest = _digest((prompt_ids + tokens.token_ids)[:-1], request.images)
             turn = _LastTurn(answer.end, weakref.ref(tokens.routed_experts), digest)
         labels: dict[str, Any] = {}
-        if (turns := before.turns() if before.turns else None) or answer.origin or self._has_formats:
+        turns = before.turns() if before.turns else None
+        if self._has_formats or ((turns or answer.origin) and not self._same_keys):
             turns = turns or _Turns()
             turns.append(answer.turn(len(tokens.token_ids), answer.start, answer.end))
             turn = replace(turn, turns=weakref.ref(turns))

@@ -104,12 +104,12 @@ async def job(monkeypatch):
         await state.ledger.record(step, version)
         await state.ledger.make_due(step)
 
-    async def start(routing=None, context=12, vision=(), **given):
+    async def start(routing=None, context=12, vision=(), same_keys=False, **given):
         options = options_of({"endpoint": f"127.0.0.1:{server.port}", "stream": "policy", **given})
         state.ledger = Ledger(options.max_lag)
         await publish(40, 7)
         policy = Policy(4, 6, context, {"repetition_penalty": 1.0}, routing, *vision)
-        generator = Generator(options, policy, state.ledger)
+        generator = Generator(options, policy, state.ledger, same_keys)
 
         def generate(session="a", prompt=(1, 2), media=None, **sampling):
             return generator.generate(session, list(prompt), sampling, **media or {})
@@ -497,3 +497,10 @@ def test_a_batch_counts_without_its_padding(monkeypatch, caplog, correction):
     assert logged["patchswarm/format/fp8/share"] == 0.5
     assert logged.get("patchswarm/format/_mixed/logprob_diff") == (None if "bypass_mode" in correction else 3)
     assert caplog.text.count("rollout_correction.rollout_is") == (not correction)
+
+
+async def test_an_older_trainer_that_names_no_formats_has_the_same_fields_from_every_host(job):
+    generate = await job.start(same_keys=True)
+    plain = (await generate("plain"))["extra_fields"]
+    job.format = "fp8"
+    assert (await generate())["extra_fields"].keys() == plain.keys()
