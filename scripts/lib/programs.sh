@@ -20,9 +20,9 @@ _from_conda() {
 # install_programs: installs those that are missing, which needs root.
 install_programs() {
   local each beside=()
-  # The status page's browser, a router, a metrics server, a web server, a service manager, a proxy, NAT and Slurm.
+  # The status page's browser, a router, a metrics server, a web server, a service manager, a proxy, NAT, a cache and Slurm.
   for each in chromium:chromium haproxy:haproxy prometheus:prometheus nginx:nginx-light systemd-analyze:systemd \
-    tinyproxy:tinyproxy-bin nft:nftables slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client; do
+    tinyproxy:tinyproxy-bin nft:nftables varnishd:varnish slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client; do
     command -v "${each%:*}" >/dev/null || beside+=("${each#*:}")
   done
   if ((${#beside[@]})) && ! _install "${beside[@]}"; then

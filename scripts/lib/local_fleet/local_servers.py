@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -24,7 +25,7 @@ S3_ENVIRONMENT = {
 
 
 @contextlib.contextmanager
-def run_seaweedfs(scratch: Path, host: str = "127.0.0.1") -> Iterator[str]:
+def run_seaweedfs(scratch: Path, host: str = "127.0.0.1", room_mb: int = 512) -> Iterator[str]:
     """Run `weed` with an empty bucket, and yield its S3 endpoint on loopback. That also listens on `host`."""
     scratch.mkdir()
     key = {"accessKey": S3_ENVIRONMENT["AWS_ACCESS_KEY_ID"], "secretKey": S3_ENVIRONMENT["AWS_SECRET_ACCESS_KEY"]}
@@ -40,7 +41,7 @@ def run_seaweedfs(scratch: Path, host: str = "127.0.0.1") -> Iterator[str]:
         "ip.bind": "127.0.0.1",
         "master.telemetry": "false",
         "master.peers": "none",
-        "master.volumeSizeLimitMB": 16,
+        "master.volumeSizeLimitMB": room_mb // 32,
         "volume.max": 32,
         "volume.minFreeSpace": "1MiB",
         "volume.preStopSeconds": 0,
@@ -55,10 +56,33 @@ def run_seaweedfs(scratch: Path, host: str = "127.0.0.1") -> Iterator[str]:
         with running(command, ports["s3.port"], scratch / "said", signal.SIGKILL):
             url = f"http://127.0.0.1:{ports['s3.port']}"
             urllib.request.urlopen(urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT"), timeout=30).close()  # noqa: S310
+            until(lambda: _stores(f"{url}/{S3_BUCKET}/.probe"), "weed has made its volumes")
             yield url
     finally:
         for name, port in ports.items():  # no option moves these
             Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)  # noqa: S108
+
+
+def _stores(url: str) -> bool:
+    """Write and delete an object. The first writes fail with status 500 while the server starts."""
+    with contextlib.suppress(urllib.error.HTTPError):
+        for method, body in ("PUT", b"x"), ("DELETE", None):
+            urllib.request.urlopen(urllib.request.Request(url, body, method=method), timeout=30).close()  # noqa: S310
+        return True
+    return False
+
+
+@contextlib.contextmanager
+def run_varnish(scratch: Path, host: str, origin: tuple[str, int], room_mb: int) -> Iterator[tuple[str, int]]:
+    """Cache `origin` in memory, and yield the cache's address on `host`. It streams a miss to all who wait for it."""
+    scratch.mkdir()
+    port = free_port()
+    command = ["varnishd", "-F", "-j", "none", "-T", "none", "-n", str(scratch), "-s", f"malloc,{room_mb}m"]
+    command += ["-a", f"127.0.0.1:{port}", "-a", f"{host}:{port}", "-b", "{}:{}".format(*origin)]
+    for limit in ("default_ttl", "timeout_idle", "backend_idle_timeout", "send_timeout", "first_byte_timeout"):
+        command += ["-p", f"{limit}=86400"]
+    with running(command, port, scratch / "said"):
+        yield host, port
 
 
 def find_nginx() -> str | None:
