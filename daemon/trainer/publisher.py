@@ -1,6 +1,6 @@
 """Publish a trainer's weights: a live model, a state dict, the parts of several ranks, or a saved checkpoint.
 
-publisher = Publisher("qwen")
+publisher = Publisher.for_training("qwen")
 version = publisher.publish_model(model, tokenizer=tokenizer, label=f"step {step}")
 """
 
@@ -14,7 +14,8 @@ from dataclasses import replace
 from functools import cache, cached_property, partial, wraps
 from math import inf, prod
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from types import EllipsisType
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from ...storage.limits import naming_limits
 from ..client.client import Client
@@ -45,6 +46,8 @@ from .tensors.description import gathered, untied
 from .tensors.shard_writer import SHARD_BYTES
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
+_Made = TypeVar("_Made", bound="Publisher")
+_Arguments = ParamSpec("_Arguments")
 
 Source = Tensors | str | os.PathLike[str]
 """A mapping from name to tensor, an iterable of such pairs, or a checkpoint directory."""
@@ -69,7 +72,7 @@ def _timed(method: _Method) -> _Method:
 
 
 class Publisher:
-    """Publishes the versions of one stream. Use it from one thread at a time.
+    """Publishes the versions of one stream. Use it from one thread at a time. A training loop calls `for_training`.
 
     Args:
         stream: The stream's name.
@@ -84,7 +87,7 @@ class Publisher:
         piece_bytes: How much of a tensor is copied at once. A CUDA device needs this much, and twice that pinned.
             A sharded background publish adds buffers of four times the size, up to 64 MiB each.
         retry_s: How long each call waits while the daemon or the head is down or busy. A retry never publishes twice.
-            The default is $PATCHSWARM_RETRY_S. Without that it is 0, or 30 minutes once a hook uses this object.
+            The default is $PATCHSWARM_RETRY_S. Without that it is 0, or 30 minutes for hooks and `for_training`.
         engine_settings: The settings that the hosts' engines must have; see `declare`.
         formats: Publish each step in all of these, under one number. Each name has a checkpoint as for `quantize_like`,
             a size as for `fp8_block`, or None for unquantized weights. Text such as "bf16,fp8=/models/fp8" works too.
@@ -93,6 +96,9 @@ class Publisher:
         last: The result of the latest publish. Its warnings are also logged, to the logger "patchswarm". With
             `formats`, it has the sizes and warnings of all.
     """
+
+    _default_hosts = "all"
+    _default_wait_s = 60.0
 
     def __init__(
         self,
@@ -125,6 +131,19 @@ class Publisher:
         self._pending: Future[int] | None = None
         if engine_settings is not None:
             self.declare(engine_settings)
+
+    @classmethod
+    def for_training(cls: Callable[_Arguments, _Made], *args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Made:
+        """Return a publisher with the defaults that a training loop needs. The arguments are the constructor's.
+
+        Its calls wait out an outage as the hooks do: for `retry_s`, else $PATCHSWARM_RETRY_S, else 30 minutes. If no
+        daemon has run at its address within that time, they fail at once, unless `retry_s` was given.
+        Its `wait_fleet` defaults to `hosts="most"` and to an hour, which leaves time for the engines to start.
+        """
+        publisher = cls(*args, **kwargs)
+        patience_of(publisher).use_hook_default()
+        publisher._default_hosts, publisher._default_wait_s = "most", 3600.0
+        return publisher
 
     @property
     def client(self) -> Client:
@@ -342,15 +361,18 @@ class Publisher:
         self,
         version: int | None = None,
         *,
-        hosts: int | str = "all",
+        hosts: int | str | EllipsisType = ...,
         until: Until = "serving",
-        timeout_s: float | None = 60.0,
+        timeout_s: float | EllipsisType | None = ...,
     ) -> BarrierResult:
         """Wait until enough hosts have a version, as `Client.wait_fleet`. Raises BarrierTimeoutError.
 
         The default version is the last one that this object published, including a background publish.
-        An outage within `retry_s` does not count towards `timeout_s`.
+        `hosts` and `timeout_s` default to "all" and 60, or to "most" and 3600 for a publisher from `for_training`.
+        A `timeout_s` of None means no limit. An outage within `retry_s` does not count towards it.
         """
+        hosts = self._default_hosts if hosts is ... else hosts
+        timeout_s = self._default_wait_s if timeout_s is ... else timeout_s
         wanted = self.flush() if version is None else version
         with self._metrics.waiting():
             result = self._patience.wait_fleet(self.stream, wanted, hosts, until, timeout_s, self._declarer.barrier())
