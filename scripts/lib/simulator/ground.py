@@ -33,6 +33,13 @@ class Ground:
             for host in map_.hosts
         ]
 
+    def bytes_between_sites(self) -> float:
+        """Return the bytes that have left any site so far, control messages included."""
+        network = self.network
+        ups = [up for up, _ in self.site_links]
+        chunk_bytes = sum(float(network.carried[up]) for up in ups if up < len(network.carried))
+        return chunk_bytes + sum(network.control_carried[up] for up in ups)
+
     def path(self, a: int, b: int) -> Path:
         """From host `a` to host `b` of the map."""
         map_ = self.map

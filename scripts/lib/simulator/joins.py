@@ -40,13 +40,13 @@ _WINDOW_BLOCKS: Final = 128
 
 
 class Joiner(Node):
-    """A node that serves blocks and, unless it is the first, copies them."""
+    """A node that serves the blocks of `manifest`. It has all if that is the world's source, and else copies them."""
 
-    def __init__(self, world: JoinWorld, number: int, place: int, host: Host) -> None:
+    def __init__(self, world: BlockWorld, number: int, place: int, host: Host, manifest: bytes) -> None:
         self._world = world
-        self.manifest = world.source if not number else digest(b"%d" % (number % world.versions))
+        self.manifest = manifest
         self.have = bitarray(world.blocks)
-        self.have.setall(not number)
+        self.have.setall(manifest == world.source)
         self.sent_blocks = 0
         self.imported_blocks = 0
         self.wasted_blocks = 0
@@ -84,7 +84,7 @@ class Joiner(Node):
                 del self._left[run]
                 blocks.unwant(run)
                 trade.finished(run, sorted(left), now_s)
-        is_near, can_import = self.site == world.head.site, bool(blocks.holders(world.source))
+        is_near, can_import = self.host.site == world.source_site, bool(blocks.holders(world.source))
         while new := trade.next_run(now_s, is_near=is_near, can_import=can_import):
             self.clock.at(now_s + trade.settling_s(new), self._fetch, trade, new)
         blocks.request(now_s)
@@ -95,6 +95,9 @@ class Joiner(Node):
             return
         if trade.settling_s(run):
             trade.confirm(run, self.clock.now_s)
+        self._download(trade, run)
+
+    def _download(self, trade: BlockTrade, run: Run) -> None:
         self._left[run] = set(run.blocks)
         manifest, partners = (run.source, trade) if run.source else (self._world.source, None)
         self.swarm.blocks.want(manifest, run.blocks, self.clock.now_s, within_site=run.is_near, key=run, trade=partners)
@@ -114,9 +117,12 @@ class Joiner(Node):
                 self.swarm.blocks.served(effect.link)
                 wire.send(self, [BlockReject(effect.request, Reason.MISSING)])
 
-    def chunk_left(self, number: int, name: bytes) -> None:  # noqa: ARG002
-        """Note that a block was handed to the kernel."""
-        self.swarm.blocks.served(number)
+    def chunk_left(self, number: int, name: bytes) -> None:
+        """Note that a chunk, or a block without a name, was handed to the kernel."""
+        if name:
+            super().chunk_left(number, name)
+        else:
+            self.swarm.blocks.served(number)
 
     def progressed(self, number: int, total_bytes: int) -> None:  # noqa: ARG002
         """Note that part of a block has come."""
@@ -125,6 +131,9 @@ class Joiner(Node):
     def chunk_came(self, number: int, parcel: Parcel) -> None:
         """Keep a block, and ask for more."""
         blocks, now_s = self.swarm.blocks, self.clock.now_s
+        if not parcel.is_block:
+            super().chunk_came(number, parcel)
+            return
         if not self.alive or number not in self.wires:
             return
         self.imported_blocks += self.wires[number].far_end(self).node.host.site != self.host.site
@@ -144,7 +153,16 @@ class Joiner(Node):
         self.carry_out()
 
 
-class JoinWorld(World):
+class BlockWorld(World):
+    """A world of `Joiner`s. Hosts at `source_site` have the version `source`, which consists of `blocks` blocks."""
+
+    blocks: int
+    source: bytes
+    source_site = 0
+    pause_s = 0.0
+
+
+class JoinWorld(BlockWorld):
     """Host 0 has the model. The others start within `spread_s`, and aim at `versions` different versions.
 
     No upload begins in the first `pause_s` of each second, as while the hosts work on steps.
@@ -160,7 +178,8 @@ class JoinWorld(World):
         super().__init__(map_, Patch(blocks * BLOCK_BYTES, blocks), Options(seed, give_up_s=3600.0, step_s=step_s))
 
     def _add(self, place: int, host: Host) -> Node:
-        node = Joiner(self, len(self.nodes), place, host)
+        number = len(self.nodes)
+        node = Joiner(self, number, place, host, digest(b"%d" % (number % self.versions)) if number else self.source)
         self.nodes.append(node)
         self.by_address[node.address] = node
         if node.number:

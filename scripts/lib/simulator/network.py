@@ -150,6 +150,7 @@ class Network:
         self._queue: Floats = np.zeros(1)
         self._wait: list[float] = [0.0]  # seconds of queue, per link
         self.control: list[float] = [0.0]  # control bytes that have yet to take their part of the capacity, per link
+        self.control_carried: list[int] = [0]  # control bytes so far, per link
         self.carried: Floats = np.zeros(1)  # bytes of chunks so far, per link
         self._links = np.zeros((PATH_LINKS, _FIRST_ROOM), np.intp)
         self._lanes = np.zeros((_COLUMNS, _FIRST_ROOM))
@@ -162,6 +163,7 @@ class Network:
         self._buffers.append(rate * buffer_s)
         self._wait.append(0.0)
         self.control.append(0.0)
+        self.control_carried.append(0)
         self._links_changed = True
         return len(self._rates) - 1
 
@@ -174,6 +176,7 @@ class Network:
         """Send control messages of `size` bytes over a path; returns the seconds that they spend in its queues."""
         for link in links:
             self.control[link] += size
+            self.control_carried[link] += size
         return self.wait_s(links)
 
     def _take_links(self) -> None:

@@ -81,10 +81,17 @@ class Identity:
     membership: bytes
     incarnation: bytes
 
-    def record(self, serial: int, site: str, addresses: tuple[str, ...], heads: tuple[Head, ...] = ()) -> bytes:
+    def record(
+        self,
+        serial: int,
+        site: str,
+        addresses: tuple[str, ...],
+        heads: tuple[Head, ...] = (),
+        slot_heads: tuple[Head, ...] = (),
+    ) -> bytes:
         """Its signed node record."""
-        record = NodeRecord(self.public, self.incarnation, serial, site, addresses, heads, self.membership, REVISION)
-        return sign(record, self.key)
+        fields = self.public, self.incarnation, serial, site, addresses, heads, self.membership, REVISION
+        return sign(NodeRecord(*fields, slot_heads=slot_heads), self.key)
 
 
 class Release:

@@ -1,0 +1,1 @@
+"""Run the job of `scripts/bench fleet` in the simulator, and compare it with deltas in a bucket."""
