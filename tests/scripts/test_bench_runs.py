@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from benchmarks.engine_cost import Moe
+from benchmarks.fleet.job import Weights, standard_job
 from benchmarks.join import baseline
 from benchmarks.join import cases as join
 from benchmarks.step import command as step
@@ -92,10 +93,33 @@ def test_end_to_end_on_local_links(run):
 
 @pytest.mark.slow
 @needs_lab
-def test_end_to_end_in_the_wan_lab(run, monkeypatch):
-    monkeypatch.setattr("benchmarks.end_to_end.wan.case", tiny_case)
-    found = run("benchmarks.end_to_end.command", "--only wan --size 8MiB --rounds 1")
-    assert list(values(found)) == ["T1: faster than deltas over HTTP"]
+@pytest.mark.skipif(not all(map(shutil.which, ("weed", "varnishd", "nft"))), reason="needs SeaweedFS, Varnish and nft")
+def test_fleet_beside_a_bucket(run, monkeypatch):
+    def small_job(*sizes):
+        job = standard_job(*sizes)
+        plan = only(job.plan, "head", "b1", "b2")
+        return replace(job, plan=plan, joiners=tuple(replace(each, site="b") for each in job.joiners[:2]))
+
+    monkeypatch.setattr("benchmarks.fleet.command.standard_job", small_job)
+    found = run("benchmarks.fleet.command", "--mib 16 --mbit 100 --steps 4 --missed 2 --rounds 1")
+    assert len(found["targets"]) == 8
+    ours, direct, cached = (found["figures"][side] for side in ("patchswarm", "bucket", "caches"))
+    assert 0 < ours["patch, MB"] < direct["patch, MB"] == cached["patch, MB"]
+    for side, copies in (direct, 2), (cached, 1):
+        assert side["between sites per step, MB"] == pytest.approx(copies * side["patch, MB"], rel=0.3)
+        assert side["between sites in the join, MB"] == pytest.approx(copies * 0.78 * 16 * MIB / 1e6, rel=0.3)
+    assert cached["between sites in the catch-up, MB"] < cached["patch, MB"] / 10
+    assert ours["between sites in the join, MB"] < cached["between sites in the join, MB"] / 2
+
+
+def test_a_step_of_the_fleets_job_changes_one_percent():
+    weights = Weights(4 * MIB)
+    for _ in range(3):
+        before = weights.bits.copy()
+        weights.step()
+        assert (before != weights.bits).mean() == pytest.approx(0.01, rel=0.1)
+    with pytest.raises(SystemExit, match="the weights of b2 differ"):
+        weights.check(["b1", "b2"], [weights.digest, "another"])
 
 
 @pytest.mark.slow

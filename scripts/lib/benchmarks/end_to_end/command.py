@@ -1,11 +1,10 @@
 """Time a step up to vLLM's first token beside its own sparse updates, and up to the hosts' files beside XOR + zstd.
 
-Installs vLLM as scripts/suites/engines does. The part wan is skipped where `scripts/bench wan` cannot run.
+Installs vLLM as scripts/suites/engines does.
 """
 
 from __future__ import annotations
 
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -15,22 +14,16 @@ from measuring.options import Parser
 from measuring.targets import Target, close, show
 from real_engines.install import install
 from real_engines.launch import isolate
-from wanlab.namespaces import missing
 
 from patchswarm.daemon.config.sizing import is_on_disk
 from patchswarm.daemon.config.units import Size
 
 from .local import MEMORY, local, streaming
-from .wan import wan
-
-_LACKING: Final = "WAN_LAB_LACKS"
 
 ENGINE_PARTS: Final = ("dense", "moe")
-PARTS: Final = (*ENGINE_PARTS, "streaming", "local", "wan")
-WAN_SHARE: Final = 4
-"""By how much smaller the model is in the lab, whose nine nodes share this machine's memory and 100 Mbit/s."""
+PARTS: Final = (*ENGINE_PARTS, "streaming", "local")
 
-ROOM: Final = {"streaming": 9, "local": 5, "wan": 7}
+ROOM: Final = {"streaming": 9, "local": 5}
 """Room that a part takes in memory, in models of the given size; on local links each host takes HOST_ROOM more."""
 
 HOST_ROOM: Final = 3
@@ -38,12 +31,11 @@ HOST_ROOM: Final = 3
 
 def main() -> int:
     parser = Parser("bench end-to-end", __doc__)
-    parser.add_argument("--size", default="2GiB", help="size of the model (2GiB); a quarter of it in the WAN lab")
+    parser.add_argument("--size", default="2GiB", help="size of the model (2GiB)")
     parser.add_number("--rounds", 6, "steps of each kind")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="folder on a disk, for the parts with vLLM")  # noqa: S108
     parser.add_argument("--only", choices=PARTS, help="this part alone")
     parser.add_number("--hosts", 2, "hosts on local links")
-    parser.add_number("--slowed", 1, "slow the WAN lab's network down N times and count its seconds as N times fewer")
     arguments = parser.parse_args()
     size = int(Size.parse(arguments.size)) // (1 << 20) * (1 << 20)
     if size < 1:
@@ -57,7 +49,6 @@ def main() -> int:
     if with_engine := [part for part in parts if part in ENGINE_PARTS]:
         if not (arguments.disk.is_dir() and is_on_disk(arguments.disk)):
             parser.error(f"--disk {arguments.disk} is not a folder on a disk")
-        os.environ.setdefault(_LACKING, missing() or "")  # in a namespace, any user looks like root
         install("vllm")
         isolate()
     figures: dict[str, object] = {}
@@ -71,11 +62,5 @@ def main() -> int:
         targets += streaming(size, arguments.rounds, say)
     if "local" in parts:
         targets += local(size, arguments.hosts, arguments.rounds, say)
-    if "wan" in parts:
-        lacking = os.environ.get(_LACKING) or missing()
-        if lacking:
-            say("T1 of the WAN lab", f"skipped: the lab needs {lacking}")
-        else:
-            targets += wan(size // WAN_SHARE, arguments.rounds, arguments.slowed, say)
     show(figures)
     return close({"figures": figures}, targets, arguments.json)

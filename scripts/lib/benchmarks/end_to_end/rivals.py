@@ -2,17 +2,13 @@
 
     copy TARGET URL FILE…               one host: fetch these files
     apply TARGET FOLDER                 one host: apply the deltas in a folder
-    give OLD NEW FOLDER ADDRESS PORT    the trainer's host in the WAN lab: make the deltas and serve them
-    take TARGET URL                     another host there: fetch and apply them
 
-A delta is what slime and Stitch put in their stores: new XOR old through zstd-1, file by file. A host decompresses
+A delta is what ModelExpress and miles store: new XOR old through zstd-1, file by file. A host decompresses
 what it reads and writes over the checkpoint that it holds, in place. Nothing is checked and nothing is synced.
 """
 
 from __future__ import annotations
 
-import asyncio
-import json
 import os
 import shutil
 import sys
@@ -28,7 +24,6 @@ from urllib.request import urlopen
 
 import numpy as np
 import zstandard
-from aiohttp import web
 from wanlab import baselines, worker
 
 WAIT_S = 600.0
@@ -118,43 +113,6 @@ def copy(target: Path, url: str, names: Iterable[str]) -> None:
             shutil.copyfileobj(source, file, BLOCK)
 
 
-async def give(old: Path, new: Path, folder: Path, address: str, port: int) -> None:
-    """Serve the deltas as soon as all are made: the index is answered then, so that no host has to look again."""
-    made, names = asyncio.Event(), [path.name for path in new.iterdir()]  # noqa: ASYNC240 - nobody waits yet
-
-    async def index(_: web.Request) -> web.Response:
-        await made.wait()
-        return web.json_response(names)
-
-    async def delta(request: web.Request) -> web.FileResponse:
-        return web.FileResponse(folder / Path(request.match_info["name"]).name)
-
-    app = web.Application()
-    app.router.add_get("/index", index)
-    app.router.add_get("/files/{name}", delta)
-    runner = web.AppRunner(app)
-    await runner.setup()
-    await web.TCPSite(runner, address, port).start()
-    await asyncio.to_thread(worker.ready)
-    await asyncio.to_thread(encode, old, new, folder)
-    made.set()
-    worker.done()
-    await asyncio.to_thread(worker.linger)
-    await runner.cleanup()
-
-
-def take(target: Path, url: str) -> None:
-    """Fetch every delta and apply it while it comes, as many at once as there are files."""
-    worker.ready()
-    with urlopen(f"{url}/index") as answer:  # noqa: S310 - our own server
-        names = json.load(answer)
-    with ThreadPoolExecutor(len(names)) as pool:
-        for _ in pool.map(lambda name: _apply(urlopen(f"{url}/files/{name}"), target / name), names):  # noqa: S310
-            pass
-    worker.done()
-    worker.linger()
-
-
 def main() -> None:
     match sys.argv[1:]:
         case ["copy", target, url, *names]:
@@ -165,10 +123,6 @@ def main() -> None:
             worker.ready()
             _each(lambda path: _apply(path.open("rb"), Path(target) / path.name), sorted(Path(folder).iterdir()))
             worker.done()
-        case ["give", old, new, folder, address, port]:
-            asyncio.run(give(Path(old), Path(new), Path(folder), address, int(port)))
-        case ["take", target, url]:
-            take(Path(target), url)
         case _:
             raise SystemExit(__doc__)
 

@@ -62,6 +62,7 @@ def started(job: Job, root: Path, rounds: int, cached: bool) -> Iterator[Callabl
                 fleet.step(hosts[:-1])
             checkpoint = fleet.upload_checkpoint()
         catch_up = measure(lab, partial(fleet.spread, hosts[-1:], fleet.deltas[-job.missed * TENSORS :]))
+        hosts.clear()  # frees their weights for the next side
         joiners = [fleet.add(host.name, np.zeros_like(fleet.weights.bits)) for host in job.joiners]
         join = background.submit(measure, lab, partial(fleet.spread, joiners, checkpoint))
         yield lambda: Result(steps, patch_bytes, catch_up, join.result())

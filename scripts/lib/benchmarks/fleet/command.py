@@ -1,6 +1,6 @@
 """Run one job on eight hosts in three sites: with patchswarm, with deltas in a bucket, and with a cache in each site.
 
-It needs root, as `scripts/bench wan` does, and the programs `weed`, `varnishd` and `nft`. It takes about 20 minutes.
+It needs root, as `scripts/bench wan` does, and the programs `weed`, `varnishd` and `nft`. It takes about 40 minutes.
 The model is small and the links are slow to match, so that the links and not the shared cores set the time.
 """
 
@@ -38,7 +38,7 @@ GAINS: Final = {
 
 def main() -> int:
     parser = Parser("bench fleet", __doc__)
-    parser.add_number("--mib", 128, "size of the model")
+    parser.add_number("--mib", 256, "size of the model")
     parser.add_number("--mbit", 4, "rate of each site's link in Mbit/s; a host's link has four times that")
     parser.add_number("--steps", 100, "steps before the join")
     parser.add_number("--missed", 20, "the last steps, which one host misses")
@@ -70,14 +70,14 @@ def _run(job: Job, root: Path, sides: list[str], rounds: int) -> dict[str, Resul
     """Run the sides in turn, each in a lab of its own."""
     results, joining = {}, {}
     with ExitStack() as stack:
-        for side in reversed(sides):
+        for side in sorted(sides, key=lambda each: each == OURS):
             print(f"running the job with {side}", flush=True)
             (root / side).mkdir()
             if side == OURS:
                 results[side] = swarm.run(job, root / side)
             else:
                 joining[side] = stack.enter_context(bucket.started(job, root / side, rounds, side == CACHED))
-        return results | {side: finish() for side, finish in reversed(joining.items())}
+        return results | {side: finish() for side, finish in joining.items()}
 
 
 def _figures(result: Result) -> dict[str, float]:

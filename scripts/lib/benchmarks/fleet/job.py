@@ -10,12 +10,15 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
+import torch
 import xxhash
 from measuring.processes import cpu_s, family, total
+from numpy.typing import NDArray
 from wanlab.cases import case
 from wanlab.lab import Lab
 from wanlab.machine import Meter
 from wanlab.plan import HEAD, MBIT, Host, Plan
+from workloads.codec_data import spread_for
 
 CHANGED: Final = 0.01
 TENSORS: Final = 32
@@ -59,21 +62,25 @@ def standard_job(size_bytes: int, steps: int, missed: int, site_rate: float) -> 
 
 
 class Weights:
-    """Gaussian BF16 weights, with one row of `bits` for each tensor. Every instance takes the same steps."""
+    """Gaussian FP32 masters, and their BF16 roundings with one row for each tensor. All instances take the same steps.
+
+    `bits` views the memory of `served` as integers.
+    """
 
     def __init__(self, size_bytes: int) -> None:
-        self._random = np.random.default_rng(0)
-        self.bits = np.empty((TENSORS, size_bytes // 2 // TENSORS), np.uint16)
-        for row in self.bits:
-            row[:] = (self._random.standard_normal(len(row), np.float32) * np.float32(0.02)).view(np.uint32) >> 16
+        self._random, elements = np.random.default_rng(0), size_bytes // 2 // TENSORS
+        self._masters = torch.from_numpy(self._random.standard_normal((TENSORS, elements), np.float32)).mul_(0.02)
+        self._updates = torch.from_numpy(self._random.standard_normal(2 * elements, np.float32))
+        self._updates.mul_(spread_for(CHANGED))
+        self.served = self._masters.bfloat16()
+        self.bits: NDArray[np.uint16] = self.served.view(torch.uint16).numpy()
         self.digest = xxhash.xxh3_64_hexdigest(self.bits.data)
 
     def step(self) -> None:
-        """Move CHANGED of the values up or down by one unit in the last place."""
-        values = self.bits.reshape(-1)
-        places = self._random.geometric(CHANGED, int(2 * CHANGED * len(values))).cumsum() - 1
-        places = places[places < len(values)]
-        values[places] += self._random.choice(np.array([1, 0xFFFF], np.uint16), len(places))
+        """Add a Gaussian update to every master, which changes CHANGED of the served values."""
+        for row in self._masters:
+            row.add_(self._updates.narrow(0, int(self._random.integers(len(row))), len(row)))
+        self.served.copy_(self._masters)
         self.digest = xxhash.xxh3_64_hexdigest(self.bits.data)
 
     def check(self, hosts: Sequence[str], digests: Sequence[str]) -> None:

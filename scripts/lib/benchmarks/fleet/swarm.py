@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-import torch
 from local_fleet import LocalFleet, Node
 from local_fleet.polling import until
 from local_fleet.served_host import Served
@@ -70,8 +69,7 @@ class _Fleet:
         (base := root / "base").mkdir()
         (base / "config.json").write_text("{}")
         self._publisher = Publisher(STREAM, client=head.client, side_files=base)
-        rows = torch.from_numpy(weights.bits).view(torch.bfloat16)
-        self._tensors = {f"w{number:02}": row.view(-1, COLUMNS) for number, row in enumerate(rows)}
+        self._tensors = {f"w{number:02}": row.view(-1, COLUMNS) for number, row in enumerate(weights.served)}
         self._threads = stack.enter_context(ThreadPoolExecutor(len(lab.hosts)))
         self._hosts: dict[str, Served] = {}
         self._version = 0
