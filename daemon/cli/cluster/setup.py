@@ -44,7 +44,9 @@ _socket = click.option(
 )
 @options.home
 @_site
-@options.peer_listen("--listen", required=True, help="Address for peer connections.")
+@options.peer_listen(
+    "--listen", help="Address for peer connections.  [default: with --advertise, every interface, port 7340]"
+)
 @options.address_list("--advertise", help="Address that peers dial, if it is not the listen address; repeatable.")
 @click.option(
     "--ca-dir",
@@ -68,7 +70,7 @@ def init(
     *,
     home: Home,
     site: str,
-    listen: str,
+    listen: str | None,
     advertise: tuple[str, ...],
     ca_dir: Path | None,
     socket: Path | None,
@@ -82,8 +84,13 @@ def init(
 
     The head enrolls other nodes and publishes weights.
     """
+    from ...config.schema import Node
     from ...node.pki import identity
 
+    if listen is None:
+        if not advertise:
+            raise click.UsageError("Missing option '--listen' or '--advertise': the address that other nodes dial.")
+        listen = Node().listen
     storage = new_storage(home, slot_dir, model_bytes, is_head=True)
     local = _local(socket, status_page)
     config = identity.init(
@@ -438,13 +445,18 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
     cls=sections.Command,
     example="patchswarm daemon --restore /etc/patchswarm/head.tar.gz",
     sections={
-        "Common options": "--base",
+        "Common options": "--detach --base",
         "Replacing a head": "--restore --listen --advertise --seed --slot-dir --mirror",
     },
 )
 @options.home
 @click.option(
     "--json", "as_json", is_flag=True, help="Log in JSON on a terminal too, until SIGHUP reads config.toml again."
+)
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Run in the background, and return once it is ready. It logs to daemon.log in the home.",
 )
 @click.option(
     "--base",
@@ -461,7 +473,15 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
     help="If the home is empty, recreate it from this backup, and take over from the head that ran before.",
 )
 @moved_options
-def daemon(*, home: Home, as_json: bool, bases: dict[str, Path], restore: Path | None = None, **moved: Any) -> None:
+def daemon(
+    *,
+    home: Home,
+    as_json: bool,
+    bases: dict[str, Path],
+    restore: Path | None = None,
+    detach: bool = False,
+    **moved: Any,
+) -> None:
     """Run this node's daemon, which sends and receives the weights.
 
     It runs until SIGTERM or Ctrl-C. 'serve' and 'train' start one by themselves.
@@ -478,4 +498,9 @@ def daemon(*, home: Home, as_json: bool, bases: dict[str, Path], restore: Path |
                 click.echo(note, err=True)
         elif any(changes.values()):
             raise click.UsageError("--listen, --advertise, --seed, --slot-dir and --mirror need --restore")
-        run(home, log_format="json" if as_json else None, bases=bases)
+        if detach:
+            from .detach import start
+
+            start(home, bases)
+        else:
+            run(home, log_format="json" if as_json else None, bases=bases)

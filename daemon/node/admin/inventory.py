@@ -17,7 +17,7 @@ from ....storage import lookup, staging_root
 from ....storage.ram_folder import RamFolder
 from ....storage.slots.disk.root import MARKER_NAME
 from ....storage.slots.disk.state import STATE_NAME
-from ...config.home import RESTORED, SERVE, TERM, TOKENS, WATCH
+from ...config.home import LOG, RESTORED, SERVE, TERM, TOKENS, WATCH
 from ...runtime import home_holder
 
 _FILE: Final = r"\w[\w.-]*"
@@ -68,6 +68,7 @@ KINDS: Final = (
     StateKind(name="watcher state", paths=(WATCH,), saved=(rf"{WATCH}/{_FILE}\.json",)),
     StateKind(name="engines' model folders", paths=(SERVE,)),
     StateKind(name="sockets", paths=("patchswarm.sock", "patchswarm.sock.shm")),
+    StateKind(name="log of a detached daemon", paths=(LOG,)),
     StateKind(name="interrupted writes", paths=(".*.[0-9]*.tmp",)),
     # The signed log also holds the settings: the directories of bases, the places in the mirror and known peers.
     StateKind(name="catalog", paths=("catalog.*",), saved=(r"catalog\.signed",)),

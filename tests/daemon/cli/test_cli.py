@@ -43,6 +43,12 @@ def test_init_makes_a_home_and_says_what_to_do_next(run, tmp_path):
     assert Config.load(Home.at(home)).node.site == "us-east/a"
 
 
+def test_a_head_that_only_names_its_public_address_listens_on_every_interface(run, tmp_path):
+    run("init", "--site", "a", "--advertise", "203.0.113.5:443", home=tmp_path / "new")
+    node = Config.load(Home.at(tmp_path / "new")).node
+    assert (node.listen, node.addresses) == ("0.0.0.0:7340", ("203.0.113.5:443",))
+
+
 @pytest.mark.parametrize(("place", "baseline"), [("home", "auto"), ("slot dir", "slot_dir"), ("volume", "slot_dir")])
 def test_a_new_head_may_use_ram_unless_its_slots_have_a_place(run, tmp_path, monkeypatch, place, baseline):
     monkeypatch.setattr("patchswarm.daemon.config.sizing.is_on_volume", lambda _: place == "volume")

@@ -1,0 +1,61 @@
+"""`patchswarm daemon --detach` with real daemons."""
+
+import os
+import re
+import select
+import signal
+import socket
+import subprocess
+
+import pytest
+from local_fleet import COMMAND, clean_environment, free_port
+
+from patchswarm import Client
+from patchswarm.daemon.errors import Exit
+from patchswarm.storage import linux
+
+pytestmark = [pytest.mark.extended, pytest.mark.real_start]
+
+
+@pytest.fixture
+def patchswarm(root):
+    """Run commands on the home root/home, and end the daemons that they leave behind."""
+    daemons = []
+
+    def run(*arguments, **variables):
+        environment = clean_environment() | {"PATCHSWARM_HOME": str(root / "home"), **variables}
+        done = subprocess.run([COMMAND, *arguments], env=environment, capture_output=True, text=True, check=False)
+        daemons.extend(linux.pidfd_open(int(pid)) for pid in re.findall(r"'kill (\d+)'", done.stdout))
+        return done
+
+    yield run
+    for each in daemons:
+        if not select.select([each], [], [], 0)[0]:
+            linux.pidfd_send_signal(each, signal.SIGKILL)
+        os.close(each)
+
+
+def test_it_returns_once_the_daemon_answers_refuses_a_second_one_and_leaves_no_log_behind(root, patchswarm):
+    patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
+    started = patchswarm("daemon", PATCHSWARM_DAEMON_DETACH="1")
+    assert started.returncode == Exit.OK, started.stderr
+    assert Client(root / "home/patchswarm.sock").streams() == []
+    pid = int(re.search(r"'kill (\d+)'", started.stdout)[1])
+    assert os.getsid(pid) == pid
+    assert (root / "home/daemon.log").exists()
+
+    second = patchswarm("daemon", "--detach")
+    assert (second.returncode, f"in use by process {pid}" in second.stderr) == (Exit.IN_USE, True)
+
+    assert patchswarm("leave", "--yes", "--force").returncode == Exit.OK
+    assert not (root / "home/daemon.log").exists()
+
+
+def test_a_failed_start_gives_the_daemons_error_and_code_without_the_earlier_log(root, patchswarm):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{taken.getsockname()[1]}")
+        (root / "home/daemon.log").write_text("yesterday\n")
+        failed = patchswarm("daemon", "--detach")
+    assert failed.returncode == Exit.IN_USE
+    assert failed.stderr.startswith("error: ")
+    assert (root / "home/daemon.log").read_text() == f"yesterday\n{failed.stderr}"
