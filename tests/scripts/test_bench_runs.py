@@ -94,17 +94,19 @@ def test_end_to_end_on_local_links(run):
 @pytest.mark.slow
 @needs_lab
 @pytest.mark.skipif(not all(map(shutil.which, ("weed", "varnishd", "nft"))), reason="needs SeaweedFS, Varnish and nft")
-def test_fleet_beside_a_bucket(run, monkeypatch):
+def test_fleet_beside_a_bucket(run, monkeypatch, tmp_path):
     def small_job(*sizes):
         job = standard_job(*sizes)
         plan = only(job.plan, "head", "b1", "b2")
         return replace(job, plan=plan, joiners=tuple(replace(each, site="b") for each in job.joiners[:2]))
 
     monkeypatch.setattr("benchmarks.fleet.command.standard_job", small_job)
-    found = run("benchmarks.fleet.command", "--mib 16 --mbit 100 --steps 4 --missed 2 --rounds 1")
+    found = run("benchmarks.fleet.command", f"--mib 16 --mbit 100 --steps 4 --missed 2 --rounds 1 --svg {tmp_path}/a")
+    bars = [float(each) for each in re.findall(r'<rect [^>]*width="([^"]+)"', (tmp_path / "a").read_text())]
     assert len(found["targets"]) == 8
     ours, direct, cached = (found["figures"][side] for side in ("patchswarm", "bucket", "caches"))
     assert 0 < ours["patch, MB"] < direct["patch, MB"] == cached["patch, MB"]
+    assert bars[4] / bars[5] == pytest.approx(0.5, rel=0.3)  # the bytes with caches, over those without
     for side, copies in (direct, 2), (cached, 1):
         assert side["between sites per step, MB"] == pytest.approx(copies * side["patch, MB"], rel=0.3)
         assert side["between sites in the join, MB"] == pytest.approx(copies * 0.78 * 16 * MIB / 1e6, rel=0.3)

@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import subprocess
-import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -56,20 +55,10 @@ def run_seaweedfs(scratch: Path, host: str = "127.0.0.1", room_mb: int = 512) ->
         with running(command, ports["s3.port"], scratch / "said", signal.SIGKILL):
             url = f"http://127.0.0.1:{ports['s3.port']}"
             urllib.request.urlopen(urllib.request.Request(f"{url}/{S3_BUCKET}", method="PUT"), timeout=30).close()  # noqa: S310
-            until(lambda: _stores(f"{url}/{S3_BUCKET}/.probe"), "weed has made its volumes")
             yield url
     finally:
         for name, port in ports.items():  # no option moves these
             Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)  # noqa: S108
-
-
-def _stores(url: str) -> bool:
-    """Write and delete an object. The first writes fail with status 500 while the server starts."""
-    with contextlib.suppress(urllib.error.HTTPError):
-        for method, body in ("PUT", b"x"), ("DELETE", None):
-            urllib.request.urlopen(urllib.request.Request(url, body, method=method), timeout=30).close()  # noqa: S310
-        return True
-    return False
 
 
 @contextlib.contextmanager

@@ -36,6 +36,8 @@ STORE: Final = "store"
 _STORE_RATE: Final = 100
 """The S3 server's link, in hosts' links."""
 _PIECE: Final = 1 << 19
+_TRIES: Final = 5
+"""SeaweedFS fails some of its first concurrent writes with status 500, which S3 clients repeat."""
 
 Bits = NDArray[np.uint16]
 Address = tuple[str, int]
@@ -89,10 +91,12 @@ class _Client:
             self._own.connection = http.client.HTTPConnection(*self._server)
             self._own.connection.sock, self._own.connection.auto_open = opened, 0
         connection: http.client.HTTPConnection = self._own.connection
-        connection.request(method, f"/{S3_BUCKET}/{key}", body)
-        if (response := connection.getresponse()).status != 200:
-            raise OSError(f"{method} {key} from {self._machine.name} got status {response.status}: {response.read()!r}")
-        return response
+        for _ in range(_TRIES):
+            connection.request(method, f"/{S3_BUCKET}/{key}", body)
+            if (response := connection.getresponse()).status == 200:
+                return response
+            said = response.read()
+        raise OSError(f"{method} {key} from {self._machine.name} got status {response.status}: {said!r}")
 
     def _close(self) -> None:
         self.threads.shutdown(wait=False, cancel_futures=True)
