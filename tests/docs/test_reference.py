@@ -34,3 +34,20 @@ def test_every_key_of_a_new_configuration_file_is_documented():
     keys = re.findall(r"^# (\w+) = ", render({}), re.MULTILINE)
     assert keys
     assert re.findall(r"^\| `(\w+)` \|", PAGES["configuration.md"], re.MULTILINE) == keys
+
+
+def test_an_option_that_is_only_named_is_explained_where_the_page_points():
+    parts = dict(re.findall(r"^#+ ([^\n]+)\n(.*?)(?=^#|\Z)", PAGES["commands.md"], re.MULTILINE | re.DOTALL))
+    pointers = re.findall(r"^(?:As for \[(\w+)\]\S+|Shared options:) (.+)", PAGES["commands.md"], re.MULTILINE)
+    assert {command for command, _ in pointers} > {"", "serve"}
+    for command, flags in pointers:
+        table = parts[f"patchswarm {command}" if command else "Shared options"]
+        for flag in re.findall(r"`(.+?)`", flags):
+            assert re.search(rf"^\| `(-\w, )?{flag}[ `]", table, re.MULTILINE), (command, flag)
+
+
+def test_a_key_points_only_to_an_option_that_serve_explains():
+    serve = PAGES["commands.md"].partition("### patchswarm serve\n")[2].partition("\n#")[0]
+    flags = re.findall(r"\| As \[`(.+?)`\]", PAGES["configuration.md"])
+    assert flags
+    assert [flag for flag in flags if not re.search(rf"^\| `{flag}[ `]", serve, re.MULTILINE)] == []

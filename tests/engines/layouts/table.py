@@ -4,6 +4,7 @@ The page is the only record. It is parsed back into cells, so a run of some case
 """
 
 import importlib
+import itertools
 import math
 import os
 import re
@@ -16,6 +17,8 @@ from .cases import DENSE, FORMATS, GPUS, MOE, defaults
 
 PAGE = Path(__file__).parents[3] / "docs/reference/kernels.md"
 ENGINES = {"vllm": "vLLM", "sglang": "SGLang"}
+BREAK = "<br>"
+"""It separates the labels of neighboring rows that are shown as one, because their cells are equal."""
 
 
 class Cell(NamedTuple):
@@ -72,10 +75,11 @@ def read(engine):
     notes = dict(re.findall(r"(?m)^(\d+)\. (.*)", section))
     for table in re.findall(r"(?m)(?:^\|.*\n)+", section):
         (title, *gpus), _, *rows = ([text.strip() for text in row[1:-1].split("|")] for row in table.splitlines())
-        for label, *row in rows:
+        for labels, *row in rows:
             for gpu, (text, _, marks) in zip(gpus, (each.partition(" <sup>") for each in row), strict=True):
                 if text:
-                    cells[title, label, gpu.lower()] = Cell(text, tuple(notes[n] for n in re.findall(r"\d+", marks)))
+                    cell = Cell(text, tuple(notes[n] for n in re.findall(r"\d+", marks)))
+                    cells |= {(title, label, gpu.lower()): cell for label in labels.split(BREAK)}
     return cells
 
 
@@ -113,7 +117,8 @@ def _render(engine, where, cells):
     for title in dict.fromkeys(title for title, _, _ in cells):
         lines += [_row(title, *map(str.upper, GPUS)), "|---" * (len(GPUS) + 1) + "|"]
         labels = dict.fromkeys(label for table, label, _ in cells if table == title)
-        lines += [*(_row(label, *(shown((title, label, gpu)) for gpu in GPUS)) for label in labels), ""]
+        rows = {label: [shown((title, label, gpu)) for gpu in GPUS] for label in labels}
+        lines += [*(_row(BREAK.join(equal), *texts) for texts, equal in itertools.groupby(rows, rows.get)), ""]
     return "\n".join(lines + [f"{number}. {note}" for number, note in enumerate(notes, 1)]).rstrip() + "\n"
 
 
