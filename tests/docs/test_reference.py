@@ -38,7 +38,7 @@ def test_every_key_of_a_new_configuration_file_is_documented():
 
 def test_an_option_that_is_only_named_is_explained_where_the_page_points():
     parts = dict(re.findall(r"^#+ ([^\n]+)\n(.*?)(?=^#|\Z)", PAGES["commands.md"], re.MULTILINE | re.DOTALL))
-    pointers = re.findall(r"^(?:As for \[(\w+)\]\S+|Shared options:) (.+)", PAGES["commands.md"], re.MULTILINE)
+    pointers = re.findall(r"^(?:As for \[(\w+)\][^:]+|Shared options): (.+)", PAGES["commands.md"], re.MULTILINE)
     assert {command for command, _ in pointers} > {"", "serve"}
     for command, flags in pointers:
         table = parts[f"patchswarm {command}" if command else "Shared options"]

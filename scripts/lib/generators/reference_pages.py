@@ -34,6 +34,8 @@ _EXPLAINED_UNDER: Final = {
     "daemon": "restore",
 }
 """For a command that has many options of another, the one under which they are explained."""
+_ONLY_WITH: Final = {"daemon": "--restore"}
+"""For a command that takes the other's options only together with a flag, that flag."""
 _ALSO_SHARED: Final = {"revoke": "--ca-dir", "leave": "--yes", "pull": "--format"}
 """Further options that the page explains once, by a command that has them."""
 _MAX_UNSECTIONED: Final = 14
@@ -47,9 +49,9 @@ _SAME_AS_FLAG: Final = (
 
 _COMMANDS: Final = """# Commands
 
-`patchswarm COMMAND --help` describes the same options, often with an example. Each can also be set in the environment,
-as `PATCHSWARM_<COMMAND>_<OPTION>` unless its row names another variable. Durations, sizes and rates take the same
-[units](configuration.md#units) as the configuration file. A command that fails prints one line and returns an
+`patchswarm COMMAND --help` describes the same options, often with an example. An option can also be set in the
+environment, as `PATCHSWARM_<COMMAND>_<OPTION>` unless its row names another variable. Durations, sizes and rates take
+the same [units](configuration.md#units) as the configuration file. A command that fails prints one line and returns an
 [exit code](exit-codes.md)."""
 
 _CONFIGURATION: Final = f"""# Configuration
@@ -157,7 +159,9 @@ def _options(context: click.Context, shared: Sequence[_Row]) -> Iterator[str]:
         yield _table(("Option", "Meaning"), table)
     every = {flag: row for section in sections.values() for flag, row in section.items()}
     if same := [flag for flag, row in every.items() if row in theirs and row not in shared]:
-        yield f"As for [{other}](#patchswarm-{other}): {_flags(same)}."
+        needed = _ONLY_WITH.get(context.info_name or "")
+        condition = f", and only with `{needed}`" if needed else ""
+        yield f"As for [{other}](#patchswarm-{other}){condition}: {_flags(same)}."
     if taken := [flag for flag, row in every.items() if row in shared]:
         yield f"Shared options: {_flags(taken)}."
 
