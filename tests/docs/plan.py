@@ -52,6 +52,7 @@ _PODMAN = Read("needs podman", ("tests/scripts/test_packaging.py",))
 _TRAINER_CALLS = Read("needs the framework and its engines", ("tests/engines/test_trainers.py",))
 _CHECK = Read("needs the engine", ("tests/engines/test_check.py",))
 _MILES = Read("needs miles and SGLang", ("tests/daemon/integrations/test_miles_trainer.py",))
+_FIRST_RUN = Read("needs six machines, verl and vLLM", ("tests/docs/test_first_run.py",))
 _WATCHED = Run(until=" as version ")
 
 SHELL = {
@@ -79,11 +80,12 @@ SHELL = {
     },
     "docs/formats.md": {"patchswarm serve": Read("needs the engine", ("tests/engines/test_formats.py",))},
     "docs/check.md": {"patchswarm check": _CHECK},
+    "docs/first-run.md": {
+        "python3 -m venv": Read("the tests run in such an environment", _PACKAGING),
+        **dict.fromkeys(("export AWS", "patchswarm init", "patchswarm serve", "patchswarm join"), _FIRST_RUN),
+        **dict.fromkeys(("python3 - ", "python3 -m verl", "patchswarm fleet", "patchswarm daemon"), _FIRST_RUN),
+    },
     "docs/deploy.md": {
-        **dict.fromkeys(
-            ("patchswarm init --site", "patchswarm serve --join TOKEN", "patchswarm publish --"),
-            Read("needs two machines"),
-        ),
         **dict.fromkeys(("sudo scripts/install", "sudo /opt", "sudo systemctl"), Read("needs systemd", _INSTALL)),
         "export PATCHSWARM_HOME": Read("needs two machines"),
         "export PATCHSWARM_JOIN_TOKEN=TOKEN ": Read("needs Slurm", ("tests/scripts/test_slurm.py",)),
@@ -126,9 +128,6 @@ SHELL = {
     },
     "docs/frameworks/trl.md": {"patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",))},
     "docs/frameworks/verl.md": {
-        "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
-        "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npatchswarm": Read("needs vLLM", ("scripts/lib/demo_rl/cluster.py",)),
-        "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npython3": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "python3 -m verl.trainer.main_ppo ... \\\n  trainer": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "python3 -m verl.trainer.main_ppo ... \\\n  algo": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "patchswarm publish": Read("needs a model", ("scripts/lib/demo_rl/verl_adapter.py",)),

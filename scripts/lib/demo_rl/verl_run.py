@@ -41,7 +41,7 @@ _RECIPE: Final = f"""
     {ROLLOUT}.name=patchswarm {ROLLOUT}.tensor_model_parallel_size=1
     +{ROLLOUT}.engine_kwargs.patchswarm.engine_settings=true
 """
-_CPU: Final = f"""
+CPU_SETTINGS: Final = f"""
     trainer.device=cpu actor_rollout_ref.actor.use_torch_compile=False
     actor_rollout_ref.actor.fsdp_config.use_torch_compile=False actor_rollout_ref.model.use_remove_padding=False
     +actor_rollout_ref.model.override_config.attn_implementation=sdpa
@@ -53,6 +53,15 @@ _CPU: Final = f"""
     +ray_kwargs.ray_init._node_ip_address=127.0.0.1 +ray_kwargs.ray_init.include_dashboard=False
     +ray_kwargs.ray_init.object_store_memory=100000000
 """
+CPU_VARIABLES: Final = {
+    "VERL_ENGINE_DEVICE": "cuda",
+    "VERL_ENGINE_VENDOR": "nvidia",
+    "OMP_NUM_THREADS": "1",
+    "TORCHDYNAMO_DISABLE": "1",
+    "RAY_enable_worker_prestart": "0",
+    "RAY_worker_niceness": "0",  # at the default of 15, workers starve on a busy machine
+    "RAY_memory_monitor_refresh_ms": "0",
+}
 _ASYNC: Final = f"""
     trainer.v1.trainer_mode=separate_async {ROLLOUT}.nnodes=1 {ROLLOUT}.checkpoint_engine.backend=patchswarm_fleet
     +{ROLLOUT}.engine_kwargs.patchswarm.blocking=auto trainer.v1.separate_async.parameter_sync_step=2
@@ -115,7 +124,7 @@ class Run(Job):
         prompts.write_text("".join(json.dumps(self._row(*each)) + "\n" for each in enumerate(TOPICS * 8)))
         command = [
             *(f"{os.environ['VERL_ENVIRONMENT']}/bin/python", "-P", "-m", "verl.trainer.main_ppo"),
-            *f"{_GRPO} {_RECIPE} {_CPU} {overrides}".split(),
+            *f"{_GRPO} {_RECIPE} {CPU_SETTINGS} {overrides}".split(),
             *(f"data.{kind}_files={prompts}" for kind in ("train", "val")),
             f"+{ROLLOUT}.engine_kwargs.patchswarm.stream={self._stream}",
             f"+{ROLLOUT}.engine_kwargs.patchswarm.endpoint={self._cluster.endpoint}",
@@ -126,20 +135,13 @@ class Run(Job):
             f"trainer.default_local_dir={self._output}",
             f"+ray_kwargs.ray_init._temp_dir={self._output.parent}/ray",
         ]
-        environment = os.environ | ray_environment(self._output / "home")
+        environment = os.environ | CPU_VARIABLES | ray_environment(self._output / "home")
         environment.pop("PYTHONDONTWRITEBYTECODE", None)  # each of a dozen processes would compile verl and Ray
         environment |= {
             "PYTHONPATH": python_path(HERE.parent),
             "VERL_USE_EXTERNAL_MODULES": "demo_rl.verl_cpu,demo_rl.verl_task",
-            "VERL_ENGINE_DEVICE": "cuda",
-            "VERL_ENGINE_VENDOR": "nvidia",
             "VERL_FILE_LOGGER_PATH": str(metrics),
             "DEMO_RL_HOMES": json.dumps([str(node.home) for node in nodes]),
-            "OMP_NUM_THREADS": "1",
-            "TORCHDYNAMO_DISABLE": "1",
-            "RAY_enable_worker_prestart": "0",
-            "RAY_worker_niceness": "0",  # at the default of 15, workers starve on a busy machine
-            "RAY_memory_monitor_refresh_ms": "0",
         }
         print(f"starting verl with {len(nodes)} FSDP2 rank(s)", flush=True)
         self._follow("verl", command, environment)

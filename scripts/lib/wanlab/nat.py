@@ -79,7 +79,7 @@ class Nat:
 @contextlib.contextmanager
 def nat() -> Iterator[Nat]:
     """Build the three namespaces. Nothing in them reaches this machine's own network."""
-    with _network() as public, _network() as private, _network() as box:
+    with network() as public, network() as private, network() as box:
         box.ip(
             f"link add name outside type veth peer name eth0 netns {public.path}",
             f"link add name inside type veth peer name eth0 netns {private.path}",
@@ -88,8 +88,8 @@ def nat() -> Iterator[Nat]:
             "link set dev outside up",
             "link set dev inside up",
         )
-        for network, host, router in (public, PUBLIC_HOST, "198.51.100.2"), (private, PRIVATE_HOST, "192.168.77.1"):
-            network.ip(
+        for each, host, router in (public, PUBLIC_HOST, "198.51.100.2"), (private, PRIVATE_HOST, "192.168.77.1"):
+            each.ip(
                 f"address add {host}/24 dev eth0",
                 "link set dev lo up",
                 "link set dev eth0 up",
@@ -101,7 +101,8 @@ def nat() -> Iterator[Nat]:
 
 
 @contextlib.contextmanager
-def _network() -> Iterator[Network]:
+def network() -> Iterator[Network]:
+    """Make a namespace whose only device, loopback, is down."""
     with ThreadPoolExecutor(1) as thread, contextlib.closing(asyncio.new_event_loop()) as loop:
         descriptor = thread.submit(namespaces.unshare).result()
         started = threading.Event()

@@ -74,7 +74,9 @@ def cluster(fleet, tmp_path_factory):
 def documented(*more, blocks=slice(-1, None)):
     """Parse commands in the docs with verl's own configuration. The last one is the checkpoint engine's."""
     docs = Path(__file__).parents[3] / "docs"
-    page = (docs / "frameworks" / "verl.md").read_text() + (docs / "reference" / "frameworks.md").read_text()
+    page = "".join(
+        (docs / name).read_text() for name in ("first-run.md", "frameworks/verl.md", "reference/frameworks.md")
+    )
     commands = re.findall(r"verl\.trainer\.main_ppo(?: \.\.\.)?(.*?)```", page, re.DOTALL)[blocks]
     words = shlex.split(" ".join(commands).replace("\\\n", " "))
     with hydra.initialize_config_module("verl.trainer.config", version_base=None):
@@ -104,7 +106,7 @@ def fleet_replica(*overrides, **role):
 
 def test_the_documented_commands_select_the_fleet_for_the_actor_only():
     options = fleet_replica().options
-    assert (options.stream, options.endpoint) == ("policy", "10.0.0.5:8100")
+    assert (options.stream, options.endpoint) == ("policy", "127.0.0.1:8100")
     with pytest.raises(BadInputError, match="serves only the actor"):
         fleet_replica(is_teacher_model=True)
 
