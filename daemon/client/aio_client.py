@@ -301,7 +301,7 @@ class AsyncClient:
         return (await self._connection.ask(calls.versions(stream))).versions
 
     async def lives(self, stream: str) -> list[VersionLife]:
-        """What happened to each version on this node, and when; newest first."""
+        """Return the timelines of the stream's recent versions on this node, newest first."""
         return (await self._connection.ask(calls.lives(stream))).lives
 
     async def wait(
@@ -471,7 +471,7 @@ class AsyncClient:
         after_doubts: calls.Doubts = (),
         relative: bool = False,
     ) -> Delta:
-        """What changes from one version to another, as `Client.delta`."""
+        """Return the delta between two versions, as `Client.delta`."""
         from .delta import buffer_for, whole  # brings numpy
 
         with calls.relative_deltas():

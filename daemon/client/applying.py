@@ -1,7 +1,7 @@
 """Apply a delta in place to torch tensors or NumPy arrays, whole or sharded.
 
 Values are written as integers, so NaN payloads and -0.0 survive. All checks run before the first write. A relative
-delta is first turned into values, which proves it against the signed sums.
+delta is first turned into values, which verifies it against the signed sums.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Shard:
         return inside, self.locate(places[inside])[1]
 
     def locate(self, places: Any) -> tuple[Any, Any]:
-        """Like `select`, with a number for each of `places`. Those outside the share get meaningless ones."""
+        """Like `select`, but with an index for each of `places`. Those outside the shard are meaningless."""
         inner, along = self.inner, self.shape[self.dim]
         rows = places // inner
         row = rows % along - self.first
@@ -204,7 +204,7 @@ def _writes(
 def _resolve(
     delta: Delta, writes: list[_Write], pool: ThreadPoolExecutor
 ) -> tuple[NDArray[np.uint8], list[_Write], dict[str, int]]:
-    """Take a relative delta's steps from the old values, without writing to a tensor.
+    """Compute a relative delta's new values from the old ones, without writing to a tensor.
 
     Returns the body and the writes of the absolute delta, and how much this rank's changes move each tensor's sum. The
     body has only what `_put` and `_put_on_device` use of it.
@@ -251,11 +251,12 @@ def _resolve(
 
 
 def _check_moves(delta: Delta, moved: Mapping[str, int]) -> None:
-    """Raise BadInputError unless the sums of these tensors move as the signed ones do."""
+    """Raise BadInputError unless these tensors' sums change by the same amount as the signed sums."""
     for name, signed in zip(delta, (delta.columns.end_sums - delta.columns.start_sums).tolist(), strict=True):
         if moved.get(name, signed) % 2**64 != signed:
             raise BadInputError(
-                f"tensor {name!r} does not hold version {delta.start}, or has taken this delta already: load in full"
+                f"tensor {name!r} does not hold version {delta.start}, or has had this delta applied already: load in "
+                "full"
             )
 
 
@@ -269,7 +270,7 @@ def _add_up(delta: Delta, moved: Mapping[str, int], all_reduce: AllReduce, *, fa
     result = all_reduce(numbers)
     (failures, _, _), *totals = np.reshape((numbers if result is None else result).tolist(), (-1, 3)).tolist()
     if failures and not failed:
-        raise BadInputError(f"another rank cannot take the delta to version {delta.version}: load in full")
+        raise BadInputError(f"another rank cannot apply the delta to version {delta.version}: load in full")
     return {name: low + (high << 32) for name, (held, low, high) in zip(delta, totals, strict=True) if held}
 
 
@@ -305,7 +306,7 @@ def _read_from_device(wanted: list[tuple[torch.Tensor, NDArray[Any]]]) -> list[N
 
 
 def _as_integers(changed: Changed, target: Any, shard: Shard | None) -> Any:
-    """`target` as integers of its elements' width: a numpy array where the memory is the host's, else a tensor."""
+    """View `target` as integers of its elements' width: a NumPy array in host memory, or else a torch tensor."""
     shape = tuple(_held_shape(changed) if shard is None else shard.held)
     dtype = NUMPY if isinstance(target, np.ndarray) else TORCH
     wanted, found = dtype.get(changed.dtype, "uint8" if dtype is TORCH else "u1"), str(target.dtype)

@@ -142,7 +142,7 @@ def versions(stream: str) -> ApiCall[VersionList]:
 
 
 def lives(stream: str) -> ApiCall[LifeList]:
-    """What happened to the versions on this node."""
+    """Get the timelines of the versions on this node."""
     return ApiCall("GET", stream_path(stream, "lives"), LifeList)
 
 

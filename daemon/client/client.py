@@ -161,7 +161,7 @@ class Client:
     ) -> NextDelta | None:
         """Wait until the delta from `start` to `end`, or to any later version, is ready, and describe it.
 
-        A step that somebody waits for in this way is ready before the daemon has written or hashed its files. Returns
+        A delta that a caller waits for in this way is ready before the daemon has written or hashed its files. Returns
         None after `wait_s`, and raises as `delta` does.
         """
         try:
@@ -182,11 +182,11 @@ class Client:
     ) -> Delta:
         """Return the `Delta` from version `start`, which this node must hold, to `end` (None: the current version).
 
-        A recent `start` needs no lease, because the daemon logs its last steps. With `wait_s`, this first waits as
-        `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host share the
-        delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta leads there.
-        That includes a `start` that is in doubt, unless `after_doubts` has the stream's `doubts` from before
-        the caller loaded it.
+        A recent `start` needs no lease, because the daemon logs the changes of its last steps. With `wait_s`, this
+        first waits as `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host
+        share the delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta
+        leads there. That includes a `start` that is in doubt, unless `after_doubts` has the stream's `doubts` from
+        before the caller loaded it.
 
         A `relative` delta has steps instead of values. The daemon makes it from the stored patches, without files.
         """

@@ -50,7 +50,8 @@ def error_of(status: int, body: bytes) -> LocalError:
         return LocalError.of(msgspec.json.decode(body, type=Problem))
     except msgspec.DecodeError:
         return LocalError(
-            f"the daemon answered HTTP {status} and no reason", remedy="see whether a daemon answers there"
+            f"the daemon answered HTTP {status} without a reason",
+            remedy="check that this address belongs to a patchswarm daemon",
         )
 
 
@@ -89,7 +90,7 @@ class DaemonAddress:
             self.path, self.origin = None, f"http://{url.netloc}"
 
     def here(self) -> DaemonAddress:
-        """Return this process's address in place of one that another process has found, perhaps on another node."""
+        """Find the daemon again in this process, if the address was found by another one, perhaps on another node."""
         if not vars(self).get("_is_found") or self.path is None:  # earlier releases did not record it
             return self
         hint = str(self.path) if os.access(self.path.parent, os.F_OK) else None
@@ -188,7 +189,7 @@ class DaemonAddress:
             return self.shows_life(error)
 
     def shows_life(self, error: LocalError) -> bool:
-        """Judge a failed probe. Raises ConnectionLostError if the daemon says that its disk is stuck.
+        """Return whether a failed probe still shows a live daemon. Raises ConnectionLostError if its disk is stuck.
 
         A refusal is an answer too, as from an earlier release. Without a socket, the call's own connection will tell.
         """

@@ -182,8 +182,10 @@ class Delta(Mapping[str, Changed]):
                 valid[rows] = rise(numbers, first, end) & (numbers[first] >= 0) & (numbers[end - 1] < limits[rows])
         self._require(valid, "with invalid indices")
         if self.relative:
-            self._require((columns.kinds >= 0) & (columns.kinds < len(Kind)), "with an unknown kind")
-            self._require(_KIND_BITS[columns.kinds] <= 8 * value_widths, "with too wide a kind")
+            self._require((columns.kinds >= 0) & (columns.kinds < len(Kind)), "with an unknown element kind")
+            self._require(
+                _KIND_BITS[columns.kinds] <= 8 * value_widths, "with an element kind that is wider than its values"
+            )
 
     def _check_places(self, first: NDArray[np.int64], end: NDArray[np.int64], widths: NDArray[np.int64]) -> None:
         inside = (first >= 0) & (first <= end) & (end <= self.body.size)
@@ -240,27 +242,27 @@ class Delta(Mapping[str, Changed]):
 
     @cached_property
     def start(self) -> int:
-        """The version that it leads from."""
+        """The version from which the delta leads."""
         return int(self._words["from"])
 
     @cached_property
     def version(self) -> int:
-        """The version that it leads to."""
+        """The version to which the delta leads."""
         return int(self._words["to"])
 
     @property
     def start_manifest(self) -> str:
-        """Identity of the version that it leads from."""
+        """The manifest digest of `start`."""
         return self._words["from_manifest"]
 
     @property
     def manifest(self) -> str:
-        """Identity of the version that it leads to."""
+        """The manifest digest of `version`."""
         return self._words["to_manifest"]
 
     @property
     def label(self) -> str:
-        """Label of the version that it leads to."""
+        """The label of `version`."""
         return self._words["label"]
 
     @property

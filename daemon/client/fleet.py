@@ -65,7 +65,7 @@ def witness_call(witness: str, *, granted: bool) -> ApiCall[dict[str, Any]]:
 
 
 class BarrierCall:
-    """A barrier as a series of short polls, between which it logs what holds the hosts up."""
+    """A barrier as a series of short polls, between which it logs why hosts are late."""
 
     def __init__(
         self,

@@ -23,7 +23,7 @@ POLL_S: Final = 2.0
 _REMIND_S: Final = 600.0
 _FIRST_REMINDER_S: Final = 60.0
 _GONE_S: Final = 60.0
-"""For so long, the failure of a host that has gone offline is still news. `serve` exits if its engine cannot start."""
+"""An offline host's failure is still logged for this long. `serve` exits if its engine cannot start."""
 _LINES: Final = 3
 _REMEMBERED: Final = 64
 _NUMBER: Final = re.compile(r"[0-9a-f]*\d[0-9a-f]*")
@@ -53,7 +53,7 @@ class FleetLog:
             self._write(printable(f"stream {self._stream}: {names} cannot load a version: {failure_of(failing[0])}"))
 
     def barrier(self) -> Callable[[BarrierTimeoutError], None]:
-        """Return the function that takes the timeout of each poll of a barrier that begins now."""
+        """Begin a barrier's log, and return the function to call with each poll's timeout error."""
         began_s, due_s = time.monotonic(), _FIRST_REMINDER_S
 
         def polled(timeout: BarrierTimeoutError) -> None:

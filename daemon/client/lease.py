@@ -34,7 +34,7 @@ class Hold:
 
     @property
     def info(self) -> LeaseInfo:
-        """What the daemon last said of the lease."""
+        """The daemon's latest description of the lease."""
         if self._info is None:
             raise BadInputError("the lease has not been taken: use it in a 'with' or 'async with' statement")
         return self._info

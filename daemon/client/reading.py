@@ -1,4 +1,4 @@
-"""Hold the steps of `tensors` and `pull` that the blocking and the asyncio client share."""
+"""Implement the parts of `tensors` and `pull` that the blocking and the asyncio client share."""
 
 from __future__ import annotations
 
@@ -38,4 +38,4 @@ def not_arrived(stream: str, version: int | None, wait_s: float, streams: Iterab
     unheard = (
         "" if stream in followed else f"; this node has no copy of it{others}; check its name and 'patchswarm status'"
     )
-    return VersionNotReadyError(f"stream {stream!r} has not had {wanted} here within {wait_s:g} s{unheard}")
+    return VersionNotReadyError(f"stream {stream!r} did not receive {wanted} on this node within {wait_s:g} s{unheard}")

@@ -31,7 +31,7 @@ class _UnreadableSlotError(StorageFailedError, OSError):
 
 
 class Tensors(Mapping[str, "NDArray[Any]"]):
-    """Name to read-only numpy array over the leased slot's files.
+    """Maps tensor names to read-only NumPy arrays over the leased slot's files.
 
     BF16 arrives as uint16, the 8-bit floats as uint8 and packed dtypes as their bytes: `info` has the dtype. An
     array shows the slot's memory, so it is valid only under the lease: copy what must outlive it.
@@ -77,7 +77,7 @@ class Tensors(Mapping[str, "NDArray[Any]"]):
         return found[0]
 
     def torch(self, name: str) -> torch.Tensor:
-        """The tensor as torch has it, over the same memory. Writing to it changes a private copy, not the slot.
+        """Return a torch tensor over the same memory. Writing to it changes a private copy, not the slot.
 
         Raises ImportError without torch, and AttributeError for a dtype that the installed torch does not have.
         """

@@ -52,7 +52,7 @@ class Home:
 
     @classmethod
     def at(cls, path: str | os.PathLike[str]) -> Home:
-        """The home at `path`, which need not exist. Raises HomeError for the `~` of a user that does not."""
+        """Return the home at `path`, which need not exist. Raises HomeError for `~NAME` with an unknown user."""
         try:
             expanded = Path(path).expanduser()
         except RuntimeError:
@@ -188,7 +188,10 @@ class Home:
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
-        """Lock the home, also against cleaners. Raises InUseError naming the holder. Any exit releases the lock."""
+        """Lock the home, also against file cleaners.
+
+        Raises InUseError naming the holder. Any exit releases the lock.
+        """
 
         def unusable(error: OSError) -> HomeError:
             return HomeError(f"{self.lock_file}: cannot open and lock it: {reason(error)}")

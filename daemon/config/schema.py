@@ -47,14 +47,14 @@ Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86400)]
 
 
 class _Unset(IntEnum):
-    """Defaults that programs read as numbers, but that differ from the same number in the file."""
+    """Defaults that act as plain numbers, but can be told from the same number set explicitly in the file."""
 
     RETAIN_VERSIONS = ANCHOR_EVERY = 16
 
 
 _GLOB: Final = re.compile(r"[*?]|\[!?[\w.-]+\]")
 _UNSET_SHARE: Final = float("0.05")
-"""Such a default for `pending_share`. Only its identity tells it from the same number in the file."""
+"""The default of `pending_share`. Only its identity tells it from the same number set in the file."""
 
 _UNSET_MEMORY: Final = Size(512 * 1024 * 1024)
 
@@ -160,8 +160,8 @@ class Storage(Section, frozen=True):
     retain_versions: Annotated[
         Count,
         _doc(
-            "Versions per stream whose chunks are kept for others to fetch. Unless this key is set, older steps stay "
-            "too, up to retain_bytes or else 0.55 times the model's size."
+            "Versions per stream whose chunks are kept for others to fetch. Unless this key is set, older "
+            "incremental patches stay too, up to retain_bytes or else 0.55 times the model's size."
         ),
     ] = _Unset.RETAIN_VERSIONS
     retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
@@ -208,8 +208,8 @@ class Storage(Section, frozen=True):
     max_delta_bytes: Annotated[
         Size,
         _doc(
-            "Size limit of a delta. A step above it is loaded in full. With 0, several steps share a delta "
-            "up to 2% of the model or 10 GiB, and a larger step is handed out whole."
+            "Size limit of a delta. A step whose delta is larger is loaded in full. With 0, several steps share a "
+            "delta up to 2% of the model or 10 GiB, and a larger step is handed out whole."
         ),
     ] = Size(0)
     baseline: Annotated[
@@ -223,7 +223,7 @@ class Storage(Section, frozen=True):
 
     @property
     def retains_by_bytes(self) -> bool:
-        """Whether steps older than `retain_versions` stay while there is room."""
+        """Whether incremental patches older than `retain_versions` stay while there is room."""
         return self.retain_versions is _Unset.RETAIN_VERSIONS
 
     @property
@@ -280,7 +280,7 @@ class Stream(Section, frozen=True):
     full_every: Annotated[
         int,
         msgspec.Meta(ge=0, le=512),
-        _doc("On the head: versions between full snapshots; 0 makes one only when the patch chain grows long."),
+        _doc("On the head: versions between snapshots; 0 makes one only when the patch chain grows long."),
     ] = 0
     keep_replica: Annotated[
         bool, _doc("On a trainer node of a sharded stream: also keep whole versions, for an engine on this host.")
@@ -300,7 +300,7 @@ class Stream(Section, frozen=True):
 
 
 class _Defaults(Stream, frozen=True):
-    """A table that spells out defaults. It equals no `Stream`, so its format does not inherit other values."""
+    """A stream's table that sets only default values. It equals no `Stream`, so a format with it inherits nothing."""
 
 
 class Local(Section, frozen=True):
@@ -310,7 +310,9 @@ class Local(Section, frozen=True):
     socket_mode: Annotated[str, _doc("Permissions of the socket, octal.")] = "0660"
     tcp: Annotated[
         str,
-        _doc(f"Also serve the API on this loopback HOST:PORT, for example '127.0.0.1:{DEFAULT_PORT + 1}'; '' for no."),
+        _doc(
+            f"Also serve the API on this loopback HOST:PORT, for example '127.0.0.1:{DEFAULT_PORT + 1}'; '' for none."
+        ),
     ] = ""
     socket_rights: Annotated[
         tuple[Literal["read", "publish", "admin"], ...],
@@ -430,7 +432,10 @@ class Gateway(Section, frozen=True):
     restart_percent: Annotated[
         int,
         msgspec.Meta(ge=1, le=100),
-        _doc("Share of the engines that restart for a new config, or do a long reload, at a time; 100 takes no turns."),
+        _doc(
+            "Share of the engines that may restart for a new config, or do a long reload, at the same time; 100 lets "
+            "all do so at once."
+        ),
     ] = 25
     stall_timeout_s: Annotated[
         Seconds, _doc("Seconds that the engine may take for a call that loads nothing, before it gets no requests.")
@@ -649,7 +654,7 @@ def _resolve(config: Config, root: Path) -> Config:
         try:
             return root / path.expanduser()
         except RuntimeError:
-            raise ConfigError(f"{root / 'config.toml'}: {path}: no such user; write a whole path") from None
+            raise ConfigError(f"{root / 'config.toml'}: {path}: no such user; write an absolute path") from None
 
     replace = msgspec.structs.replace
     return replace(

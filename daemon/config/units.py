@@ -134,7 +134,7 @@ def is_wildcard(host: str) -> bool:
 
 
 def format_size(size_bytes: float) -> str:
-    """`size_bytes` for people, three digits: "1.38 MiB"."""
+    """Format a size with three significant digits, such as "1.38 MiB"."""
     if size_bytes < 1024:
         return f"{size_bytes:.0f} B"
     for unit in ("KiB", "MiB", "GiB"):
@@ -150,7 +150,7 @@ def format_names(names: Sequence[str], most: int = 3) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """`seconds` for people: "0.42 s", "3 min", "2 h", "5 d"."""
+    """Format a duration for display, such as "0.42 s", "3 min", "2 h" or "5 d"."""
     if seconds < 120:
         return f"{seconds:.3g} s"
     if seconds < 2 * 3600:

@@ -79,7 +79,7 @@ def table() -> str:
 
 
 def reason(error: OSError) -> str:
-    """What the system says, and what to do about it."""
+    """Return the system's message for an error, followed by a remedy."""
     said = error.strerror or str(error) or type(error).__name__
     return f"{said}; {_STEPS.get(error.errno or 0, 'see the system log')}"
 
@@ -106,8 +106,8 @@ class DaemonError(Exception):
 class LocalError(DaemonError):
     """The base class of the public API's errors. It says what went wrong, and what to do about it.
 
-    `remedy` is what to do about this one, without which the class says it; "" where the detail does already.
-    `context` holds JSON values that say more, for programs.
+    `remedy` is the fix, and defaults to the class attribute. It is "" if the detail already includes the fix. `context`
+    holds further JSON values for programs.
     """
 
     slug: str = "internal-error"
@@ -136,7 +136,7 @@ class LocalError(DaemonError):
 
     @staticmethod
     def of(problem: Problem) -> LocalError:
-        """The error that `problem` came from; a LocalError with its slug and status when this version knows none."""
+        """Return the error for a problem document. An unknown slug gives a LocalError with that slug and status."""
         kinds = (kind for kind in LocalError.__subclasses__() if vars(kind).get("slug") == problem.slug)
         error = next(kinds, LocalError)(problem.detail, remedy=problem.remedy)
         error.slug, error.title, error.status = problem.slug, problem.title, problem.status
@@ -163,7 +163,7 @@ class BadInputError(InProcessError):
 
 
 class HomeError(DaemonError):
-    """The home is missing, not initialised, not ours to use or of another format."""
+    """The home is missing, not initialised, not accessible to this user, or of another format."""
 
     exit = Exit.HOME
 
@@ -185,13 +185,13 @@ class UnreachableError(DaemonError):
 
 
 class RefusedError(DaemonError):
-    """The other side, or this node's own role, does not allow it."""
+    """The other side, or this node's own role, does not allow the operation."""
 
     exit = Exit.REFUSED
 
 
 class ConflictError(DaemonError):
-    """The stream has moved on, or is being worked on."""
+    """The stream already has a newer version, or another publish is in progress."""
 
     exit = Exit.CONFLICT
 
@@ -205,6 +205,6 @@ class NotRisingError(ConflictError):
 
 
 class DamagedError(DaemonError):
-    """Bytes on this host are not the trainer's."""
+    """Bytes on this host differ from those that the trainer published."""
 
     exit = Exit.DAMAGED

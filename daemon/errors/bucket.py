@@ -64,7 +64,7 @@ class NoConditionsError(BucketError):
 
 
 class MovedError(BucketError):
-    """The head went on to another mirror after its backup was made."""
+    """The head moved to another mirror after its backup was made."""
 
-    remedy = "set mirror.url to that"
+    remedy = "set mirror.url to the new URL"
     exit = Exit.REFUSED

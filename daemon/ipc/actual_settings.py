@@ -34,12 +34,12 @@ _PLAIN: Final[Mapping[str, Value]] = {
 
 @dataclass(frozen=True)
 class ActualSettings:
-    """What an engine has revealed of its settings, under the names of `EngineSettings`."""
+    """The settings that an engine has reported, under the names of `EngineSettings`."""
 
     engine: str
     values: Mapping[str, Value] = field(default_factory=dict)
     equivalents: frozenset[tuple[str, Value]] = frozenset()
-    """Other values with which this engine would do the same."""
+    """Other values that have the same effect on this engine."""
     hint: str = ""
     """Why values are missing, or how to get them."""
     is_unreadable: bool = False

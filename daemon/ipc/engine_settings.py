@@ -111,7 +111,7 @@ class Spelling:
         return self.name.removeprefix("--").replace("-", "_")
 
     def written(self, value: Value) -> Any:
-        """Return what the engine takes for a value: a scalar, nested dictionaries for JSON, or None for nothing."""
+        """Return a value in the engine's form: a scalar, nested dictionaries for JSON, or None to omit the option."""
         word: Any = self.words.get(value, value)
         if word is None or (word is False and not self.is_variable):
             return None
@@ -120,7 +120,7 @@ class Spelling:
         return str(int(word)) if self.is_variable and isinstance(word, bool) else word
 
     def read(self, found: Any) -> Value | None:
-        """Return our value for what the engine was given."""
+        """Translate the value of the engine's option into our terms."""
         for key in self.path:
             found = overrides_in(found).get(key)
         if found is None:

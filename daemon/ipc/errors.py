@@ -27,7 +27,7 @@ class ConnectionLostError(LocalError):
     slug = "connection-lost"
     title = "The connection to the daemon broke"
     status = 502
-    remedy = "ask again; if it goes on, see the daemon's log"
+    remedy = "try again; if it keeps failing, see the daemon's log"
     exit = Exit.NOT_RUNNING
 
 
@@ -47,12 +47,12 @@ class UnauthorizedError(LocalError):
     slug = "unauthorized"
     title = "The bearer token is missing or wrong"
     status = 401
-    remedy = "send 'Authorization: Bearer TOKEN' with what is in the home's file token"
+    remedy = "send 'Authorization: Bearer TOKEN' with the token from the home's file 'token'"
     exit = Exit.REFUSED
 
 
 class ForbiddenError(LocalError):
-    """The caller lacks a right: to publish, or to speak for the cluster."""
+    """The caller lacks a right: to publish, or to administer the cluster."""
 
     slug = "forbidden"
     title = "The caller lacks permission"
@@ -137,7 +137,7 @@ class VersionNotReadyError(LocalError):
     slug = "version-not-ready"
     title = "The version is not here yet"
     status = 404
-    remedy = "wait longer; 'patchswarm status' shows how far it is"
+    remedy = "wait longer; 'patchswarm status' shows the progress"
     exit = Exit.TIMEOUT
 
 
@@ -197,7 +197,7 @@ class AmbiguousTensorError(LocalError):
     slug = "ambiguous-tensor"
     title = "Several files have a tensor of this name"
     status = 409
-    remedy = "name the file too"
+    remedy = "name the file as well as the tensor"
     exit = Exit.BAD_INPUT
 
 
@@ -242,7 +242,7 @@ class VersionNotRisingError(LocalError):
     slug = "version-not-rising"
     title = "Version numbers must rise"
     status = 409
-    remedy = "name a higher number, or none to take the next"
+    remedy = "name a higher number, or omit it to get the next one"
     exit = Exit.CONFLICT
 
 

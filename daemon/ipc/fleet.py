@@ -77,15 +77,15 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     held_at: int | None = None
     """The oldest of its engines' holds, if all of them are held. Barriers then leave it out."""
     round_trip_s: float | None = None
-    """Between it and the router on the node that answers, or else the farthest of the stream's routers."""
+    """The round trip to the answering node's router, or else to the farthest of the stream's routers."""
     rollout_received_bytes: int | None = None
-    """The POST requests that its gateways have taken for their engines, in all streams, since its daemon started."""
+    """The bytes of POST requests that its gateways took for their engines, in all streams, since its daemon started."""
     rollout_sent_bytes: int | None = None
-    """Their responses."""
+    """The bytes of the responses to those requests."""
     tunnel_received_bytes: int | None = None
-    """What has reached it through tunnels in that time, as it crossed the link: after compression."""
+    """The compressed bytes that the host has received through tunnels since its daemon started."""
     tunnel_sent_bytes: int | None = None
-    """The same in the other direction."""
+    """The compressed bytes that the host has sent through tunnels since its daemon started."""
     failure: str = ""
     """Why it cannot get or load the version that it should serve, in more words than `problem` has room for."""
     format: str = ""
@@ -122,7 +122,7 @@ class BarrierResult(msgspec.Struct, frozen=True, kw_only=True):
     total: int
     """Online hosts that count."""
     stragglers: list[FleetHost]
-    """Those of them that lack the version. One that "most" has left out has the reason in its `problem`."""
+    """The counted hosts that lack the version. A host that "most" has left out has the reason in its `problem`."""
     refused: list[FleetHost] = []
     """The hosts that do not count because they contradict the declared engine settings."""
 
@@ -136,7 +136,7 @@ class ServedVersion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class Turn(msgspec.Struct, frozen=True, kw_only=True):
-    """An engine that takes turns with its stream's others to restart or reload. A setup is a config and a tokenizer."""
+    """An engine's place in its stream's rolling restart or reload. A setup is a config and a tokenizer."""
 
     stream: StreamName
     id: ShortId

@@ -20,7 +20,7 @@ HEADER: Final = "Patchswarm-Job"
 ATTEMPT_HEADER: Final = "Patchswarm-Job-Attempt"
 RETRY_HEADER: Final = "Patchswarm-Retry-Seconds"
 PROCESS: Final = "process="
-"""Begins the name of a trainer that has no other."""
+"""The prefix of the job name that a trainer process gets if it has no other."""
 ATTEMPT: Final = "\0"
 """Separates a job's name from its attempt within a process. They travel apart, or older daemons would see two jobs."""
 

@@ -62,7 +62,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Hello(Message, frozen=True):
-    """Names the stream. A sharded publish is abandoned after `timeout_s` without a message or a sign of life."""
+    """Names the stream. A sharded publish is abandoned after `timeout_s` without a message or a liveness signal."""
 
     stream: str
     timeout_s: Annotated[float, msgspec.Meta(gt=0)] | None
@@ -136,7 +136,7 @@ class Await(Message, frozen=True):
 
 
 class Keep(Message, frozen=True):
-    """Waits up to `timeout_s` until a node with a publish token has all that only the head had of a version."""
+    """Waits up to `timeout_s` until a node with a publish token has copied a version's metadata from the head."""
 
     manifest: Digest
     timeout_s: float
@@ -147,7 +147,7 @@ class Kept(Message, frozen=True, omit_defaults=True):
 
     is_kept: bool
     is_arriving: bool = False
-    """Some of the rest came during the call, or the head offers it."""
+    """Whether some of the missing metadata arrived during the call, or the head offers it."""
 
 
 class HandOff(Message, frozen=True):
@@ -159,7 +159,7 @@ class Stranded(Message, frozen=True, omit_defaults=True):
 
     version: int | None
     format: str = ""
-    """Its format, if that is a further one."""
+    """The version's format, unless it is the stream's first."""
 
 
 class Publish(Message, frozen=True, omit_defaults=True):
@@ -293,7 +293,7 @@ class Encoded(Message, frozen=True):
 
 
 class Seal(Message, frozen=True):
-    """Gives the index of the node's first chunk in each patch, and says whether the streamed chunks stand."""
+    """Gives the index of the node's first chunk in each patch, and says whether the streamed chunks are kept."""
 
     firsts: list[Ordinal]
     streamed: bool = False

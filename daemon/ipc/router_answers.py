@@ -10,13 +10,13 @@ from typing import Final
 import msgspec
 
 FROZEN_S: Final = 30.0
-"""A gateway or a router that answers nothing for this long has frozen. A burst of requests slows one down for less."""
+"""A gateway or a router that answers nothing for this long has frozen. A burst of requests causes shorter delays."""
 FROZEN_STEPS: Final = 30
-"""That time is counted in steps, so that a stall of the process that waits uses up only one."""
+"""FROZEN_S is counted in this many intervals, so that a stall of the waiting process uses up only one."""
 ROUTE_PROBE: Final = "/workers"
 """`route` answers a HEAD of this at once."""
 HAPROXY_PROBE: Final = "/workers?haproxy"
-"""HAProxy answers this one by itself. That of 0.5.0 or earlier passes it on to `route`."""
+"""HAProxy answers this probe itself. As configured by 0.5.0 or earlier, it passes the probe on to `route`."""
 
 
 def no_gateway(message: str) -> bytes:
@@ -37,7 +37,7 @@ def is_no_gateway(status: int, body: bytes) -> bool:
 
 
 async def is_frozen(host: str, port: int) -> bool:
-    """Return whether a server lets a health check wait for FROZEN_S. One with TLS shows life by hanging up."""
+    """Return whether a server leaves a health check unanswered for FROZEN_S. A TLS server answers by closing."""
 
     async def ask() -> None:
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Record in each quantized version how its scales were chosen, so that a restarted trainer goes on alike.
+"""Record in each quantized version how its scales were chosen, so that a restarted trainer uses the same rule.
 
 The rule is named in the metadata of the weight files. A trainer's node may hold none of a version's bytes, but it can
 always get the layout, which has the size of each header. The entry is therefore padded to a size that tells the rule.
@@ -30,7 +30,7 @@ class Rule(IntEnum):
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """What a version's headers have in addition to their format."""
+        """The entry that records this rule in the metadata of a version's weight files."""
         return {_KEY: self.name.lower().ljust(self * _UNIT_BYTES - len(f',"{_KEY}":""'))} if self else {}
 
 
@@ -45,7 +45,7 @@ class NoRule(IntEnum):
 Found = Rule | NoRule
 
 RECORDED: Final = Rule.SERVED, Rule.POWER_OF_TWO
-"""The rules that headers record. A stream adopts none through a daemon of 0.4.0, which may not find it again."""
+"""The rules that headers record. A stream does not adopt one through a 0.4.0 daemon, which cannot report it later."""
 
 
 def describe(layout: Layout) -> Described:

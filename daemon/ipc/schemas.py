@@ -54,7 +54,7 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     on_demand: bool = False
     """It is committed here without files. A lease has them rebuilt."""
     engine_settings: str = ""
-    """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
+    """The version's declared engine settings, as signed. `Declaration.decode` reads it."""
     format: str = ""
     """The name of its format, if it was published with one."""
 
@@ -80,14 +80,14 @@ class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
     relative: bool = False
     """Whether it has steps instead of values."""
     engine_settings: str = ""
-    """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
+    """The version's declared engine settings, as signed. `Declaration.decode` reads it."""
     format: str = ""
 
     __reduce__ = with_new_fields("format")
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
-    """Answer of GET …/backlog: what lies between a node's files and its current version."""
+    """Answer of GET …/backlog: the pending steps between a node's files and its current version."""
 
     start: VersionInfo
     """The version of the files, or the one that was asked for."""
@@ -172,19 +172,19 @@ class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VersionLife(msgspec.Struct, frozen=True, kw_only=True):
-    """What happened to a version on this node."""
+    """The timeline of a version on this node."""
 
     stream: str
     epoch: int
     version: int
     trace: str
-    """The same on every node, and in its log lines."""
+    """The trace ID, which is the same on every node and appears in the log lines."""
     moments: dict[str, float]
     """Unix seconds by name: announced, first_byte, complete, rebuilt, committed, verified."""
 
 
 class LifeList(msgspec.Struct, frozen=True):
-    """Answer of GET …/lives."""
+    """Answer of GET `…/lives`."""
 
     lives: list[VersionLife]
 
@@ -196,7 +196,7 @@ class HeadInfo(msgspec.Struct, frozen=True, kw_only=True):
     version: int
     manifest: str
     engine_settings: str = ""
-    """What the newest version whose manifest has arrived declares."""
+    """The declared engine settings of the newest version whose manifest has arrived."""
     format: str = ""
     main_stream: str = ""
     """The stream of which this one is a further format."""
@@ -215,7 +215,7 @@ class StreamState(StrEnum):
     VERIFYING = "verifying"
     """What is here was written before the machine's last boot, and is not served until it is verified."""
     CURRENT = "current"
-    """The head is committed here."""
+    """The latest version is committed here."""
     BEHIND = "behind"
     """A newer version is known, but the node cannot make progress towards it now; `last_error` may say why."""
     ERROR = "error"
@@ -236,7 +236,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     left_s: float | None = None
     """The time that the rest of this stage takes at that rate."""
     stalled_s: float | None = None
-    """For how long nothing has been gained, if that is longer than usual."""
+    """The time without progress, if that is longer than usual."""
 
     __reduce__ = by_field_names
 
@@ -265,7 +265,7 @@ class Doubt(msgspec.Struct, frozen=True, kw_only=True):
     tensors: tuple[str, ...] | None = None
     """The only tensors that may be wrong, if those are known."""
     files: tuple[str, ...] | None = None
-    """The same for the files that have no tensors."""
+    """The only files without tensors that may be wrong, if those are known."""
 
     def covers(self, epoch: int, version: int) -> bool:
         """Whether a version is in the range."""
@@ -295,7 +295,7 @@ class Durability(msgspec.Struct, frozen=True, kw_only=True):
     after_hosts_lost: int | None
     """After the loss of all rollout hosts and trainer nodes."""
     awaited_bytes: int | None = None
-    """What the head lacks of the latest version's patch. Null if that version is `available`, or nobody offers it."""
+    """The bytes that the head lacks of the latest patch. Null if that version is `available`, or nobody offers it."""
 
     __reduce__ = by_field_names
 
@@ -334,7 +334,7 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     current: VersionInfo | None = None
     head: HeadInfo | None = None
     lag: int = 0
-    """Versions that the head is ahead of `current`."""
+    """How many announced versions are newer than `current`."""
     lag_s: float = 0.0
     """Seconds since the oldest version not yet committed here was announced."""
     proven: bool = False
@@ -348,9 +348,9 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     files: StreamFiles | None = None
     """The state of the slot if this node rebuilds on demand, and otherwise null."""
     durability: Durability | None = None
-    """What would survive the loss of machines. Only the head says it, once the stream has a version."""
+    """The versions that would survive the loss of machines. Only the head reports it, once the stream has a version."""
     baseline: str | None = None
-    """Where this node keeps what its next publish is compared with: "ram" or "disk". Null if it keeps nothing."""
+    """Where this node keeps the baseline for its next publish: "ram" or "disk". Null if it has none."""
     holds: list[HoldInfo] = []
 
 
@@ -451,7 +451,7 @@ class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
     """Likely mistakes, such as optimizer state in the checkpoint. One line each."""
     engine_settings: str = ""
-    """What is declared with the version, as it was signed. `Declaration.decode` reads it."""
+    """The version's declared engine settings, as signed. `Declaration.decode` reads it."""
 
     __reduce__ = by_field_names
 
@@ -477,7 +477,7 @@ class SlotCheck(msgspec.Struct, frozen=True, kw_only=True):
     epoch: int
     version: int
     twin: bool
-    """A hidden copy, never served."""
+    """Whether this is the standby slot, which is never served."""
     blocks: int
     """4 MiB blocks in all."""
     bad: int
@@ -485,7 +485,7 @@ class SlotCheck(msgspec.Struct, frozen=True, kw_only=True):
     left: int
     """Bad blocks that were not yet repaired at the time of the response."""
     problem: str = ""
-    """Why the slot could not be checked or mended."""
+    """Why the slot could not be checked or repaired."""
 
 
 class VerifyReport(msgspec.Struct, frozen=True):
@@ -547,7 +547,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     up_bytes_per_s: float = 0.0
     """The rate at which chunks are sent to the peer, averaged over the last few seconds."""
     down_bytes_per_s: float = 0.0
-    """The speed of the latest download from the peer, or 0 before the first. It stays while the link is idle."""
+    """The speed of the latest download from the peer, or 0 before the first. It stays while the connection is idle."""
     lanes: int = 0
     strikes: int = 0
     heads: list[PeerHead] = []
@@ -567,15 +567,15 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     site: str
     certificate_ends_at: float
-    """Unix time; it is renewed long before, see `problems` when it is not."""
+    """Unix time. The certificate is renewed long before then, or else `problems` says why not."""
     problems: list[str] = []
-    """What an operator should look at, one line each."""
+    """Problems that need an operator, one line each."""
     slot_dir: str = ""
     """The directory of the node's slots. A trainer stages its checkpoints there too."""
     slots: int = 0
     """The setting `storage.slots`; 0 if the daemon is too old to report it."""
     warnings: list[str] = []
-    """What works, but could be faster, one line each."""
+    """Warnings about things that work but could be faster, one line each."""
     draining_gateways: int = 0
     """Gateways that have deregistered, but whose responses are still in this node's tunnels."""
     fence: str = ""

@@ -11,11 +11,14 @@ from ..config.schema import Config
 from .net.driver import SwarmDriver
 
 _CHECK_S: Final = 1.0
-"""The swarm tells nothing of a stream that is not followed."""
+"""The polling interval. The swarm reports no events for a stream that is not followed."""
 
 
 class FollowedFormats:
-    """`owns` says which streams this node signs, and `by_token` is the stream of its publish token, if it has one."""
+    """Follows the formats that this node publishes.
+
+    `owns` says which streams this node signs, and `by_token` is the stream of its publish token, if it has one.
+    """
 
     def __init__(self, driver: SwarmDriver, config: Config, owns: Callable[[str], bool], by_token: str) -> None:
         self._driver, self._view, self._records = driver, driver.view, driver.view.records

@@ -47,7 +47,7 @@ _EXIT_S: Final = 2.0
 """How long `close` waits for killed children. On a busy host, one with idle priority is slow even to die."""
 _URGENT_ATTEMPTS: Final = 2
 _BACKGROUND_FAILURES: Final = 3
-"""After so many, the remaining kernels are compiled when they are called."""
+"""After this many failures of background children, the remaining kernels are compiled when they are called."""
 _WIDTHS: Final = (0, 16, 32, 8, 64)
 """Element widths in bits, the most common first. A kernel with one variant has the width 0."""
 
@@ -71,11 +71,11 @@ class KernelLoader:
         self._most_background = min(cores, budget.affordable // 2)
         self._changed = threading.Condition()
         self._missing: list[Variant] = []
-        """What the background has not begun."""
+        """The variants that no background child has begun."""
         self._called: list[Variant] = []
-        """What a thread waits for. A variant stays here until it is settled."""
+        """The variants for which a thread waits. Each stays here until it is settled."""
         self._settled: set[Variant] = set()
-        """What is compiled, or is left to its callers."""
+        """The variants that are compiled, or that their callers must compile themselves."""
         self._urgent: _Team = {}
         self._background: _Team = {}
         self._attempts: Counter[Variant] = Counter()
@@ -111,12 +111,16 @@ class KernelLoader:
         with self._changed:
             begun = {*self._called, *filter(None, self._background.values())}
             left = len({*begun, *self._missing} - self._settled)
-        return [f"compiling kernels, {left} to go; work waits only for those that it needs"] if begun and left else []
+        return (
+            [f"compiling kernels, {left} to go; each operation waits only for the kernels that it needs"]
+            if begun and left
+            else []
+        )
 
     def stop(self) -> None:
         """Kill the children. From now on a call of a missing kernel raises `asyncio.CancelledError`.
 
-        No handler of errors takes that for damaged data, and it ends the task that awaits the thread quietly.
+        No error handler mistakes that for damaged data, and it ends the task that awaits the thread quietly.
         """
         with self._changed:
             self._stopped = True
@@ -140,7 +144,7 @@ class KernelLoader:
         if not global_compiler_lock.is_locked() and not variant.is_compiled():  # type: ignore[no-untyped-call]
             with contextlib.suppress(RuntimeError):
                 asyncio.get_running_loop()
-                _log.warning("the event loop waits for a kernel", kernel=variant.name)
+                _log.warning("the event loop is blocked until a kernel is compiled", kernel=variant.name)
             with expected_wait():  # another process compiles
                 self._wait_for(variant)
         return variant.load()
@@ -168,7 +172,7 @@ class KernelLoader:
         return not self._stopped and variant not in self._settled
 
     def _make_room(self) -> None:
-        """Find an urgent worker for a new call. One that has lost a race against the background gives way."""
+        """Provide an urgent worker for a new call. At the limit, kill one whose kernel the background has compiled."""
         losers = [worker for worker, variant in self._urgent.items() if variant in self._settled]
         if len(self._called) <= len(self._urgent) - len(losers):
             return
@@ -205,7 +209,7 @@ class KernelLoader:
             team[worker] = None
 
     def _work(self, worker: _Worker, team: _Team, take: Callable[[], Variant | None]) -> None:
-        """Compile what `take` returns until that is None. `take` is called with the lock."""
+        """Compile the variants that `take` returns until it returns None. `take` is called with the lock held."""
         with contextlib.closing(worker):
             while True:
                 with self._changed:
@@ -298,7 +302,7 @@ class KernelLoader:
         try:
             self._starter.submit(thread.start).result()
         except RuntimeError as error:
-            _log.warning("no compiler was started", reason=str(error))
+            _log.warning("could not start a kernel compiler", reason=str(error))
             return False
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
         return True

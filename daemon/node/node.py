@@ -111,7 +111,7 @@ from .tensor_socket.sharded_session import ShardedSessions
 _log: Final = structlog.get_logger(__name__)
 
 _START_S: Final = 10.0
-"""A start waits this long for its streams' slots. One that takes longer, as an undo of 1 TB does, follows later."""
+"""Startup waits this long for the streams' slots. A slower stream, as during an undo of 1 TB, is followed later."""
 
 
 async def serve(
@@ -165,7 +165,7 @@ def _tell(slot_dir: SlotDirectory) -> None:
     """Log if the slot directory was emptied or moved."""
     match slot_dir.found:
         case Found.EMPTIED:
-            _log.warning("slot_dir was emptied: versions are rebuilt", slot_dir=str(slot_dir.path))
+            _log.warning("slot_dir was emptied: its versions will be rebuilt", slot_dir=str(slot_dir.path))
         case Found.MOVED:
             _log.info("slot_dir was moved", slot_dir=str(slot_dir.path))
         case _:
@@ -413,7 +413,7 @@ class Node:
                 drained()
 
     def reconfigure(self, config: Config) -> None:
-        """Go on with another configuration, of which `config.reload.RELOADABLE` may differ."""
+        """Apply a new configuration. Only the keys in `config.reload.RELOADABLE` may differ."""
         self.config = config
         self.driver.peers.chunk_io.set_limits(config.limits)
         self._chores.set_limits(config.storage)
@@ -643,7 +643,7 @@ class Node:
             self._trainer.resume_role(self.replicas[stream], is_restored=lookup.exists(self._restored))
 
     def _report(self, stream: str, what: str) -> None:
-        """Put what went wrong with a stream where the operator sees it."""
+        """Record a stream's error for `status`."""
         if stream in self.replicas:
             self.replicas[stream].failures.report(what)
 

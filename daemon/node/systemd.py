@@ -50,19 +50,19 @@ class ServiceManager:
         return cls(address, int(watchdog) / 1e6 if ours and watchdog.isdecimal() else 0.0)
 
     def ready(self) -> None:
-        """Start-up is finished."""
+        """Tell systemd that startup or a reload has finished."""
         self._send("READY=1")
 
     def stopping(self) -> None:
-        """The daemon ends."""
+        """Tell systemd that the daemon is stopping."""
         self._send("STOPPING=1")
 
     def reloading(self) -> None:
-        """A reload begins; `ready` ends it."""
+        """Tell systemd that a reload has begun. `ready` ends it."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def status(self, text: str) -> None:
-        """One line on what the daemon does."""
+        """Send systemd a status line."""
         self._send(f"STATUS={' '.join(text.split())}")
 
     async def keep_alive(self, probe: Callable[[], Awaitable[None]]) -> None:
@@ -98,7 +98,7 @@ class Node(Protocol):
     config: Config
 
     def reconfigure(self, config: Config) -> None:
-        """Go on with another configuration."""
+        """Apply a new configuration."""
         ...
 
 

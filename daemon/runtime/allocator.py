@@ -26,7 +26,7 @@ LARGE_BYTES: Final = 8 * 1024 * 1024
 """Allocations of this size or more use mmap, and return to the system when freed. It is twice the largest chunk."""
 
 _MOST_ARENAS: Final = 16
-"""As many as glibc makes on two cores. Each keeps its free memory, and nearly all allocations hold the GIL anyway."""
+"""The limit on malloc arenas, as on two cores. Each keeps its free memory, and most allocations hold the GIL anyway."""
 
 TRIM_S: Final = 60.0
 
@@ -84,10 +84,9 @@ def trimming(interval_s: float = TRIM_S) -> Iterator[None]:
 
 
 def keep_loaded() -> None:
-    """Take modules and kernels out of the garbage collector's rounds.
+    """Exclude the loaded modules and kernels from garbage collection.
 
-    Looking through a hundred and fifty thousand objects that stay stops every thread for a tenth of a second, several
-    times in a publish.
+    Scanning 150,000 permanent objects stops every thread for a tenth of a second, several times in a publish.
     """
     gc.collect()
     gc.freeze()

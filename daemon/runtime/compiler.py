@@ -29,7 +29,7 @@ from ...storage.limits import affordable_threads
 _PROCESS_BYTES: Final = 400 << 20
 """The memory that a child may reach."""
 _MOST_PROCESSES: Final = 16
-"""With more, the slowest kernel alone decides the time."""
+"""The most children. With more, the slowest kernel alone would decide the time."""
 _PR_SET_PDEATHSIG: Final = 1
 
 
@@ -81,7 +81,7 @@ def all_variants() -> list[Variant]:
 
 
 class Budget(NamedTuple):
-    """What the children may use."""
+    """The cores and memory that the compiler processes may use."""
 
     cores: int
     quota: float | None

@@ -26,10 +26,10 @@ _LOOK_S: Final = 5.0
 
 
 class Mount(Files):
-    """Makes each read in a thread of its own, which it can leave behind. Such a system call cannot be interrupted.
+    """Runs each read in its own thread, which is abandoned if it hangs, since such a call cannot be interrupted.
 
-    The real calls are judged, because a cache may answer a probe. They raise FolderStuckError after STUCK_S, and then
-    at once until the call that was left behind has returned, or the folder has been mounted anew.
+    The real calls are timed, because a cache may answer a probe. They raise FolderStuckError after STUCK_S, and then at
+    once until the call that was left behind has returned, or the folder has been mounted anew.
     """
 
     lends_descriptors = False
@@ -42,7 +42,7 @@ class Mount(Files):
         self._left: dict[Progress, _MountIds] = {}
 
     def call(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Return the result of `work`, which advances with each call of this object and each `note_progress`."""
+        """Return the result of `work`. Its nested calls of this object, and `note_progress`, count as progress."""
         return self._call(lambda: work(*args, **kwargs))
 
     def _call(self, work: Callable[[], T], fd: int = -1, give_back: Callable[[T], object] = lambda _: None) -> T:
@@ -132,7 +132,7 @@ class Mounts:
         self._mounts = WeakValueDictionary[Path, Mount]()
 
     def __call__(self, folder: Path) -> Mount:
-        """Return what reads a user's folder."""
+        """Return the `Mount` that reads a user's folder."""
         return self._mounts.setdefault(folder, Mount(folder))
 
 

@@ -29,7 +29,7 @@ def limit_segments(connection: socket.socket, *, small: bool = True) -> None:
 async def connect(host: str, port: int, *, small: bool = True) -> socket.socket:
     """Return a non-blocking connection to the first of a host's addresses that accepts. Raises OSError."""
     loop = asyncio.get_running_loop()
-    failure = OSError("its name has no address")
+    failure = OSError("the host name resolves to no address")
     try:  # an IP address must not wait for the resolver's threads
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:

@@ -40,7 +40,7 @@ class Workers:
     def do(self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Have `work` done by the next free thread, unless the future is cancelled before. Raises RuntimeError."""
         if self._closed:
-            raise RuntimeError("these threads are to end")
+            raise RuntimeError("the thread pool is closed")
         return self._order(work, asyncio.get_running_loop().create_future())
 
     def _order(self, work: Callable[[], T], done: asyncio.Future[T]) -> asyncio.Future[T]:
@@ -49,7 +49,7 @@ class Workers:
         return done
 
     def close(self) -> None:
-        """Let the threads end, once what they were given is done. Does not wait for that."""
+        """Tell the threads to end after their queued jobs, without waiting for them."""
         if not self._closed:
             self._closed = True
             for _ in self._threads:
@@ -119,7 +119,7 @@ class LazyWorkers(Workers):
         return super().do(work)
 
     def begin(self, work: Callable[[], T]) -> asyncio.Future[T]:
-        """Give `work` to the thread that `has_free` has found. It runs to its end, and so does a wait for it."""
+        """Run `work` in the thread that `has_free` found. Neither the work nor a wait for it can be cancelled."""
         return self._order(work, _Uncancellable())
 
 

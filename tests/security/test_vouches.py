@@ -47,7 +47,7 @@ async def test_only_witnesses_count_and_their_results_outlive_them_and_the_head(
     await until(other.vouched)
     assert head.vouched() == other.vouched() == [A]
     assert "on the head" in (await other.command("vouch", "grant", other.driver.node.hex())).stderr
-    assert "no witness" in (await head.command("vouch", "withdraw", other.driver.node.hex())).stderr
+    assert "not a witness" in (await head.command("vouch", "withdraw", other.driver.node.hex())).stderr
     assert "check passed" in (await other.command("vouch", "list")).stdout
 
     await witness.stop()

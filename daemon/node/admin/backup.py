@@ -72,8 +72,8 @@ class Archive(NamedTuple):
 def create(home: Home, *, small: bool = False) -> bytes:
     """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged.
 
-    Of the versions' records, a `small` one has only each stream's latest manifest, and of the members the latest.
-    If it is still large, it also names only the latest users of the tokens.
+    A `small` backup has only each stream's latest manifest and the most recent members. If it is still large, it also
+    lists only the most recent users of each token.
     """
     home.check()
     own = Identity.load(home)
@@ -106,7 +106,7 @@ def _packed(files: Mapping[str, bytes]) -> bytes:
 
 
 def _withdrawn(home: Home) -> set[bytes]:
-    """Return the records of a failed publish whose deletions a full disk has not yet let into the log."""
+    """Return a failed publish's records that were withdrawn, but stayed in the log because the disk was full."""
     entries = decode_log(log.read_bytes()) if lookup.exists(log := home.root / _LOG) else []
     return Withdrawals(log, Files()).among(each.name for each in entries if each.what != SETTING)
 
@@ -122,7 +122,7 @@ def _without_history(log: bytes) -> bytes:
 
 
 def omitted(home: Home) -> list[Path]:
-    """Return what a restored node would miss: pins, and the secrets that config.toml names outside a backup."""
+    """List what a restored node would lack: pins, and the secret files that config.toml names outside a backup."""
     config, inventory = Config.load(home), StateInventory(home.root, None)
     local, gateway = config.local, config.gateway
     secrets = [local.token_file, local.publish_token_file, local.admin_token_file, gateway.group_token_file]
@@ -151,7 +151,9 @@ def ensure_restored(source: Path, home: Home, changes: Mapping[str, Mapping[str,
             warning = f"warning: the backup would not restore this node: {error}"
     else:
         if not is_own:
-            raise HomeError(f"{home.root}: the home of another node than the one in {source}; choose another --home")
+            raise HomeError(
+                f"{home.root}: this home belongs to a different node than the backup in {source}; choose another --home"
+            )
     if any(changes.values()):
         with home.lock():
             schema.change(home, changes)
@@ -163,7 +165,7 @@ def restore(
 ) -> Identity:
     """Create a home from a backup, with `changes` ({section: {key: value}}) applied to its configuration.
 
-    A head that `takes_over` ends the earlier ones even without a fence. A restore that was killed can be repeated.
+    A head that `takes_over` replaces the earlier heads even without a fence. A restore that was killed can be repeated.
     Raises DaemonError if the archive is invalid or the directory is in use, and then leaves no files.
     """
     archive = source if isinstance(source, Archive) else read(source)
@@ -248,5 +250,5 @@ def read(source: Path | str, content: bytes | None = None) -> Archive:
     if missing := [name for name in _REQUIRED if name not in files]:
         raise BadInputError(f"{source}: the backup has no {missing[0]}; use another one")
     if files["format"].strip() != f"patchswarm home {FORMAT}".encode():
-        raise BadInputError(f"{source}: the backup has another home format; use the patchswarm that wrote it")
+        raise BadInputError(f"{source}: the backup has another home format; use the patchswarm release that wrote it")
     return Archive(files, made_at)

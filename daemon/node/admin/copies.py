@@ -25,7 +25,7 @@ _ASKED: Final = 16
 
 @dataclass(frozen=True)
 class Copies:
-    """What `node` stores. `committed` has the newest version that it has committed in each stream."""
+    """The weights that `node` stores. `committed` has its newest committed version in each stream."""
 
     gossip: Records
     node: bytes
@@ -33,15 +33,18 @@ class Copies:
     committed: Mapping[str, Order]
 
     def only_here(self, stream: str, elsewhere: Order | None) -> str:
-        """Say what of a stream may exist on this node alone, and what to do about it; "" if nothing does.
+        """Describe the stream's data that may exist only on this node, with a remedy. Return "" if there is none.
 
-        `elsewhere` is the newest version that can be made without this node. An older one is not missed, unless it is
-        pinned.
+        `elsewhere` is the newest version that can be made without this node. Losing an older version is acceptable,
+        unless it is pinned.
         """
         deleted = self.gossip.deleted.get(stream, -1)
         share = Baseline(folder := self.inventory.home / "shares" / stream, folder)
         if is_undecided(self.gossip, stream, share):
-            return f"this node has a part of a publish to {stream} and has not heard how it ended; check on the head"
+            return (
+                f"this node holds a part of a publish to {stream} and has not heard how it ended; check on the head "
+                "whether that version exists"
+            )
         attempts = share.pending.attempt, share.committed.attempt if share.committed.chunks else b""
         sealed = [(each.epoch, each.version) for each in self.gossip.manifests.values() if each.attempt in attempts]
         if share.committed.order[0] > max(deleted, 0):
@@ -63,7 +66,7 @@ class Copies:
         return ""
 
     async def unconfirmed(self, own: Identity, config: Node, known: Mapping[str, Order | None]) -> str:
-        """Do `only_here` for the streams in `known`, and ask running members where that version is not enough."""
+        """Run `only_here` for the streams in `known`, and ask running members wherever it finds a risk."""
         causes = {stream: cause for stream, order in known.items() if (cause := self.only_here(stream, order))}
         if not causes:
             return ""

@@ -29,9 +29,9 @@ class StateKind:
 
     name: str
     paths: tuple[str, ...] = ()
-    """What `leave` deletes."""
+    """The globs that `leave` deletes."""
     stream_paths: tuple[str, ...] = ()
-    """What belongs to one `{stream}`. `stream delete`, `stream free` and `leave` delete it."""
+    """The globs of one `{stream}`. `stream delete`, `stream free` and `leave` delete them."""
     saved: tuple[str, ...] = ()
     """Regular expressions for the files that a backup holds."""
     irreplaceable: bool = False
@@ -106,7 +106,7 @@ class StateInventory:
         return [path for path in found if any(path.iterdir())]
 
     def of_stream(self, stream: str) -> list[Path]:
-        """Return what belongs to one stream, apart from its chunks."""
+        """Return the paths of one stream's state, apart from its chunks."""
         return [path for kind in KINDS for path in self._of(kind, stream)]
 
     def everything(self, streams: Iterable[str]) -> list[Path]:
@@ -136,6 +136,6 @@ def delete(paths: Iterable[Path]) -> None:
 
 
 def _unless_gone(_function: object, _path: str, failure: tuple[object, BaseException, object]) -> None:
-    """Tolerate that the state's owner is deleting it too."""
+    """Ignore a missing file, because its owner may be deleting it at the same time."""
     if not isinstance(failure[1], FileNotFoundError):
         raise failure[1]

@@ -27,7 +27,7 @@ def relocated(node: Node) -> dict[str, object]:
     if (new := address_here(old)) is None:
         raise UnreachableError(
             f"the backup listens on {old}, and this machine has neither that address nor a route to it",
-            remedy="pass --listen",
+            remedy="pass --listen with an address of this machine",
         )
     changes: dict[str, object] = {} if new == old else {"listen": f"{format_host(new)}:{port}"}
     moved = [(new if host == old else host, each) for host, each in advertised]

@@ -36,7 +36,7 @@ class Right(Flag):
 
     @classmethod
     def of(cls, names: Iterable[str]) -> Right:
-        """The rights with these names, in small letters."""
+        """Return the rights with these lower-case names."""
         rights = cls.NONE
         for name in names:
             rights |= cls[name.upper()]
@@ -49,7 +49,7 @@ _granted: Final[ContextVar[Right]] = ContextVar("granted")
 
 
 def check_right(request: web.Request, right: Right) -> None:
-    """Raise ForbiddenError unless the caller was granted this right; without a guard nobody was granted any."""
+    """Raise ForbiddenError unless the caller has this right. A request that passed no guard has no rights."""
     granted: Right = _granted.get(Right.NONE)
     if right not in granted:
         name = str(right.name).lower()

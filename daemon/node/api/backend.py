@@ -100,7 +100,7 @@ class LifecycleBackend(Protocol):
         """Delete the local data of an unfollowed stream."""
 
     def problems(self) -> Iterator[str]:
-        """Yield what an operator should know, one line each."""
+        """Yield the streams' problems for `status`, one line each."""
 
 
 class LocalService(AdminBackend, EventBackend, Protocol):
@@ -120,7 +120,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     def status(self, stream: str) -> StreamStatus:
-        """One stream."""
+        """Return one stream's status."""
         ...
 
     async def versions(self, stream: str) -> list[VersionInfo]:
@@ -157,7 +157,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
-        """Hold it `ttl_s` from now. Raises UnknownLeaseError or LeaseGoneError."""
+        """Extend a lease to `ttl_s` from now. Raises UnknownLeaseError or LeaseGoneError."""
         ...
 
     def attached(self, stream: str, lease: str, ttl_s: float) -> AbstractAsyncContextManager[None]:
@@ -208,7 +208,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     async def backlog(self, stream: str, start: int | None) -> Backlog:
-        """Describe the steps after a pending version, or after the files for None. Raises UnknownVersionError."""
+        """Describe the patches after a pending version, or after the files for None. Raises UnknownVersionError."""
         ...
 
     async def sums(self, stream: str, version: int | None) -> TensorSums:

@@ -43,7 +43,7 @@ class OpenApiEndpoint(EndpointGroup):
 
     @endpoint("GET", PATH)
     async def describe(self, _call: Call[Nothing, Nothing]) -> web.Response:
-        """This description."""  # noqa: D404
+        """This OpenAPI document."""  # noqa: D404
         return web.Response(body=self._body, content_type="application/json")
 
 

@@ -100,7 +100,7 @@ def told_of(error: Exception, doing: str, event: str, **where: object) -> LocalE
 
 
 def problem_response(error: LocalError, headers: dict[str, str] | None = None) -> web.Response:
-    """The response that says what went wrong."""
+    """Return the HTTP response with an error's problem document."""
     problem = error.problem
     return web.Response(
         status=problem.status, body=msgspec.json.encode(problem) + b"\n", content_type=CONTENT_TYPE, headers=headers

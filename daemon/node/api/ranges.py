@@ -22,10 +22,10 @@ def strong_etag(manifest: str, *names: str) -> str:
 
 
 def choose_range(header: str | None, size: int) -> tuple[int, int] | None:
-    """(first byte, byte after the last) that a Range header asks for of `size` bytes, or None for all of it.
+    """Return the half-open byte range that a Range header selects of `size` bytes, or None for all of them.
 
-    What a server may ignore is ignored: other units, several ranges at once, malformed ones (section 14.2).
-    Raises UnsatisfiableRangeError for a range that starts at or after the end.
+    Other units, multiple ranges and malformed ranges are ignored, as the RFC allows (section 14.2). Raises
+    UnsatisfiableRangeError for a range that starts at or after the end.
     """
     match = _RANGE.fullmatch(header or "")
     if match is None or not (match[1] or match[2]):
@@ -45,7 +45,7 @@ def choose_range(header: str | None, size: int) -> tuple[int, int] | None:
 
 
 def range_applies(if_range: str | None, etag: str) -> bool:
-    """Whether a Range holds: If-Range, when there is one, must name this very content. A date never does."""
+    """Return whether Range applies. Any If-Range must have this content's ETag, so a date never matches."""
     return if_range is None or if_range.strip() == etag
 
 

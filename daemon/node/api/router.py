@@ -33,7 +33,7 @@ B = TypeVar("B", bound=msgspec.Struct)
 
 @dataclass(frozen=True)
 class Call(Generic[Q, B]):
-    """One request, checked: the query and the body are what the endpoint declares."""
+    """A request whose query and body were validated against the endpoint's declaration."""
 
     request: web.Request
     query: Q
@@ -51,7 +51,7 @@ class Call(Generic[Q, B]):
 
     @property
     def name(self) -> str:
-        """The {name} of the path: of a file or a tensor, slashes and all."""
+        """The {name} of the path: a file's or a tensor's name, which may contain slashes."""
         return self.request.match_info["name"]
 
     @property
@@ -153,7 +153,7 @@ def make_app(
 async def answer_problems(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Turn whatever a handler raises into a problem document; log what nobody foresaw."""
+    """Turn a handler's exception into a problem document, and log unexpected ones."""
     try:
         return await handler(request)
     except ConnectionError as error:

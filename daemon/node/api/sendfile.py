@@ -124,7 +124,7 @@ class FileSender:
         except BaseException as error:
             transport.abort()  # the length was promised: a cut connection is the one honest end
             if isinstance(error, TimeoutError):
-                raise ConnectionResetError(f"the reader took nothing for {self._read_timeout_s:g} s") from None
+                raise ConnectionResetError(f"the reader accepted no data for {self._read_timeout_s:g} s") from None
             raise
         finally:
             if not transport.is_closing():
@@ -132,7 +132,7 @@ class FileSender:
         return response
 
     async def _pump(self, transport: asyncio.WriteTransport, span: Span, voided: threading.Event) -> None:
-        """Move the span's bytes. The socket is duplicated, so that it stays ours when the transport closes."""
+        """Send the span's bytes. The socket is duplicated, so that its descriptor outlives the transport."""
         if transport.is_closing():
             raise ConnectionResetError("the reader disconnected")
         connection = transport.get_extra_info("socket")
@@ -143,7 +143,7 @@ class FileSender:
         try:
             while left:
                 if transport.is_closing() or transport.get_write_buffer_size():
-                    raise ConnectionResetError("the connection is not ours to write to any more")
+                    raise ConnectionResetError("the connection is closing, or has other data waiting to be sent")
                 if voided.is_set():
                     raise ConnectionResetError("the version was withdrawn")
                 moved = await self._in_thread(_Move(socket, span.descriptor, offset, min(left, _TURN_BYTES), voided))

@@ -45,15 +45,15 @@ _BACKLOG: Final = 128
 SOCKET_CHECK_S: Final = 2.0
 
 _SHUTDOWN_S: Final = 0.5
-"""How long a stopping server lets answers finish, and then once more its connections; then they are cut."""
+"""How long a stopping server waits for responses, and then again for connections, before it aborts them."""
 _MIN_TOKEN: Final = 16
 
 
 def listen_unix(path: Path, mode: int) -> socket.socket:
     """A listening socket at `path` with permissions `mode`.
 
-    A socket file that nobody answers on is replaced. Raises InUseError when somebody does, or when something
-    else stands there; ConfigError when no socket can be made there.
+    A socket file that nobody answers on is replaced. Raises InUseError if a process listens there or the path is no
+    socket, and ConfigError when no socket can be made there.
     """
     _clear(path)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
@@ -189,7 +189,7 @@ async def serve_local(
 ) -> AsyncIterator[LocalApi]:
     """Answer for `service` as long as the context lasts.
 
-    Raises InUseError when another daemon has the socket or port, ConfigError when it cannot be had at all.
+    Raises InUseError when another daemon has the socket or port, ConfigError when it cannot be bound at all.
     """
     tokens = _tokens(config) if config.tcp is not None else {}
     async with AsyncExitStack() as stack:

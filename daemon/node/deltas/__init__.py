@@ -1,1 +1,1 @@
-"""Make what a local engine fetches in place of whole files: deltas, and excerpts of single tensors."""
+"""Make deltas and excerpts of single tensors, which a local engine fetches instead of whole files."""

@@ -2,13 +2,13 @@
 
 | Delta | Made from | Cost |
 |---|---|---|
-| Relative | The stored steps | What changed |
-| Absolute | Change logs, which are the steps decoded against the old values | What changed |
+| Relative | The stored patches | What changed |
+| Absolute | Change logs, which are the patches decoded against the old values | What changed |
 | Absolute, without logs | Comparing a slot with another, or with a replay of patches | A pass over the model |
 
 A kept delta is dropped when another is requested or wrong bytes are found. A version in doubt (see
-`storage.slots.doubts`) starts no delta for a reader that loaded it before the finding, and ends one only once it is
-committed.
+`storage.slots.doubts`) cannot be the start of a delta for a reader that loaded it before the finding, and can be the
+end of one only once it is committed.
 
 Locking: the classes belong to the event loop. A stream makes one delta of each kind at a time, under its *turn*.
 """
@@ -68,13 +68,13 @@ _log: Final = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 _Prepare = Callable[[], Awaitable[asyncio.Event]]
-"""Works ahead for a waiting reader that has the newest version. It is called again once its result is set."""
+"""A callback that prepares the next delta for a waiting reader. It is called again once its result is set."""
 
 _HASHINGS: Final = 3
-"""How often a request looks at the slots again after it had them hashed."""
+"""The most attempts of a request to find its slots hashed, since a new version may replace them meanwhile."""
 
 EARLY_BYTES: Final = 2 << 20
-"""Chunks of an incomplete step wait until there are so many bytes of them, since each round of decoding has a cost."""
+"""Chunks of an incomplete patch wait until there are so many bytes of them, since each round of decoding has a cost."""
 
 IDLE_S: Final = 300.0
 """The memory for relative deltas is freed when no reader has asked or waited for one in this time."""
@@ -86,7 +86,7 @@ class _StoppedError(StorageError):
 
 @dataclass(frozen=True)
 class _End:
-    """Where a delta leads: a slot, the end of logged steps, or the end of a route from the slot where it starts."""
+    """The version at the end of a delta. It comes from a slot, from change logs, or from a patch chain."""
 
     manifest: bytes
     epoch: int
@@ -112,7 +112,7 @@ _Key = tuple[bytes, bytes, object]
 
 @dataclass(eq=False)
 class _Kept:
-    """A delta that was made. Whoever is reading it has a descriptor of their own."""
+    """A cached delta. Each reader has its own descriptor of it."""
 
     key: _Key
     file: IO[bytes] | None = None
@@ -137,7 +137,7 @@ class _Made:
 
     start_manifest: bytes
     layout: Layout
-    """That of the first version."""
+    """The layout of the delta's first version."""
     end: _End
     proven: bool
     kept: _Kept
@@ -163,7 +163,7 @@ class DeltaCache:
         return self._streams[replica]
 
     async def run(self, replica: Replica) -> None:
-        """Decode a stream's steps ahead of its readers until cancelled, and then free all that it keeps."""
+        """Decode a stream's patches ahead of its readers until cancelled, and then free all that it keeps."""
         try:
             await self._both(replica)[1].run()
         finally:
@@ -238,7 +238,7 @@ class _Deltas(ABC):
     ) -> NextDelta | None:
         """Make the delta from `start` to `end`, or to the newest later version, as soon as that is possible.
 
-        That is before the commit if the step can be staged. A relative delta is made while its step arrives, and
+        That is before the commit if the patch can be staged. A relative delta is made while its patch arrives, and
         offered after the commit. Without `end`, or with `may_stop`, a delta covers only as many steps as `DeltaLimit`
         allows.
 
@@ -281,7 +281,7 @@ class _Deltas(ABC):
     def _expect(
         self, start: int, end: int | None, timeout_s: float, after_doubts: Collection[str], /
     ) -> _Prepare | None:
-        """Have steps decoded ahead for a reader."""
+        """Register a waiting reader, so that the next patches are decoded ahead for it."""
 
     async def _stop(self, start: int, newest: int) -> int:
         """Return how far one delta leads on the way from `start` to `newest`."""
@@ -296,7 +296,9 @@ class _Deltas(ABC):
         if last.order < begin.order:
             stop = self._view.manifest(span[-1].source)
             return stop.version if stop and stop.epoch == begin.epoch and newest < stop.version < start else newest
-        span = route[: max(len(span), 1 + sum(patch.order <= begin.order for patch in route))]  # past any undone steps
+        span = route[
+            : max(len(span), 1 + sum(patch.order <= begin.order for patch in route))
+        ]  # past any undone patches
         if len(span) == len(route) or self._manifests(span[-1].version)[0][0] != span[-1].target:
             return newest  # also if a later epoch has used the stop's number again
         return span[-1].version if self._may_stop_at(start, span[-1]) else newest
@@ -335,10 +337,12 @@ class _Deltas(ABC):
         return sorted(found, key=_epoch, reverse=True)
 
     def _chain(self, start: int, end: int | None) -> tuple[Transition, _End]:
-        """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred.
+        """Return a patch that leads to `start`, and the stored patches from there to `end`.
 
-        If the head has skipped `start`, as it does when it believes a step lost, the first patches are to be undone.
-        On the way back to a held version, all are.
+        Incremental patches are preferred.
+
+        If the head has skipped `start`, because it believed that version lost, the first patches must be undone. If
+        `end` is an earlier, held version, all of them must be undone.
         """
         view, stream = self._view, self._replica.stream
         ends = self._manifests(end)
@@ -382,7 +386,9 @@ class _Deltas(ABC):
             self.drop()
             raise
         if kept.key[2] != _findings(self._replica):
-            raise UnavailableError(f"wrong bytes were found in {self._replica.stream}", remedy="try again")
+            raise UnavailableError(
+                f"wrong bytes were found in {self._replica.stream} while the delta was being made", remedy="try again"
+            )
         return kept
 
     def _cached(self, key: _Key) -> _Kept | None:
@@ -413,12 +419,12 @@ class _Deltas(ABC):
 
 
 class _Relative(_Deltas):
-    """Makes relative deltas. `run` decodes the next step while it arrives, or while the last one is applied."""
+    """Makes relative deltas. `run` decodes the next patch while it arrives, or while the last one is applied."""
 
     def __init__(self, replica: Replica, view: View, threads: Reserved) -> None:
         super().__init__(replica, view, threads)
         self._steps = replica.steps
-        self._source = b""  # the step after this version is decoded ahead
+        self._source = b""  # the patch after this version is decoded ahead
         self._unfollowed = asyncio.Event()
         self._applied = b""  # a reader has waited at this version
         self._idle_at_s: float | None = None
@@ -458,7 +464,7 @@ class _Relative(_Deltas):
             if sum(patch.chunks[ordinal][1] for ordinal, _ in new) >= EARLY_BYTES:
                 is_applied = self._kept is not None and self._kept.key[1] == self._applied == patch.source
                 if is_applied and not (self._turn.locked() or self._steps.ahead.has_begun(patch.attempt)):
-                    self.drop()  # the step takes over its memory
+                    self.drop()  # the patch takes over its memory
                 await finish(threads.do(self._steps.decode, of, new))
 
     def _unfollow(self) -> None:
@@ -467,7 +473,7 @@ class _Relative(_Deltas):
         self._source, self._unfollowed = b"", asyncio.Event()
 
     def _step_after(self, manifest: bytes) -> PatchState | None:
-        """Return the latest attempt at a step from a version, once its layout is here."""
+        """Return the most recently published incremental patch from a version, once its layout is here."""
         coming = [each for each in self._view.patches.values() if each.source == manifest and not each.lacks_layout()]
         steps = (each for each in reversed(coming) if each.transition is None or each.transition.kind is Route.STEP)
         return max(steps, key=lambda each: each.version, default=None)
@@ -547,7 +553,7 @@ class _Absolute(_Deltas):
             self._replica.deltas.follows_from(start, timeout_s)
 
     async def _prepare(self) -> None:
-        """Make the delta of the staged step. A reader that asks for it learns why it cannot be made."""
+        """Make the delta of the staged patch. Errors are ignored here, because a reader's request repeats them."""
         if staged := self._replica.deltas.staged:
             with contextlib.suppress(StorageError, LocalError, OSError):
                 known = [doubt.id for doubt in self._replica.slots.doubts.all]  # each reader is asked for its own
@@ -601,14 +607,16 @@ class _Absolute(_Deltas):
                 if kept:
                     proven = begin.proven and last.slot is not None and last.slot.proven
                     return _Made(begin.manifest, begin.layout, last, proven, kept)
-            try:  # outside the turn, which a staged step takes while it holds the build lock
+            try:  # outside the turn, which a staged patch takes while it holds the build lock
                 await replica.gate.proven(read if left else ())
             except SlotGoneError as error:
                 raise UnavailableError(str(error), remedy="try again") from None
-        raise UnavailableError(f"{replica.stream} moved on while it was hashed for a delta", remedy="try again")
+        raise UnavailableError(
+            f"{replica.stream} kept changing versions while its files were being hashed for a delta", remedy="try again"
+        )
 
     def _start(self, version: int, end: int | None) -> Slot:
-        """Return the first version as its slot holds it, or held it before the logged steps up to `end`."""
+        """Return the first version as its slot holds it, or held it before the logged changes up to `end`."""
         current = self._replica.current()
         targets = [name for name, _ in self._manifests(end)] if end is not None else []
         targets += [current.manifest] if current and end in (None, current.version) else []
@@ -622,7 +630,7 @@ class _Absolute(_Deltas):
         return found
 
     def _end(self, begin: Slot, version: int | None) -> tuple[_End, Changes | None]:
-        """Return where the delta leads, and the logs that give it, if any do."""
+        """Return the version at the end of the delta, and the change logs that lead to it, if there are any."""
         replica = self._replica
 
         def logged(target: bytes) -> Changes | None:
@@ -631,7 +639,10 @@ class _Absolute(_Deltas):
 
         slot = replica.current() if version is None else _slot(replica, version)
         if slot is None and version is None:
-            raise UnknownVersionError(f"{replica.stream} has no version that is served now", remedy="name one, or wait")
+            raise UnknownVersionError(
+                f"{replica.stream} has no version that is served now",
+                remedy="name a version, or wait until one is committed",
+            )
         if slot is not None:
             return _End(slot.manifest, slot.epoch, slot.version, slot.label, slot), logged(slot.manifest)
         for name, manifest in self._manifests(version):
@@ -644,7 +655,8 @@ class _Absolute(_Deltas):
                 return _End.of(name, manifest, route), None
         require_published(replica.stream, version, self._view.published(replica.stream))
         raise UnknownVersionError(
-            f"version {version} of {replica.stream} is neither held here nor reached from version {begin.version}",
+            f"version {version} of {replica.stream} is not held here, and no stored patches lead to it from version "
+            f"{begin.version}",
             remedy="wait until it is committed",
         )
 
@@ -661,7 +673,7 @@ class _Absolute(_Deltas):
                 f"chunks needed for version {end.version} are gone ({error})", remedy="try again"
             ) from None
         except ProtocolError as error:
-            raise LoadInFullError(f"a patch to version {end.version} does not fit ({error})") from None
+            raise LoadInFullError(f"a patch to version {end.version} cannot be applied ({error})") from None
         finally:
             self._replica.schedule.slot_freed()
 

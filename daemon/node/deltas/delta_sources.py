@@ -1,8 +1,9 @@
 """Check the bytes that an absolute delta takes from slots. The functions block.
 
 A slot was hashed when it was written, and a bit may have flipped since. That would put a wrong value into a delta, or
-make a changed element look unchanged. So whatever a delta has read is hashed afterwards, before any reader gets it.
-An undisturbed step relies on the hash of its own commit instead. The next build puts it in doubt if that was too early.
+make a changed element look unchanged. So whatever a delta has read is hashed afterwards, before any reader gets it. A
+slot that was just hashed for its commit is not hashed again. If the next build finds damage in it, the delta is put in
+doubt.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _FRESH_S: Final = 30.0
 
 
 def is_just_hashed(replica: Replica, slot: Slot) -> bool:
-    """Return whether a slot was hashed less than `_FRESH_S` ago, and less than another pass could take."""
+    """Return whether a slot's last hash is more recent than both `_FRESH_S` and the time of another pass."""
     with replica.slots.inventory.lock:
         age_s = time.monotonic() - replica.slots.inventory.get(slot).proven_s
     return age_s < min(_FRESH_S, slot.layout.size / VERIFY_BYTES_PER_S)

@@ -31,7 +31,7 @@ from ..replica.replica import Replica
 
 _ALIGNMENT: Final = 64
 _MAX_ROOM_SHARE: Final = 0.5
-"""An excerpt leaves the rest of the free space to the steps that arrive meanwhile."""
+"""An excerpt leaves the rest of the free space to the patches that arrive meanwhile."""
 
 _Pieces = dict[int, list[tuple[int, int, int]]]
 """For each block, the start and size of its wanted ranges, and their offsets in the excerpt's data."""
@@ -77,7 +77,10 @@ async def _write(replica: Replica, manifest: bytes, names: frozenset[str]) -> IO
         header, pieces, size_bytes = await asyncio.to_thread(_arrange, layout, names)
         room_bytes = await asyncio.to_thread(_room_bytes, replica, files)
         if size_bytes > _MAX_ROOM_SHARE * room_bytes:
-            raise StorageFailedError(f"{folder} cannot spare {size_bytes} of its {room_bytes} free bytes")
+            raise StorageFailedError(
+                f"{folder} has too little space for the tensors: they need {size_bytes} of its {room_bytes} free "
+                "bytes, and the rest is reserved for patches"
+            )
         async with entered(_begun(folder, header)) as file:
 
             def keep(number: int, block: memoryview) -> None:
@@ -85,7 +88,7 @@ async def _write(replica: Replica, manifest: bytes, names: frozenset[str]) -> IO
                     write_at(files, file.fileno(), block[start : start + size], len(header) + offset)
 
             if missing := await replica.reader.blocks(manifest, pieces, keep, within_site=True):
-                raise UnknownVersionError(f"no copy of {replica.stream} at this site gives block {missing[0]}")
+                raise UnknownVersionError(f"no copy of {replica.stream} at this site can supply block {missing[0]}")
             return os.fdopen(os.dup(file.fileno()), "rb")
     except NotRetainedError as error:
         raise UnknownVersionError(str(error)) from None
@@ -107,7 +110,7 @@ def _room_bytes(replica: Replica, files: Files) -> int:
 
 
 def _arrange(layout: Layout, names: frozenset[str]) -> tuple[bytes, _Pieces, int]:
-    """Return the excerpt's header, where its data comes from, and the size of that."""
+    """Return the excerpt's header, the ranges of blocks that make up its data, and the data's size."""
     wanted = [each for each in layout.placed() if each.region.role is Role.TENSOR and each.region.name in names]
     if unknown := names.difference(each.region.name for each in wanted):
         raise UnknownTensorError(f"the version has no tensor {min(unknown)[:200]!r}")

@@ -39,7 +39,7 @@ TIMEOUT_S: Final = 10.0
 """How long a publish waits for the store's next answer."""
 
 _DOUBT_S: Final = POLL_S + 3
-"""Together with a host's search, this is less than a restored head waits for its hosts."""
+"""How long a term is trusted unconfirmed. With a host's search, it is less than a restored head's wait for hosts."""
 _GLANCE_S: Final = 1.5  # an enrollment has 10 s in all
 _TRIES: Final = 8
 _TICKS: Final = 20
@@ -59,7 +59,7 @@ class Fence:
         self.signed_here: dict[str, tuple[int, int]] = {}
         """By stream, the last (epoch, version) that this process may have signed."""
         self.knows_all = False
-        """Whether `signed_before` covers all that the earlier homes of this head have signed, or ever will."""
+        """Whether `signed_before` covers every version that this head's earlier homes have signed or may still sign."""
         self._identity, self._term, self._gossip, self._catalog = identity, term, gossip, catalog
         self._process = secrets.token_bytes(16)
         self._object: HeadObject | None = None
@@ -86,7 +86,7 @@ class Fence:
         return self._identity.publisher_key is not None and is_writable(self.config.url)
 
     def reconfigure(self, config: Mirror) -> None:
-        """Go on with other settings, without waiting for the requests to a store that is no longer used."""
+        """Switch to new settings, without waiting for the requests to a store that is no longer used."""
         if config.url != self.config.url:
             self._object, self._lock, self._answered = None, asyncio.Lock(), 0
         self.config = config
@@ -188,7 +188,9 @@ class Fence:
                 revision = head.condition(revision)
             if await bucket.swap(path, data, revision):
                 return None
-        raise BucketError(f"{bucket.url}/{path}: something else keeps writing it")
+        raise BucketError(
+            f"{bucket.url}/{path}: another process keeps overwriting this object; check what else writes to the mirror"
+        )
 
     async def check(self, *, may_write: bool = False) -> None:
         """Read the head object, with or without `mirror.fence`. Raises BucketError, also if this head is replaced."""
@@ -221,7 +223,10 @@ class Fence:
         return self._object
 
     async def _exchange(self, head: HeadObject, *, may_write: bool) -> None:
-        """Read the head object's term and claims, then update it. A write with a lost answer shows in the next read."""
+        """Read the head object's term and claims, then update it.
+
+        The next read reveals a write whose answer was lost.
+        """
         term = self._term
         for _ in range(_TRIES):
             began_s = time.monotonic()
@@ -258,10 +263,12 @@ class Fence:
                 term.store(is_new=False)
                 await term.save()
                 return
-        raise BucketError(f"{head.url}: something else keeps writing the head object")
+        raise BucketError(
+            f"{head.url}: another process keeps overwriting the head object; check what else writes to the mirror"
+        )
 
     def _receipt(self, claim: Claim) -> bytes:
-        """Mark a claim as this home's. A backup copies the catalog, but a restored home has another term."""
+        """Return a claim tagged with this home's term, so that a home restored from its backup does not own it."""
         return pack((self._term.stored.term, claim))
 
     def _learn(self, found: HeadState) -> None:
@@ -278,7 +285,7 @@ class Fence:
                     self.signed_before[stream] = max((epoch, version), self.signed_before.get(stream, _NONE))
 
     def _claims(self, found: HeadState) -> dict[str, Claim]:
-        """Add the wanted claims, and the versions from before the fence or before the loss of the object."""
+        """Return the stored claims, extended by the wanted ones and by signed versions that have no claim."""
         claims, gossip, key = dict(found.claims), self._gossip, self._identity.publisher_key
         publisher = key and key.public_key().public_bytes_raw()
         headers = (gossip.head_header(name) for name, each in gossip.streams.items() if each.publisher == publisher)
@@ -293,7 +300,7 @@ class Fence:
         return claims
 
     async def _leave(self, head: HeadObject) -> None:
-        """Keep a head that is restored with an earlier `mirror.url` from trusting the claims there."""
+        """Mark the previous mirror's head object as moved, so that a head restored with that URL distrusts it."""
         term = self._term
         if found := await head.read():
             term.see(found.term)

@@ -1,7 +1,7 @@
 """Read and conditionally write the head object, which holds a head's term and the version numbers that it has claimed.
 
 It is encrypted under a key derived from the node key, so only the homes of that head can read or make one. Each write
-has a fresh nonce, so no ETag comes back, and a request that arrives late or twice changes nothing.
+has a fresh nonce, so no ETag ever repeats, and a request that arrives late or twice changes nothing.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _log: Final = structlog.get_logger(__name__)
 _DOMAIN: Final = b"patchswarm mirror head 1\0"
 _MAX_BYTES: Final = 1024 * 1024
 _STRAY_S: Final = 30.0
-"""A probe object that lasts this long is left from a process that ended, and not in use by another head."""
+"""A probe object that lasts this long was left by a process that ended, and no other head is using it."""
 
 
 class _Got(Protocol):
@@ -78,7 +78,7 @@ class HeadState(msgspec.Struct, frozen=True, array_like=True):
     is_complete: bool = False
     """Whether the head claims every number here before it signs."""
     moved_to: str = ""
-    """The URL of the mirror that the head has gone on to."""
+    """The URL of the mirror to which the head has moved."""
 
 
 class HeadObject:
@@ -107,13 +107,13 @@ class HeadObject:
         return self._state
 
     async def write(self, state: HeadState) -> bool:
-        """Replace what was read last. After False or an error, only the next `read` tells what the object holds."""
+        """Replace the revision that was read last. After False or an error, `read` again to learn the content."""
         if revision := await self.bucket.swap(self._path, self._seal(state), self.condition(self._revision)):
             self._revision, self._state = revision, state
         return revision is not None
 
     async def read_spare(self) -> HeadState:
-        """Return the state as of the last takeover or start. It keeps out an old head if the object itself is lost."""
+        """Return the spare copy from the last takeover or start, which fences an old head if the object is lost."""
         return await self._open(f"{self._path}.spare") or HeadState()
 
     async def write_spare(self, state: HeadState) -> None:
@@ -123,7 +123,7 @@ class HeadObject:
             self._spare_term = state.term
 
     def condition(self, revision: tuple[str, str] | None) -> tuple[str, str] | None:
-        """Spell a revision as this store needs it in a conditional write. Ceph takes an ETag only without quotes."""
+        """Format a revision for this store's conditional writes. Ceph accepts an ETag only without quotes."""
         return (revision[0].strip('"'), revision[1]) if revision and self._wants_bare_tags else revision
 
     async def probe(self) -> None:
@@ -139,7 +139,7 @@ class HeadObject:
         await self._delete_probe()
 
     async def _try_conditions(self) -> None:
-        """Find the spelling that the store takes, and test that one: it may ignore an ETag that it cannot parse."""
+        """Find the ETag format that the store accepts, and test it: a store may ignore an ETag it cannot parse."""
         bucket, path = self.bucket, self._probe_path
 
         async def write(revision: tuple[str, str] | None) -> bool:

@@ -1,7 +1,7 @@
 """Make an older version outside the slots.
 
-A stored chain from a snapshot or an earlier local copy is built as in a slot. Otherwise the blocks are copied as in a
-join. Patches with several bands do not apply backwards, so the last resort is to fetch a chain.
+A stored chain from a snapshot or an earlier local copy is applied as it would be in a slot. Otherwise the blocks are
+copied as in a join. Patches with several bands do not apply backwards, so the last resort is to fetch a chain.
 """
 
 from __future__ import annotations
@@ -54,12 +54,11 @@ class CheckoutBuilder:
     ) -> Checkout:
         """Build and verify a version in the empty directory `scratch`.
 
-        `pins` are the directories of pinned versions by manifest digest. A chain starts there if it can nowhere else.
+        `pins` are the directories of pinned versions by manifest digest. A chain starts at a pin only as a last resort.
 
         Raises:
             UnknownVersionError: Neither this node nor its peers retain a patch chain to it.
             StorageError: There is no space, or the result does not match the signed hashes.
-
         """
         slots = await _starting_slots(replica)
         build = partial(self._build, replica, wanted, scratch, pins or {})
@@ -117,7 +116,7 @@ class CheckoutBuilder:
     async def _read(
         self, replica: Replica, wanted: VersionId, folder: Path, copies: Sequence[Copy], reach: Distance
     ) -> Checkout:
-        """Write the version's blocks from the nearest copies, also later ones. Raises NotRetainedError."""
+        """Write the version's blocks from the nearest copies, even those of later versions. Raises NotRetainedError."""
         size = replica.reader.window_blocks
         async with replica.reader.reading(wanted.manifest, max(0, wanted.size_bytes - size * BLOCK_BYTES)) as reading:
             with named(folder), contextlib.closing(PartialCopy(folder, replica.threads)) as copy:
@@ -125,7 +124,7 @@ class CheckoutBuilder:
                 while blocks := copy.missing(size):
                     if await reading.blocks(blocks, copy.write, copies, reach):
                         await finish(asyncio.to_thread(copy.remove))
-                        raise NotRetainedError(f"no copy gives all blocks of version {wanted.version}")
+                        raise NotRetainedError(f"some blocks of version {wanted.version} are in no reachable copy")
                 await finish(asyncio.to_thread(copy.detach))
         return Checkout(wanted, folder, reading.layout, reading.digests)
 

@@ -136,7 +136,7 @@ class HeldCopies:
             return None
 
     def lease(self, version: VersionId, ttl_s: float) -> LeaseInfo:
-        """Lease a copy. The ID names its directory, so the lease outlives the daemon but not a replacement."""
+        """Lease a copy. The lease ID names the copy's directory, so it survives a restart but not a new copy."""
         return self.renew(self._prefix(version) + secrets.token_hex(8), ttl_s)
 
     def renew(self, lease: str, ttl_s: float) -> LeaseInfo:

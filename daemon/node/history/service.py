@@ -50,7 +50,8 @@ class History:
     """The older versions of this node's streams. Implements `api.backend.HistoryBackend`.
 
     `catch_up` waits until a restored head knows the versions that are newer than its backup. With `publishing`, a head
-    that has no copy of the model rolls back by a step too. `mirror` adds the pins of the head that this one replaced.
+    that has no copy of the model rolls back by an incremental patch too. `mirror` adds the pins of the head that this
+    one replaced.
     """
 
     def __init__(
@@ -131,7 +132,8 @@ class History:
         if len({each.version for each in results}) > 1:
             numbers = ", ".join(f"{each.version} in {each.stream}" for each in results)
             raise PublishBusyError(
-                f"a publish came between two formats, so version {version} returned as {numbers}",
+                f"another publish ran between the rollbacks of two formats, so version {version} was republished as "
+                f"{numbers}",
                 remedy="stop the trainer, and roll back again",
             )
         first, *others = results
@@ -139,7 +141,7 @@ class History:
         return msgspec.structs.replace(first, warnings=warnings)
 
     async def _formats_with(self, stream: str, version: int) -> dict[str, Format | None]:
-        """Return the formats of a rollback, by their streams. Dropped ones return only if no other has the version."""
+        """Return the formats to roll back, by stream. Dropped formats count only if no other has the version."""
         having = []
         for member in formats_of(self._gossip, stream):
             with suppress(UnknownVersionError, UnknownStreamError, VersionNotReadyError):
@@ -212,7 +214,7 @@ class History:
         return pins[0]
 
     async def _in_formats(self, stream: str, version: int | None) -> list[tuple[VersionId, bool]]:
-        """Do as `find` in each of a stream's formats that this node follows and that has the version."""
+        """Call `find` for each of a stream's formats that this node follows and that has the version."""
         followed = [each.stream for each in formats_of(self._gossip, stream) if each.stream in self._replicas]
         if version is None:
             here = (self._service.status(each).current for each in followed)

@@ -23,7 +23,7 @@ TIMEOUT_S: Final = 5.0
 class MissingSecretError(UnreachableError):
     """A Secret is missing. The head may not create it, because a Role cannot limit `create` to certain names."""
 
-    remedy = "run 'helm upgrade', which makes it again"
+    remedy = "run 'helm upgrade', which recreates the Secret"
 
 
 class Metadata(msgspec.Struct, frozen=True, rename="camel"):

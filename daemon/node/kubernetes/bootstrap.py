@@ -28,7 +28,10 @@ RETRY_S: Final = 2.0
 
 
 async def prepare(home: Home, settings: Settings) -> None:
-    """Leave a home with these settings. Only a restore or a first start needs the API server. Raises DaemonError."""
+    """Create or update the home with these settings.
+
+    Only a restore or a first start needs the API server. Raises DaemonError.
+    """
     is_whole = home.is_initialised() and not _is_restoring(home)
     found = await _read(settings.secrets, is_needed=not is_whole)
     if home.is_initialised():
@@ -66,7 +69,7 @@ def _is_restoring(home: Home) -> bool:
 
 
 async def _read(secrets: Secrets, *, is_needed: bool) -> list[Secret]:
-    """Return the Secrets, the backup's first. Unless they are needed, stop at the first that cannot be read."""
+    """Return the Secrets, beginning with the backup's. Unless they are needed, stop at the first unreadable one."""
     said = ""
     while True:
         found = []
@@ -94,7 +97,7 @@ def _catch_up(home: Home, secret: Secret, pod: str) -> None:
         if (stamp.term, stamp.serial) <= (term.term, state.serial):
             return
         if state.pod == pod:
-            raise ReplacedError("the head of another pod has taken over", remedy="if that is gone, delete this pod")
+            raise ReplacedError("the head of another pod has taken over", remedy="if that pod is gone, delete this pod")
     elif not secret.data.get(BACKUP):
         return
     backup.restore_over(archive_in(secret), home)

@@ -42,7 +42,7 @@ _REST: Final = 10  # while many hosts join, backups take at most a tenth of a co
 
 
 class _OutdatedError(HomeError):
-    remedy = "the next start restores that"
+    remedy = "restart the head, which then restores that backup"
 
 
 class Keeper:
@@ -181,7 +181,10 @@ class Keeper:
         await self._driver.persist()
         data = await asyncio.to_thread(self._backup)
         if len(data) > _MAX_BYTES:
-            raise HomeError(f"{len(data)} bytes are too many for a Secret", remedy="use 'patchswarm backup' meanwhile")
+            raise HomeError(
+                f"the head's backup has {len(data)} bytes, which are too many for a Secret",
+                remedy="save it with 'patchswarm backup' instead",
+            )
         stamp = Stamp(self._driver.term.stored.term, self._state.serial)
         self._written = await self._secrets.write(secret, {BACKUP: data, STAMP: msgspec.json.encode(stamp)})
         self._saved = summary

@@ -46,7 +46,7 @@ class State(msgspec.Struct, frozen=True):
     witnesses: tuple[str, ...] = ()
     """The grants that `trust_hosts` has made."""
     mirror: str = ""
-    """The URL that the chart has set. One that was set by hand is not the chart's to remove."""
+    """The mirror URL that the chart has set. The chart does not remove a URL that the operator set."""
     pod: str = ""
     """The last pod in which this home was saved."""
     serial: int = 0

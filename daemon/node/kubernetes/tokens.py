@@ -18,7 +18,7 @@ from ..pki.known_peers import locator_of
 
 TTL_S: Final = 2 * 365 * 86400.0
 USES: Final = 100_000
-"""A new token's uses. It is replaced at half its time or uses, so that copies in other clusters still work."""
+"""A new token's uses. A token is replaced at half its lifetime or uses, so that copies in other clusters still work."""
 
 
 def renewed(text: str, home: Home, own: Identity, config: Config, members: Members, publish: str = "") -> str:

@@ -1,7 +1,7 @@
 """Access an object store, web server or directory through obstore.
 
-Each call ends. It is repeated while the store is busy or briefly away, and fails once the store has made no progress
-for PATIENCE_S. So a store that is frozen or trickles costs what one costs that is down.
+Every call terminates. It is retried while the store is busy or briefly away, and fails once the store has made no
+progress for PATIENCE_S. So a frozen or very slow store is treated like one that is down.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ T = TypeVar("T")
 
 PATIENCE_S: Final = 10.0
 _STRIDE_BYTES: Final = 128 * 1024
-"""The least that counts as progress within PATIENCE_S, which makes 13 kB/s for each request."""
+"""The fewest bytes that count as progress within PATIENCE_S. That is 13 kB/s for each request."""
 REQUEST_TIMEOUT_S: Final = 120.0
 """The time for a listing's page, a bulk delete or a small write, while the store answers other requests."""
 CONNECT_TIMEOUT_S: Final = 10
 RETRIES: Final = 2
-"""obstore's own, which resume a download or a listing where it broke off."""
+"""The settings of obstore's own retries, which resume an interrupted download or listing."""
 _PROBE: Final = "patchswarm-probe"
 
 _DELETES_PER_BATCH: Final = 1000  # the most that one S3 request takes
@@ -147,7 +147,7 @@ class Bucket:
         self.answers, self.trouble, self._is_up = self.answers + 1, "", True
 
     async def _renew(self, used: dict[str, str], error: SettingsError) -> bool:
-        """Read the AWS profile, and return whether it has other credentials. It never displaces a role that works."""
+        """Reload the AWS profile, and return whether its credentials changed. A working IAM role is never replaced."""
 
         def read() -> None:
             self._profile = profile_settings(os.environ)
@@ -171,7 +171,7 @@ class Bucket:
         return await first(request, ping())
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
-        """Run `work` in this store's own threads. A mount that hangs holds only those, and no queue grows for them."""
+        """Run `work` in this store's own threads, so that a hanging mount blocks no others and no queue builds up."""
 
         def free(ended: asyncio.Future[T]) -> None:
             self._free_threads.release()
@@ -231,7 +231,7 @@ class Bucket:
             await self.get(_PROBE, 0)
 
     async def get(self, path: str, limit_bytes: int, tag: str = "", *, only_start: bool = False) -> Got | None:
-        """Read an object of at most `limit_bytes`, or so much of its start; None if its ETag is still `tag`.
+        """Read an object of at most `limit_bytes`, or only its first bytes. Return None if its ETag is still `tag`.
 
         Raises BucketError.
         """
@@ -424,7 +424,7 @@ class Bucket:
         except BucketError:
             raise
         except TimeoutError:
-            raise DownError(f"{self.url}: no answer in {PATIENCE_S:g} s, or next to none") from None
+            raise DownError(f"{self.url}: no answer in {PATIENCE_S:g} s, or the transfer has almost stopped") from None
         except BaseException as error:
             # A Rust panic is not an Exception, and its class cannot be imported.
             if not isinstance(error, Exception) and type(error).__name__ != "PanicException":

@@ -50,7 +50,7 @@ class StreamContents:
 
     def __init__(self, bucket: Bucket, context: PublishContext, record: MirrorRecord, least_requests: int) -> None:
         self.requests = RequestLimit(least_requests, context.memory_limit // 8, failures=lambda: bucket.repeats)
-        """The coroutines measure their requests for chunks, and their callers take the turns."""
+        """Limits concurrent requests. This class measures each request, and its callers wait for their turn."""
         self._bucket = bucket
         self._context = context
         self._record = record
@@ -79,7 +79,7 @@ class StreamContents:
         return True
 
     async def put(self, name: bytes, data: bytes) -> bool:
-        """Upload a chunk. Returns False while a delete could overtake it."""
+        """Upload a chunk. Returns False, without uploading, while that chunk is being deleted."""
         if name in self._deleting:
             return False
         self.unnamed.pop(name, None)
@@ -102,7 +102,7 @@ class StreamContents:
         self.count(table)
 
     def count(self, table: Table) -> None:
-        """Find what the mirror lacks of a patch."""
+        """Work out which of a patch's chunks the mirror lacks."""
         table.absent = bits_of(ordinal for ordinal, entry in table.chunks.items() if not self.has(entry))
         if table.absent or not all(map(self.has, metadata_of(table.patch))):
             self.whole.discard(table.patch.attempt)
@@ -110,7 +110,7 @@ class StreamContents:
             self.whole.add(table.patch.attempt)
 
     def keep_only(self, attempts: Iterable[bytes]) -> None:
-        """Give up all other patches."""
+        """Stop tracking all other patches."""
         if gone := self.tables.keys() - attempts:
             self.whole -= gone
             names = {name for attempt in gone for name in self.tables.pop(attempt).names() if name in self.sizes}
@@ -118,7 +118,7 @@ class StreamContents:
             self.unnamed |= dict.fromkeys(sorted(names), time.monotonic())
 
     async def compare(self) -> tuple[int, int | None]:
-        """List the mirror and correct what is known. Returns how many needed chunks vanished, and the index's size."""
+        """List the mirror and update the records. Returns how many needed chunks vanished, and the index's size."""
         expected, stale = dict(self.sizes), {*self.unnamed, *self._deleting}
         found = await audit.list_contents(self._bucket, self._record, is_urgent=not self.listed_s)
         self.listed_s = time.monotonic()

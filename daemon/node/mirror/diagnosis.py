@@ -1,4 +1,4 @@
-"""Name the cause of an obstore failure, and the setting that mends it.
+"""Name the cause of an obstore failure, and the setting that fixes it.
 
 obstore's messages may quote requests and credentials, so only their status and error code are passed on.
 """
@@ -83,7 +83,7 @@ _CAUSES: Final[tuple[tuple[str, type[BucketError], str, str | None], ...]] = (
         "incorrectly configured region|<Code>(AuthorizationHeaderMalformed|InvalidRegion|IllegalLocationConstraint)",
         SettingsError,
         "the bucket is in another region",
-        "set AWS_REGION to the bucket's",
+        "set AWS_REGION to the bucket's region",
     ),
     ("<Code>InvalidAccessKeyId<", SettingsError, "the store does not know the access key", "check {keys}"),
     ("<Code>SignatureDoesNotMatch<", SettingsError, "the secret key is wrong", "check {keys}"),
@@ -101,7 +101,12 @@ _CAUSES: Final[tuple[tuple[str, type[BucketError], str, str | None], ...]] = (
         "the server's TLS certificate is out of date",
         "renew it, or set this machine's clock",
     ),
-    ("CaUsedAsEndEntity", BucketError, "the server uses a CA's certificate as its own", "give it one with CA:FALSE"),
+    (
+        "CaUsedAsEndEntity",
+        BucketError,
+        "the server uses a CA's certificate as its own",
+        "give the server a certificate with CA:FALSE",
+    ),
     (
         "InvalidCertificate",
         SettingsError,

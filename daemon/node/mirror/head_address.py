@@ -1,8 +1,9 @@
 """Keep the head's addresses in the mirror, where members and the holders of its tokens find it after a move.
 
-Each start of the head encrypts them under a new key, and wraps that for each valid token and each member in its roster.
-For members of which it has never heard, it also wraps it for the locator in its node record, which changes with each
-revocation and each week, unless it knows of a former member. An old or replayed object costs a failed dial.
+At each start, the head encrypts them under a new key. It wraps that key for each valid token and each member in its
+member list. To reach members that it has never heard of, it also wraps the key for the locator in its node record,
+unless it knows of a former member. That locator changes with each revocation and each week. An old or replayed object
+costs a failed dial.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _AUDIT_S: Final = 15.0
 _TURN_S: Final = 0.1
 _MAX_BYTES: Final = 16 * 1024 * 1024
 _FIRST_MEMBERS: Final = 2000
-"""The most members that the first write covers, so that it does not wait for a long roster's key exchanges."""
+"""The most members that the first write covers, so that it does not wait for thousands of key exchanges."""
 _LABEL_BYTES: Final = 8
 _SLOT_BYTES: Final = _LABEL_BYTES + 32 + 16
 _NONCE: Final = bytes(NONCE_BYTES)  # each key encrypts one plaintext
@@ -146,7 +147,7 @@ def _readers(
 
 
 class AddressReader:
-    """Looks heads up. `own_url` returns this node's `mirror.url`, which goes before the one in a locator."""
+    """Reads heads' addresses from mirrors. `own_url` returns this node's `mirror.url`, which overrides a locator's."""
 
     def __init__(self, own_url: Callable[[], str] = str) -> None:
         self._own_url = own_url
@@ -158,7 +159,7 @@ class AddressReader:
         return (await self.read(head, locator, node_key)).addresses
 
     async def read(self, head: bytes, locator: Locator, node_key: Ed25519PrivateKey) -> HeadAddress:
-        """Return what the head with this node ID has signed there. Raises UnreachableError."""
+        """Return the signed address record of the head with this node ID. Raises UnreachableError."""
         url = self._own_url() or locator.url
         try:
             from .bucket import Bucket

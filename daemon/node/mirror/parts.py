@@ -40,7 +40,7 @@ def part_chunks(view: View, patch: Transition, part: TransitionPart) -> list[tup
 
 
 def _current(view: View, stream: str, patches: list[Transition]) -> list[Transition]:
-    """Select the patches from the snapshot on that a new host starts from.
+    """Select the patches that a new host needs: its starting snapshot and all later ones.
 
     Only these are uploaded again when the mirror loses them. The head may have deleted older ones on purpose.
     """

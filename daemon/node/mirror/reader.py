@@ -261,5 +261,5 @@ def listed_attempts(gossip: Records, objects: list[tuple[ObjectKind, bytes]]) ->
 
 
 def _or_denied(error: BucketError) -> str:
-    """Name the other cause of a 403, which S3 also sends for a missing object to a node that may not list."""
+    """Return a note that a 403 may mean denied access. S3 also sends 403 for a missing object without list rights."""
     return ", or this node may not read it (403)" if isinstance(error, AccessDeniedError) else ""

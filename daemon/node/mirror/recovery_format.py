@@ -31,7 +31,7 @@ _Envelopes = Annotated[list[tuple[Digest, bytes]], msgspec.Meta(min_length=1, ma
 
 
 class Recovery(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a recovery object. Anyone can write one, so only what is signed in it counts."""
+    """The contents of a recovery object. Anyone can write one, so only its signed records are trusted."""
 
     writer: Digest
     """The head's node ID."""
@@ -78,7 +78,7 @@ def decrypt(sealed: bytes, key: Ed25519PrivateKey, context: bytes) -> bytes:
     try:
         return _SUITE.decrypt(sealed, exchange_private(key), context)
     except (InvalidTag, ValueError):
-        raise SealError("it does not decrypt") from None
+        raise SealError("the object cannot be decrypted") from None
 
 
 def _label(public_key: bytes) -> bytes:

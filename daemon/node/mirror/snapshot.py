@@ -55,7 +55,7 @@ async def upload_snapshot(
         del waiting[name]
 
     async def upload() -> None:
-        """Pause between the turns and not in them, because the uploads of steps need them too."""
+        """Upload the waiting chunks. Retries pause outside the request limit, which other uploads share."""
         failures = 0
         while before := len(waiting):
             try:

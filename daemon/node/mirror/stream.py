@@ -70,7 +70,7 @@ class StreamMirror:
         self._chosen_for: object = None
         self._is_listable = True
         self.recipe: Recipe | None = None
-        """How a reader makes the newest version that it can."""
+        """The patch chain to the newest version that a reader can make from the mirror."""
         self.missing: list[Transition] = []
         """The patches that would lead on to the latest version."""
         self.stuck_s = 0.0
@@ -144,7 +144,7 @@ class StreamMirror:
         return is_busy or time.monotonic() >= began_s + SLICE_S
 
     async def compare(self) -> None:
-        """List the mirror, and stop counting on what has vanished."""
+        """List the mirror, and mark the objects that have vanished as missing."""
         objects, index_bytes = self._objects, None if self._index_lock.locked() else self._index_bytes
         try:
             lost, found_bytes = await self.contents.compare()
@@ -174,7 +174,7 @@ class StreamMirror:
         return sorted(here, key=lambda each: (each.order, each.kind))
 
     def _way_to_latest(self) -> list[Transition]:
-        """Return the patches that the mirror lacks for the latest version, preferring those that can be had."""
+        """Return the patches that the mirror lacks for the latest version, preferring those that are available."""
         latest, recipe = self._latest(), self.recipe
         if recipe is not None and recipe.target == latest:
             return []
@@ -265,8 +265,8 @@ class StreamMirror:
     async def _confirm(self) -> None:
         """Look for lost chunks before a new index promises them.
 
-        Listing a large mirror would delay the version, so there the oldest chunk stands for all: a lifecycle rule
-        deletes it first.
+        Listing a large mirror would delay the version, so only its oldest chunk is checked, because a lifecycle rule
+        deletes that one first.
         """
         if len(self.contents.sizes) > _LIST_EVERY_VERSION_UP_TO:
             oldest = min((self.contents.tables[each].patch for each in self.contents.whole), key=lambda p: p.order)
@@ -283,5 +283,5 @@ class StreamMirror:
 
 
 def _recipe(wanted: Iterable[bytes], patches: Sequence[Transition], starts: set[bytes]) -> Recipe | None:
-    """Return how a reader that has the versions `starts` makes the first `wanted` one that these patches give."""
+    """Return a chain of `patches` from one of the versions `starts` to the first reachable version in `wanted`."""
     return find_recipe(wanted, patches, {MIRROR: Holding(starts, {each.attempt for each in patches})})

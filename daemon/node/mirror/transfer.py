@@ -52,7 +52,7 @@ class Transfer:
         return not absent & ~there.data and all(map(self._contents.has, unoffered))
 
     async def copy(self, patches: Iterable[Transition], until_s: float) -> None:
-        """Copy what can be had of these patches, and begin no chunk after `until_s`. Raises BucketError."""
+        """Copy the available chunks of these patches, and begin none after `until_s`. Raises BucketError."""
         for patch in patches:
             if patch.attempt not in self._contents.whole and time.monotonic() < until_s:
                 self._ask_at_s.setdefault(patch.attempt, time.monotonic() + PATIENCE_S)
@@ -75,7 +75,7 @@ class Transfer:
             contents.count(table)
 
     async def _copy_chunks(self, patch: Transition, chunks: Iterable[tuple[int, Entry]], until_s: float) -> None:
-        """Copy chunks until one cannot be had. The first goes alone, so a hopeless patch costs one request."""
+        """Copy chunks until one is unavailable. The first is tried alone, so an unavailable patch costs one request."""
         waiting = (each for each in chunks if not self._contents.has(each[1]))
 
         async def copy(ordinal: int, entry: Entry) -> None:

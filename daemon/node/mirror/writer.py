@@ -173,7 +173,7 @@ class Writer:
     def _why_behind(self, stream: str) -> str:
         place, (order, since_s) = self._places.get(stream), self._awaited[stream]
         if place and place.lost:
-            return f"{place.lost} of its objects vanished from the mirror and have not been uploaded again yet"
+            return f"{place.lost} of the stream's objects vanished from the mirror and have not been uploaded again yet"
         if time.monotonic() - since_s < BEHIND_S or (place and place.newest >= order):
             return ""
         if self._driver.renewal.is_copied:
@@ -231,11 +231,11 @@ class Writer:
         self.has_recovered, self._recovered_s = True, time.monotonic()
 
     def _is_open(self, record: MirrorRecord) -> bool:
-        """Whether the record's place has been read. A stream that was deleted and made again has a new one."""
+        """Whether the record's mirror location has been read. A stream that was deleted and recreated has a new one."""
         return record.stream in self._places and self._places[record.stream].record.place == record.place
 
     async def _place(self, stream: str) -> StreamMirror | None:
-        """Return the stream's place after reading it once, or None if this node no longer publishes the stream."""
+        """Return the stream's `StreamMirror`, opening it once, or None if this node no longer publishes the stream."""
         record = self._gossip.mirrors.get(stream)
         record = record or await current_record(self._context, self._key, stream, self._bucket.url)
         if not self._is_open(record):
@@ -268,7 +268,7 @@ class Writer:
         return recipe.target if recipe and version and (version.epoch, version.version) > place.newest else b""
 
     def _has_fresh_snapshot(self, stream: str, place: StreamMirror) -> bool:
-        """Whether the nodes that made the missing chunks are still connected, so that new ones would fare no better."""
+        """Whether the nodes that made the missing chunks are still connected, so that a new snapshot would not help."""
         chain = bootstrap_chain(self._gossip.routes(stream), self._gossip.head_digest(stream) or b"")
         missing = [each for each in chain if each.attempt not in place.contents.whole]
         makers = {part.node for each in missing for part in each.parts if part.count}

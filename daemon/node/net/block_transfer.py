@@ -39,7 +39,7 @@ LOOK_S: Final = 0.5
 
 BATCH_BLOCKS: Final = 4
 BATCH_S: Final = 0.025
-"""Up to so many blocks collect for up to this long, and are then checked in one job, which saves wake-ups."""
+"""Blocks are collected up to this count and time, and then verified in one job, which saves wake-ups."""
 
 Body = bytes | bytearray | memoryview
 Store = Callable[[int, Body], object]
@@ -64,15 +64,15 @@ class _Job:
     store: Store
     left: set[int] = field(default_factory=set)
     batch: list[_Arrival] = field(default_factory=list)
-    """The blocks that no thread has yet."""
+    """The blocks that have not been handed to a thread yet."""
     batch_due: asyncio.TimerHandle | None = None
     checking: set[asyncio.Future[list[bool | None]]] = field(default_factory=set)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when it may have ended."""
+    """Set when the download may have ended."""
     error: BaseException | None = None
 
     def keep(self, arrival: _Arrival, buffer: memoryview | None) -> bool | None:
-        """Store a block if it is right, and return whether it is. None means that its key does not open it."""
+        """Store a block if its hash matches, and return whether it did. None means that it could not be decrypted."""
         key = arrival.asked.key
         data = open_block(key, memoryview(arrival.body), buffer) if key else arrival.body
         if data is None:

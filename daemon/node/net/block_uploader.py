@@ -65,7 +65,7 @@ class ReadBlock(Protocol):
     async def __call__(
         self, manifest: bytes, block: int, /, *, pin: bool = True, run: RunRead = copy_in_thread
     ) -> Block | None:
-        """Return a verified block, or None if no slot holds it. One from a file is what `run` makes of it."""
+        """Return a verified block, or None if no slot holds it. A block from a file is read through `run`."""
 
 
 @dataclass(slots=True)
@@ -106,7 +106,7 @@ class BlockUploader:
             self.spawn(self._answer(self._begin(peer)))
 
     def _has_room(self, peer: Peer, requests: _Requests) -> bool:
-        """Whether a peer gets another block. It must hold fewer than are free, so a slow one leaves some to others."""
+        """Whether a peer gets another block. It must hold fewer than are free, so a slow peer cannot take them all."""
         if not requests.waiting or requests.answering >= self._room:
             return False
         if requests.answering < SENT_EACH:

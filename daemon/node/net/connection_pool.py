@@ -141,7 +141,7 @@ class ConnectionPool:
         self.expire()
         offered = self._offers.get(preamble_lane(preamble))
         if offered is None:
-            raise FrameError("the data connection was not offered")
+            raise FrameError("the data connection was not offered by this node")
         peer, key, _ = offered
         check_preamble(preamble, key)
         del self._offers[preamble_lane(preamble)]

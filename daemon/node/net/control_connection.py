@@ -61,9 +61,9 @@ class Handshaker:
         self.joiners = PendingHandshakes()
         """The enrollments in progress."""
         self.accept_trainer: Callable[[bytes, Streams], Awaitable[None]] | None = None
-        """On a head, answers the member with this key, which wants to publish."""
+        """On a head, serves a connection on which the member with this key wants to publish."""
         self.accept_query: Callable[[bytes, Streams], Awaitable[None]] | None = None
-        """Answers the member with this key, which wants to delete its copies."""
+        """Serves a connection on which the member with this key asks whether it can delete its copies."""
         self._run_peer = run_peer
         self._failed = failed
         self._unreached: dict[str, str] = {}  # the addresses that failed last, with the reasons
@@ -74,7 +74,7 @@ class Handshaker:
         self._is_foreign = {each: self._is_foreign.get(each, False) for each in addresses}
 
     def problems(self) -> list[str]:
-        """Return what keeps this node from its head or from all peers."""
+        """Return the reasons why this node cannot reach its head, or any peer."""
         foreign = [f"{_FOREIGN.format(at)}; {_FOREIGN_REMEDY}" for at, is_so in self._is_foreign.items() if is_so]
         return [*foreign[:1], *self._isolation()]
 
@@ -89,7 +89,7 @@ class Handshaker:
             return []
         reasons = [f"{at}: {why}" for at, why in self._unreached.items()]
         if not self.dial_policy.has_proxy and (variable := environment_variable()):
-            reasons.append(f"{variable} is set but not used: set node.proxy if the way out is a proxy")
+            reasons.append(f"{variable} is set but not used: set node.proxy if this host needs a proxy")
         return ["no other node can be reached: " + "; ".join(reasons)]
 
     async def dial(self, address: str) -> None:

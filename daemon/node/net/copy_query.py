@@ -79,10 +79,10 @@ class CopyQueries:
 async def ask(
     own: Identity, policy: DialPolicy, gossip: Records, address: str, streams: Sequence[str]
 ) -> dict[str, Order | None]:
-    """Return the newest version of each stream that remains without this node, by the member at `address`.
+    """Ask the member at `address` for the newest version of each stream that would remain without this node.
 
     The result is empty if it does not answer. Releases up to 0.4.0 only show that they run. The records in `gossip`
-    then stand for the answer.
+    then replace the answer.
     """
     context = own.client_tls()
     context.set_alpn_protocols([tls.ALPN_COPIES])
@@ -105,9 +105,10 @@ async def ask(
 
 
 def _by_records(gossip: Records, stream: str, running: bytes, leaving: bytes) -> Order | None:
-    """Answer for a node of an earlier release.
+    """Derive from node records the answer of a member whose release cannot give one.
 
-    If it is the head, nobody can vouch for the hosts that cannot be dialed, so their recent records count too.
+    If that member is the head, the recent records of hosts that cannot be dialed count too, since nobody else can
+    report on those hosts.
     """
     nodes, since_s = {running}, time.time() - LIVELY_S
     if any(each.parts[0].node == running for each in gossip.patches_to(stream, gossip.head_digest(stream) or b"")):

@@ -60,7 +60,7 @@ class DialPolicy:
         self.configured = frozenset(node.seeds)
         """The addresses that the operator has given, to which no rule applies."""
         self.unlimited: frozenset[str] = frozenset()
-        """The issuers' addresses. A trainer's retries during an outage must not use up their dials."""
+        """The issuers' addresses. They have no rate limit, which a trainer's retries in an outage would exhaust."""
         self._networks = tuple(ipaddress.ip_network(each) for each in node.dial_networks)
         self._on_loopback = any(_is_loopback(host) for host in (*own, *seeds))
         self._clock = clock

@@ -141,7 +141,7 @@ class SwarmDriver:
         self._mirror_url = config.mirror.url
         self._record.on_demand = config.storage.rebuild == "on_demand" and identity.publisher_key is None
         self.swarm.downloader.planner.prefers_steps = self._record.on_demand
-        self.peers.chunk_io.syncs = identity.publisher_key is not None  # trainer nodes leave once a step is here
+        self.peers.chunk_io.syncs = identity.publisher_key is not None  # trainer nodes leave once a patch is here
         store.may_be_torn = not self.peers.chunk_io.syncs
         self.renewal = CertificateRenewal(
             identity,
@@ -292,7 +292,7 @@ class SwarmDriver:
         return self._record.on_demand
 
     def problems(self) -> list[str]:
-        """Return what keeps this node from connecting, downloading or using its TCP settings."""
+        """Return the reasons why this node cannot connect, download or use its TCP settings."""
         return [*self.handshaker.problems(), *self.peers.problems(), *self.view.problems()]
 
     def addresses_of(self, node: bytes, *, or_seed: bool = False) -> list[str]:
@@ -340,7 +340,7 @@ class SwarmDriver:
         return bool(hit)
 
     def want_patches(self, stream: str, attempts: Iterable[bytes], no_longer: Iterable[bytes]) -> None:
-        """Fetch the missing chunks of some patches even if the planned chain avoids them, and end that for others."""
+        """Fetch the missing chunks of `attempts` even outside the planned chain, and stop that for `no_longer`."""
         planner = self.swarm.downloader.planner
         if stream in planner.following:  # a deleted stream's replica may still be stopping
             planner.stop_restoring(stream, no_longer)

@@ -1,8 +1,8 @@
 """Find the head again after it has restarted or moved. Other issuers are treated alike.
 
-A node that misses it dials, without the usual back-off, its last addresses, the configured seeds, those from
-`--address` and those in the mirror. In a large fleet only some nodes search, and gossip tells the others.
-The peers of a head that doubts its term read the mirror too, and leave that head if they find a later term there.
+A node that has lost the head dials, without the usual back-off, its last addresses, the configured seeds, those from
+`--address` and those in the mirror. In a large fleet only some nodes search, and gossip tells the others. The peers of
+a head that doubts its term read the mirror too, and leave that head if they find a later term there.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _log: Final = structlog.get_logger(__name__)
 TURN_S: Final = 1.0
 RETRY_S: Final = 2.0
 _SLOWEST_S: Final = 10.0
-"""Together with a dial that times out, this is less than a restored head waits for its hosts."""
+"""The longest retry interval. With a dial's timeout, it is shorter than a restored head's wait for its hosts."""
 _FLEET_RATE: Final = 200
 """The fleet's approximate dials per second, and mirror reads per second, if every node searches."""
 _SLOWDOWN: Final = 600

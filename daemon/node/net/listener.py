@@ -1,6 +1,6 @@
 """Accept connections on the peer port and tell TLS from data connections by their first byte.
 
-Unauthenticated connections are limited. At the limit, the oldest one of the address with the most is closed, so a
+Unauthenticated connections are limited. At the limit, the address with the most connections loses its oldest one, so a
 client that holds connections open displaces only itself.
 """
 
@@ -54,7 +54,10 @@ class PendingHandshakes:
 
     @asynccontextmanager
     async def place(self, host: str, *, among: int, limit_s: float | None = None) -> AsyncIterator[None]:
-        """Admit a connection as one of at most `among`. Raises TimeoutError after `limit_s`, or on eviction."""
+        """Admit a connection, of which at most `among` may be pending.
+
+        Raises TimeoutError after `limit_s` or on eviction.
+        """
         async with asyncio.timeout(limit_s) as timeout:
             self._pending[timeout] = host
             if len(self._pending) > among:

@@ -41,7 +41,7 @@ DELETED_PARTS: Final = "deleted parts"
 """The catalog's key for the lasting entries of `OwnRecord.given_up`."""
 _SERIALS_PER_START: Final = 1 << SERIAL_BITS
 SUPERSEDE_S: Final = 10
-"""The lead in seconds over another incarnation's serial. It covers records of that one that are still in transit."""
+"""How many seconds a new serial is ahead of another incarnation's, to cover its records that are still in transit."""
 
 _CLOCK_STEP_S: Final = 60.0
 _REMEMBERED: Final = 32
@@ -77,7 +77,7 @@ class OwnRecord:
         self.term = 0
         self.term_in_doubt = False
         self.behind: int | None = None
-        """While another incarnation speaks for the node, the serial of its last record."""
+        """While another daemon acts as this node, the serial of that daemon's last record."""
         self._addresses = addresses
         self._heads: dict[str, Head] = {}
         self._slots: dict[str, Head] = {}
@@ -188,7 +188,7 @@ def _fitted(follow: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _serial_after(serial: int) -> int:
-    """Return the next serial. One so far in the future that peers refuse it came from a wrong clock, and is dropped."""
+    """Return the next serial. A previous one that peers refuse as too far in the future (a wrong clock) is ignored."""
     # The low bits hold the fraction of the second. Without it, a node that is restored within a second of its last
     # record would repeat that serial. Peers would keep the old record, and the node would not see it as newer.
     now = int(time.time() * _SERIALS_PER_START)

@@ -61,7 +61,7 @@ _MESSAGES_PER_TURN: Final = 64
 
 
 class PeerOwner(Source, Protocol):
-    """The callbacks through which a peer reports what it receives. A "lane" is a data connection."""
+    """The callbacks through which a peer reports what it receives. In names, `lane` means a data connection."""
 
     def message(self, peer: Peer, message: Message) -> None:
         """Handle a control message."""

@@ -54,7 +54,7 @@ YOUNG_S: Final = 20.0
 """If connections to a node keep stalling before this age, that is reported as a problem."""
 
 _REPORTED_S: Final = 60.0
-"""Longer than the next dial and stall take."""
+"""How long a stall is remembered. It is longer than the next dial and the next stall take together."""
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -279,7 +279,7 @@ class Peers:
         if peer.number not in self._swarm.peers:
             return False
         if not self._has_hello(peer):
-            raise ProtocolError(f"{what} before hello")
+            raise ProtocolError(f"{what} arrived before hello")
         return True
 
     # -- data connections -----------------------------------------------------------------------------------
@@ -364,14 +364,15 @@ class Peers:
         return self.blocks.uploader.is_busy or self.priority.has_low_priority
 
     def _note_chunk(self, recipient: bytes, name: bytes) -> None:
-        """Have the uploads to joining hosts give way if a chunk belongs to a step."""
+        """Have the uploads to joining hosts give way if a chunk belongs to an incremental patch."""
         if any(patch.source for patch in self._updates(recipient, name)):
             self.priority.note_step_chunk(time.monotonic())
 
     def _updates(self, recipient: bytes, name: bytes) -> list[PatchState]:
-        """Return the patches with this chunk, except those of the streams that its recipient has yet to join.
+        """Return the patches that contain this chunk, except those of streams that its recipient is still joining.
 
-        A joining host may be a relay if all were joining, or the head is older. Others then wait for its chunks.
+        Patches for which the recipient is a relay are included, because others wait for its chunks. A joining host can
+        be a relay if all hosts were joining, or if the head runs an older release.
         """
         record = self._swarm.gossip.nodes.get(recipient)
         held = {*(head.stream for head in record.all_heads), *record.seeding} if record else set()

@@ -1,7 +1,7 @@
 """Download and upload parts of a block, for the versions that trainer nodes hold or need only in part.
 
 A node sends only bytes that it has verified. The receiver cannot check a part against the digest table, so its caller
-checks the whole that it makes of them.
+checks the data that it assembles from the parts.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ slow link too, and the large ones after them would run out of time."""
 
 
 class BlockPart:
-    """The ranges `wanted` of one block of a version, and their bytes as far as they have come."""
+    """The ranges `wanted` of one block of a version, and their bytes that have arrived so far."""
 
     def __init__(self, manifest: bytes, number: int, wanted: Iterable[tuple[int, int]]) -> None:
         self.manifest = manifest
@@ -101,7 +101,7 @@ class _Link:
     skipped_until_s: float = 0.0
     heard_s: float = 0.0
     is_patient: bool = False
-    """Whether the peer has answered after it was given up, so that it is slow and not stalled."""
+    """Whether the peer has answered a request after its timeout, which shows that it is slow and not stalled."""
 
 
 class RangeTransfer:

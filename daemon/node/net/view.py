@@ -105,11 +105,11 @@ class View:
         return self.records.nodes.get(self.node)
 
     def holdings(self, stream: str, nodes: Iterable[bytes] | None = None) -> Holdings:
-        """Return what this node, the mirror and the connected nodes have. With other `nodes`, it is an estimate."""
+        """Return the versions and patches on this node, its peers and the mirror. With `nodes`, it is an estimate."""
         return Holdings.of(self._swarm, stream, nodes)
 
     def synced_elsewhere(self, stream: str) -> Order | None:
-        """Return the newest version that the mirror and the hosts that sync their commits give without this node."""
+        """Return the newest version that can be made from the mirror and the other hosts that sync their commits."""
         hosts = (node for node, record in self.records.nodes.items() if record.syncs_commits and node != self.node)
         return self.holdings(stream).only(MIRROR, *hosts).newest_order()
 
@@ -151,7 +151,7 @@ class View:
         return self.records.manifests.get(name)
 
     def engine_settings(self, stream: str, manifest: bytes = b"") -> str:
-        """Return what a version declares, or what the latest one does if that manifest is not known."""
+        """Return a version's declared engine settings, or the latest version's if that manifest is not known."""
         gossip = self.records
         found = gossip.manifests.get(manifest) or gossip.head(stream)
         return found.engine_settings if found else ""
@@ -174,7 +174,7 @@ class View:
         return patch.attempt in self.patches and not self.patches[patch.attempt].missing_meta()
 
     def entry_patches(self, stream: str) -> list[Transition]:
-        """Return the patches of a stream, without the cumulative ones that this node has deleted for their steps."""
+        """Return a stream's patches, except the cumulative ones that this node deleted in favor of incremental ones."""
         known, patches = self.records.routes(stream), self.patches
         others = self._not_steps(stream)
         bases = {each.target for each in others if each.kind is Route.BASE}
@@ -196,7 +196,7 @@ class View:
         return [each for each in self.records.routes(stream) if each.kind is not step or not each.source]
 
     def stored_recipe(self, stream: str, target: bytes, copies: Collection[bytes] = ()) -> Recipe | None:
-        """Return how the complete patches give a version, from nothing or from one of the `copies`.
+        """Return a chain of complete patches to a version, starting from nothing or from one of the `copies`.
 
         The head asks at every step, so the last answer is extended while it holds and no other start has appeared.
         """
@@ -226,7 +226,7 @@ class View:
         return (each for each in signed if each.named != each.expected() and not each.missing_meta())
 
     def unloaded(self) -> list[Transition]:
-        """Return the patches, of followed streams or made here, whose chunks the swarm cannot all name."""
+        """Return the patches, of followed streams or made here, whose chunk index is not completely loaded."""
         patches, node = self.patches, self.node
 
         def is_unloaded(patch: Transition) -> bool:

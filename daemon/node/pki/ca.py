@@ -26,7 +26,7 @@ NODE_VALIDITY: Final = dt.timedelta(days=90)
 ISSUER_VALIDITY: Final = dt.timedelta(days=400)
 _CA_VALIDITY: Final = dt.timedelta(days=3650)
 _CLOCK_SKEW: Final = dt.timedelta(hours=1)
-"""Certificates begin this much in the past: rented machines' clocks are off."""
+"""Certificates are valid from this long before they are issued, because rented machines' clocks can be wrong."""
 
 _WEAK_KEYS: Final = frozenset(
     int(y, 16)
@@ -60,13 +60,13 @@ class Issuing:
     def issue(
         self, node_key: bytes, now: dt.datetime, validity: dt.timedelta = NODE_VALIDITY, invite: bytes = b""
     ) -> tuple[list[x509.Certificate], bytes]:
-        """Certificates, the node's own first, and signed membership for this raw 32-byte public key."""
+        """Return the certificate chain (the node's first) and the signed membership for a raw 32-byte public key."""
         certificate, membership = issue(self.key, self.certificate, node_key, now, validity, self.record, invite=invite)
         return ([certificate, self.certificate] if self.record else [certificate]), membership
 
 
 def is_weak(public_key: bytes) -> bool:
-    """Whether others than its owner can sign for this raw Ed25519 key: OpenSSL verifies under such keys too."""
+    """Whether anyone can forge signatures for this raw Ed25519 key. OpenSSL does not reject such keys."""
     return int.from_bytes(public_key, "little") & (2**255 - 1) in _WEAK_KEYS
 
 
@@ -142,7 +142,7 @@ def issue(
 
 
 def to_der(certificates: Sequence[x509.Certificate]) -> bytes:
-    """Certificates one after the other; DER says itself where each ends."""
+    """Concatenate certificates in DER, which encodes the length of each."""
     return b"".join(each.public_bytes(Encoding.DER) for each in certificates)
 
 

@@ -1,4 +1,4 @@
-"""Decide which of the daemons that run from copies of one home speaks for the node.
+"""Decide which daemon acts as the node when several run from copies of one home.
 
 Peers keep a node's newest record, and refuse any daemon that did not sign it. A daemon that meets a newer record of
 another incarnation signs a still newer one. If that incarnation does the same, it is alive. The one that started later
@@ -39,7 +39,10 @@ class OwnRecord(Protocol):
 
 
 class Copies:
-    """`say_record` signs the node record again, and `disconnect` closes all control connections."""
+    """Resolves conflicts between daemons with this node's keys.
+
+    `say_record` signs the node record again, and `disconnect` closes all control connections.
+    """
 
     def __init__(self, record: OwnRecord, say_record: Callable[[], None], disconnect: Callable[[], None]) -> None:
         self._record, self._say_record, self._disconnect = record, say_record, disconnect
@@ -48,11 +51,11 @@ class Copies:
         self._replaced = b""
         self._gone_at_s = 0.0
         self.is_copied = False
-        """Whether another daemon has run with this node's keys: neither may publish, for they would contradict."""
+        """Whether another daemon has run with this node's keys. Neither may publish, as versions could conflict."""
 
     @property
     def stands_by(self) -> bool:
-        """Whether another daemon speaks for the node."""
+        """Whether this daemon stands by, because another one acts as the node."""
         return self._record.behind is not None
 
     @property
@@ -84,7 +87,7 @@ class Copies:
             self._say_record()
 
     def outrank(self, rival: Rival) -> None:
-        """Answer a head that this one has replaced, for the sake of releases up to 0.4.0, which know no terms.
+        """Supersede the record of a head that this one has replaced, for releases up to 0.4.0, which know no terms.
 
         Such peers follow the higher serial. Such a head stands by for a senior daemon that keeps signing.
         """
@@ -110,14 +113,15 @@ class Copies:
             yield f"{copied}, and this one serves; {_FIX_OTHER}; then restart this one"
         elif self._rivals:
             yield (
-                "this home is older than what the fleet knew of its node: it was restored from a backup, or its clock "
-                "went back; it must fetch what it signed since then from peers"
+                "peers hold a newer record for this node than its home does: the home was restored from a backup, or "
+                "the clock went back; the node must fetch its newer signed records from peers"
             )
 
     def _stand_by(self, rival: Rival) -> None:
         if not self.stands_by:
             _log.error(
-                "this daemon runs from a copy of another's home, and gets no weights or requests while that one runs",
+                "this daemon runs from a copy of another daemon's home, and gets no weights or requests while that "
+                "daemon runs",
                 remedy=_FIX_THIS,
             )
         self.is_copied, self._has_standby, self._record.behind = True, False, rival.serial
@@ -127,7 +131,7 @@ class Copies:
         self._say_record()
 
     def _take_over(self, serial: int) -> None:
-        """Speak for the node in place of a silent daemon, and reset this daemon's start time.
+        """Act as the node in place of a silent daemon, and reset this daemon's start time.
 
         If the other daemon is alive after all, it is then the senior one. Its records are superseded only until it
         learns of this daemon.

@@ -68,7 +68,7 @@ EXCHANGE_TIMEOUT_S: Final = 10.0
 """Longest that either side waits for the other to finish the exchange."""
 
 TAIL_TIMEOUT_S: Final = 2.0
-"""How long a new member waits for what follows its Welcome."""
+"""How long a new member waits for the records that follow its Welcome."""
 
 _NEXT_S: Final = 2.0
 """If an issuer takes longer than this, a joiner also tries the next address."""
@@ -328,7 +328,8 @@ async def rejoin(token: Token, home: Home, locate: Locate | None = None) -> None
         node, is_router = config.node, not config.streams.follow
         if token.publish and not is_router and (right is None or right.stream != token.publish[0]):
             raise RefusedError(
-                f"{home.root} did not join to publish {token.publish[0]}, which this token is for",
+                f"{home.root} did not join as a publisher of stream {token.publish[0]}, so it cannot rejoin with this "
+                "publish token",
                 remedy="use a token from 'patchswarm invite' without --publish, or another --home",
             )
         done = await _enroll_anywhere(token, given_addresses(home.keys), own.node_key, lambda _: None, node, locate)
@@ -373,8 +374,8 @@ async def _enroll_anywhere(
 ) -> _Enrolled:
     """Enroll at the first address where one of the cluster's issuers answers.
 
-    A slow attempt goes on beside the next, since one key spends only one use of the invite. The mirror, which knows
-    where a head has moved, is read only if the first address is slow or fails.
+    A slow attempt continues in parallel with the next, since one key spends only one use of the invite. The mirror,
+    which knows where a head has moved, is read only if the first address is slow or fails.
     """
     failures: list[DaemonError] = []
     waiting, tried = deque((*given, *token.addresses)), set[str]()
@@ -427,7 +428,7 @@ async def _enroll_anywhere(
         if node.proxy:
             remedy = "check --proxy, and that the proxy can reach the head's port"
         elif variable := environment_variable():
-            remedy = f'if the way out is a proxy, pass --proxy "${variable}"; otherwise {_SEE}'
+            remedy = f'if this host needs a proxy, pass --proxy "${variable}"; otherwise {_SEE}'
         raise UnreachableError("; ".join(each.args[0] for each in failures), remedy=remedy)
     remedy = next(each.remedy for each in failures if isinstance(each, RefusedError))
     raise RefusedError("; ".join(each.args[0] for each in failures), remedy=remedy)
@@ -438,7 +439,8 @@ async def _fetch_ca(token: Token, address: str, proxy: Proxy | None) -> x509.Cer
     async with _exchange(address, tls.joiner_context(None), proxy) as (_, _, greeting):
         if digest(greeting.certificate) != token.authority:
             raise RefusedError(
-                f"{address}: belongs to another cluster than the token", remedy="pass --address, or get a new invite"
+                f"{address}: belongs to another cluster than the token does",
+                remedy="pass --address, or get a new invite",
             )
         return x509.load_der_x509_certificate(greeting.certificate)
 
@@ -512,7 +514,7 @@ def check_issued(
 async def _exchange(
     address: str, context: ssl.SSLContext, proxy: Proxy | None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, Authority]]:
-    """A connection to the issuer that has sent its Authority. Whatever breaks in it is an UnreachableError."""
+    """Connect to the issuer and read its Authority message. Any failure in the context becomes an UnreachableError."""
     host, port = parse_address(address)
     writer, connected = None, asyncio.Event()
     try:
@@ -520,7 +522,7 @@ async def _exchange(
             reader, writer = await tls.dial(host, port, context, proxy, connected.set)
             greeting = await _receive(reader)
             if not isinstance(greeting, Authority):
-                raise MessageError("the first message is no greeting")
+                raise MessageError("the first message is not an issuer's greeting")
             yield reader, writer, greeting
     except TimeoutError:
         why = f", {tls.SILENT}" if connected.is_set() else ""
@@ -562,7 +564,7 @@ async def _receive(reader: asyncio.StreamReader) -> JoinMessage | None:
 async def _receive_all(reader: asyncio.StreamReader) -> list[JoinMessage]:
     """Every message until the end of the connection, none at a clean end. Raises ProtocolError or OSError.
 
-    Only the first one counts: those behind it may be cut short, or take too long, without harm.
+    Only the first message is required. Later ones may be truncated or time out without an error.
     """
     decoder, messages = FrameDecoder(), list[JoinMessage]()
     try:

@@ -45,7 +45,7 @@ class Identity:
     node_id: bytes
     node_key: Ed25519PrivateKey = field(repr=False)
     certificates: tuple[x509.Certificate, ...]
-    """This node's, and that of the issuing key that signed it, if the CA did not itself."""
+    """This node's certificate, followed by the issuing key's unless the CA signed it directly."""
     membership: bytes
     """Signed membership of this node; see `protocol.gossip.membership`."""
     ca_certificate: x509.Certificate
@@ -55,7 +55,7 @@ class Identity:
     keys: Path
     """Folder of the key files: TLS reads them itself."""
     issuing: ca.Issuing | None = field(repr=False)
-    """What this node enrolls others with: the CA's key, or an issuing key, if it holds either."""
+    """The key with which this node enrolls others: the CA's key or an issuing key, if it holds either."""
 
     def authority_key(self, ca_dir: Path | None) -> Ed25519PrivateKey:
         """The CA's own key, from `ca_dir` or from this home. Raises DaemonError when it is in neither."""
@@ -234,7 +234,7 @@ def write_member(
     membership: bytes,
     ca_certificate: x509.Certificate,
 ) -> None:
-    """Write what every node of a cluster holds into a begun home."""
+    """Write the files that every node of a cluster needs into a home that is being created."""
     write_key(home.keys / NODE_KEY, node_key)
     write_private(home.keys / CA_CERTIFICATE, ca.to_pem([ca_certificate]))
     write_membership(home.keys, certificates, membership)

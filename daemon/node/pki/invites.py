@@ -135,7 +135,8 @@ def files(folder: Path) -> dict[str, bytes]:
 def abridged(folder: Path, most_nodes: int) -> dict[str, bytes]:
     """Return replacements for some `files`, which name only the last nodes of the newest invites. Raises HomeError.
 
-    No use comes back. A node that is left out is counted again, and regains its rights, when gossip shows it.
+    The remaining uses do not increase. A node that is left out is counted again, and regains its rights, when gossip
+    shows it.
     """
     found = {path.name: b"" for path in lookup.glob(folder, "*.withdrawn")}
     for each in sorted(_all(folder), key=lambda each: (publishes(folder, each.id), each.created_s), reverse=True):
@@ -210,7 +211,7 @@ def withdraw(folder: Path, invite_id: str) -> bool:
 
 @contextlib.contextmanager
 def _lock(folder: Path) -> Iterator[None]:
-    """One change at a time, between the daemon's threads and the command line."""
+    """Lock the invites against concurrent changes by the daemon's threads and the command line."""
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
         handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -109,7 +109,7 @@ class ClusterView:
         self._admitting: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self.barrier = StateBarrier()
         self.enrolled: list[tuple[bytes, bool]] = []
-        """New memberships for the mirrored state. One comes again with False if its node did not get it after all."""
+        """Reports new memberships to the mirrored state, and reports one again with False if it was never delivered."""
         self.require_role: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
         """Raises UnreachableError on a head that was replaced."""
 

@@ -1,4 +1,4 @@
-"""Keep the ways to the fleet beyond `node.seeds`: peers from enrollment or a backup, `--address`, and locators."""
+"""Store the addresses that lead to the fleet besides `node.seeds`: known peers, `--address` and locators."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def locator_key(own: Identity, scope: bytes) -> bytes:
 
 
 def record_scopes(revoked_digest: bytes, now_s: float) -> list[bytes]:
-    """Return the scope for the head's node record, and then the others that are valid.
+    """Return the scope of the locator key in the head's node record, followed by the other scopes still valid.
 
     A scope ends with a revocation, or before any certificate that was renewed on time can expire.
     """

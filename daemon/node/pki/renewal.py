@@ -42,7 +42,7 @@ ISSUE_EVERY_S: Final = 10.0
 """How often one peer gets a certificate."""
 
 Tell = Callable[[int, Message], None]
-"""Sends a message on the link with this number."""
+"""Sends a message on the control connection with this number."""
 
 
 class CertificateRenewal:
@@ -106,14 +106,14 @@ class CertificateRenewal:
             yield f"this node's certificate has expired: stop its daemon, and {identity.REJOIN}"
         elif self._life(now) >= ALARM_AT:
             yield (
-                f"this node's certificate ends in {left.total_seconds() / 86400:.1f} days and nobody renews it: "
-                "let it reach the head, or another node with an issuing key"
+                f"this node's certificate expires in {left.total_seconds() / 86400:.1f} days and no issuer has "
+                "renewed it: let this node reach the head, or another node with an issuing key"
             )
         issuing = self._own.issuing
         if issuing is not None and issuing.record and issuing.not_after - now < ca.NODE_VALIDITY:
             yield (
-                f"the issuing key ends on {issuing.not_after:%Y-%m-%d}, as do the certificates it issued: "
-                "run 'patchswarm issuer --ca-dir DIR' on the head"
+                f"the issuing key expires on {issuing.not_after:%Y-%m-%d}, as do the certificates it issued: run "
+                "'patchswarm issuer --ca-dir DIR' on the head"
             )
 
     @property
@@ -122,7 +122,7 @@ class CertificateRenewal:
         return self._certificate.not_valid_after_utc.timestamp()
 
     def _life(self, now: dt.datetime) -> float:
-        """Part of the certificate's life that is over."""
+        """The fraction of the certificate's lifetime that has passed."""
         begin, end = self._certificate.not_valid_before_utc, self._certificate.not_valid_after_utc
         return (now - begin) / (end - begin)
 
@@ -177,7 +177,7 @@ class CertificateRenewal:
         return self._life(now) < 0 or certificate.not_valid_after_utc > self._certificate.not_valid_after_utc + margin
 
     async def renewed(self, message: Renewed) -> None:
-        """Take a new certificate that a peer sent, if it is one and lasts longer than what is held."""
+        """Adopt a certificate that a peer sent, if it is valid and lasts longer than the current one."""
         own = self._own
         try:
             certificates = check_issued(
@@ -209,7 +209,7 @@ class CertificateRenewal:
     # -- others' --------------------------------------------------------------------------------------------
 
     def asked(self, number: int) -> None:
-        """Issue a new certificate to the member on this link, if this node can."""
+        """Issue a new certificate to the member on this control connection, if this node can."""
         link, now_s = self._swarm.peers.get(number), time.monotonic()
         if link is None or link.record is None or self._own.issuing is None:
             return

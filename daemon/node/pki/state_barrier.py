@@ -1,4 +1,4 @@
-"""Order a head's decisions on tokens, rights, jobs and pins with their copy in the mirror.
+"""Keep a head's decisions on tokens, rights, jobs and pins consistent with their copy in the mirror.
 
 A restored head reads that copy before it decides, and with `mirror.fence`, it confirms a change only once the copy has
 it. `daemon.node.mirror.state` does the reading and writing. On any other node, nothing waits.
@@ -32,7 +32,7 @@ class StateBarrier:
         self.trusts_backup: Callable[[], bool] = lambda: False
         """Whether the backup decides while the mirror cannot be read, as it does after a plain `restore`."""
         self.keep: Callable[[str], Awaitable[None]] = lambda _setting: asyncio.sleep(0)
-        """Keeps the unread state from replacing one of the catalog's settings."""
+        """Protects a catalog setting from being overwritten when the mirror's state is merged later."""
         self.doubt = ""
         """Why tokens or rights that were withdrawn may be valid again."""
         self.backup_invites: frozenset[str] | None = None
@@ -57,7 +57,7 @@ class StateBarrier:
         await self._read(may_fail=self.trusts_backup())
 
     async def read_for_publish(self) -> None:
-        """Do as `read`. Without `mirror.fence`, a store that is down does not hold up publishing."""
+        """Wait as `read` does. Without `mirror.fence`, a store that is down does not delay publishing."""
         await self._read(may_fail=True)
 
     async def _read(self, *, may_fail: bool) -> None:
@@ -76,7 +76,7 @@ class StateBarrier:
         self.changed.set()
         await self._wait(
             lambda: self._saved >= wanted or not (self.is_mirrored() if always_waits else self.is_required()),
-            f"this head has {what}, but the mirror does not, so a replacement would forget it",
+            f"this head has stored {what}, but the mirror does not have it yet, so a replacement would forget it",
             "the daemon keeps trying, and 'patchswarm status' lists the problem until it succeeds",
         )
 

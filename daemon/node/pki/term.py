@@ -1,9 +1,10 @@
 """Keep the term that orders the homes of one head, which all have the same keys.
 
 The home that `init` made has term 0. A restored one takes the Unix time of its first start, in microseconds, so that it
-outranks the earlier homes even if the mirror has lost their terms. While it takes over, it goes above a term that
-cannot have begun since its start, because clocks may be wrong. Any other larger term replaces a head for good.
-Clocks decide only which head goes on. The claims in the mirror keep version numbers unique whatever the clocks say.
+outranks the earlier homes even if the mirror has lost their terms. Clocks may be wrong, so during its takeover it
+raises its term above any larger one that must have begun before its start. Any other larger term replaces a head
+permanently. Clocks decide only which head continues. The claims in the mirror keep version numbers unique whatever the
+clocks say.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ class TermFile(msgspec.Struct, frozen=True):
 
     term: int = 0
     is_new: bool = False
-    """The home was restored, and has not signed, written its term to its mirror or, without one, met its fleet."""
+    """Whether the restored home has yet to sign, write its term to the mirror or, without one, meet its fleet."""
     takes_over: bool = True
     """Whether the home replaces earlier heads. If not, it acts as a copy of the first home, as up to 0.4.0."""
     replaced_by: int = 0
     fenced_at: tuple[str, ...] = ()
-    """The mirrors whose head object may promise to know all version numbers."""
+    """The URLs of the mirrors whose head object may claim to cover all version numbers."""
     inherits_fence: bool = False
     """The head that this one has replaced was fenced."""
 
@@ -57,7 +58,7 @@ def begin_term(home: Path, *, takes_over: bool) -> None:
 
 @contextlib.contextmanager
 def starting() -> Iterator[None]:
-    """Date a term that begins in this context from now, before the command has touched a disk.
+    """Date any term that begins in this context from now, before the command has touched a disk.
 
     A replacement that hangs during its restore would otherwise wake up as the latest, and oust the next one.
     """
@@ -153,8 +154,8 @@ class Term:
     def store(self, **changes: Any) -> None:
         """Change fields of `stored`. They hold for this process even if the disk is full.
 
-        While `run` runs, the file is written in a thread, and `number` rises only afterwards: a restart would take a
-        term that others know and the file does not for a successor's.
+        While `run` runs, the file is written in a thread, and `number` rises only afterwards: if peers knew a term that
+        the file lacks, this head would mistake it for a successor's after a restart.
         """
         self._wanted = msgspec.structs.replace(self._wanted, **changes)
         if self._due is not None:

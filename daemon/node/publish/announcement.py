@@ -1,4 +1,4 @@
-"""Sign a stream's openings, manifests and patch records, make them durable, and gossip them.
+"""Sign a stream's announcements, manifests and patch records, make them durable, and gossip them.
 
 Ordinary publishes, sharded publishes, rollbacks and background snapshots all go through this module. A patch is signed
 only after its chunks on this node are durable, and no record is gossiped before it is durable itself. So a head never

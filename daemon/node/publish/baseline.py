@@ -1,8 +1,8 @@
 """Keep the latest version of a head's stream safe from a power cut, within the room on its disk.
 
-Invariant: a synced chain gives the latest version from nothing or from a base, or else the slot is on disk and every
-update of it is synced. Only with a chain may the slot, the *baseline*, lie in RAM, and the disk then keeps room for it.
-A disk that has no room for a new snapshot beside the old chain relies on the slot in between.
+Invariant: a synced patch chain rebuilds the latest version from nothing or from a base, or else the slot is on disk and
+every update of it is synced. Only with a chain may the slot, the *baseline*, lie in RAM, and the disk then keeps room
+for it. A disk that has no room for a new snapshot beside the old chain relies on the slot in between.
 
 Locking: whatever moves the baseline or gives up the chain holds the build lock.
 """
@@ -41,8 +41,10 @@ from .ram_tenants import Tenant
 _log: Final = structlog.get_logger(__name__)
 
 ON_DISK: Final = "the baseline is on disk, where each step rewrites most of it"
-NOT_CONFIGURED: Final = 'RAM needs storage.baseline = "auto" and the default storage.slot_dir'
-NO_ROOM: Final = f"{ram_folder.MEMORY} or the free memory is too small, or a killed Slurm job would leave it there"
+NOT_CONFIGURED: Final = 'a baseline in RAM needs storage.baseline = "auto" and the default storage.slot_dir'
+NO_ROOM: Final = (
+    f"{ram_folder.MEMORY} or the free memory is too small, or a killed Slurm job would leave the baseline in RAM"
+)
 
 _COUNT_S: Final = 30.0
 """How long the swarm gets to count the chunks of stored patches, as after a start."""
@@ -60,7 +62,7 @@ class BaselinePlacement:
         self._is_on_disk = not Files().is_in_memory(replica.slots.directory.parent)
         self._told: str | None = None
         self.underestimated = False
-        """Whether the last snapshot ran out of the room that its predecessor suggested."""
+        """Whether the last snapshot needed more disk space than was estimated from its predecessor."""
         self.gave_up_chain = False
         """Whether the chain was deleted for room, and has not been replaced."""
         context.ram.add(Tenant(replica.stream, replica.slots.folder, replica.building_lock, self._leave_ram))
@@ -68,7 +70,7 @@ class BaselinePlacement:
     # -- what restores it -----------------------------------------------------------------------------------
 
     async def chain(self, current: Slot | PendingVersion) -> Recipe | None:
-        """Return how this disk gives a version without its slot."""
+        """Return the stored patch chain that rebuilds a version without its slot, or None."""
         driver, stream, deadline_s = self._context.driver, current.stream, time.monotonic() + _COUNT_S
         while driver.view.uncounted(stream) and time.monotonic() < deadline_s:  # noqa: ASYNC110 -- no event tells of it
             await asyncio.sleep(0.01)
@@ -76,7 +78,7 @@ class BaselinePlacement:
         return recipe or driver.view.stored_recipe(stream, current.manifest, (await self._bases.check())[0])
 
     async def protect(self, *, is_base: bool = False) -> Recipe | None:
-        """Rely on the chain and return it, or else sync the slots. Hold the build lock. Raises as `settle` does."""
+        """Return the stored chain or, without one, sync the slots. Hold the build lock. Raises as `settle` does."""
         current, store = self._replica.current(), self._context.store
         recipe = await self.chain(current) if current and not is_base else None
         newest = self._replica.pending.base()
@@ -106,7 +108,7 @@ class BaselinePlacement:
     async def settle(self, size_bytes: int, *, is_base: bool) -> None:
         """Prepare the slots for a version of this size. Hold the build lock.
 
-        Raises StorageError or OSError if a power cut could take that version or the one before it.
+        Raises StorageError or OSError if a power cut could destroy that version or the one before it.
         """
         slots, recipe = self._slots, await self.protect(is_base=is_base)
         if not slots.folder.is_in_ram and not (self._is_on_disk and size_bytes >= ram_folder.MIN_BYTES):
@@ -136,7 +138,7 @@ class BaselinePlacement:
         return "" if await asyncio.to_thread(slots.folder.belongs_in_ram, size_bytes, held_bytes) else NO_ROOM
 
     async def _leave_ram(self) -> None:
-        """Give way to another stream, unless a reader would keep the memory anyway. Hold the build lock."""
+        """Move to disk to free RAM for another stream, unless a reader would keep it in use. Hold the build lock."""
         if not self._slots.leases.count():
             await finish(asyncio.to_thread(self._slots.drop_standby))
             await self.protect()  # without a chain, it moves the slots itself and syncs them
@@ -161,18 +163,18 @@ class BaselinePlacement:
     # -- room -----------------------------------------------------------------------------------------------
 
     async def lacks(self, current: Slot, more_bytes: int) -> bool:
-        """Return whether the next steps and `more_bytes` lack room now."""
+        """Return whether the next patches and `more_bytes` lack room now."""
         return await self._free(0) < self._kept_bytes(current) + more_bytes
 
     async def is_short(self, current: Slot, more_bytes: int = 0) -> bool:
-        """Delete unneeded data, and return whether the next steps and `more_bytes` still lack room."""
+        """Delete unneeded data, and return whether the next patches and `more_bytes` still lack room."""
         wanted_bytes = self._kept_bytes(current) + more_bytes
         return await self._free(wanted_bytes) < wanted_bytes
 
     async def clear_for(self, current: Slot, size_bytes: int) -> int:
         """Make room for a patch of up to `size_bytes` that begins a new chain, and return how much to reserve for it.
 
-        Raises NoSpaceError if it does not fit, after making what room it can for steps.
+        Raises NoSpaceError if it does not fit, after making what room it can for incremental patches.
         """
         slack_bytes = int(SLACK_SHARE * current.layout.size)
         if not await self.lacks(current, size_bytes + slack_bytes):
@@ -198,7 +200,7 @@ class BaselinePlacement:
         return size_bytes
 
     async def patch_limit(self) -> int | None:
-        """Return the largest step after which the disk could still take the baseline from RAM, if it can now."""
+        """Return the largest patch size that leaves room to move the baseline from RAM to disk, if it fits now."""
         current = self._replica.current()
         if current is None or not self._slots.folder.is_in_ram:
             return None
@@ -206,7 +208,7 @@ class BaselinePlacement:
         return left_bytes if left_bytes >= 0 else None
 
     async def takes_snapshot(self, size_bytes: int) -> bool:
-        """Return whether a version of this size, whose step lacks room, fits as a snapshot and then as the baseline."""
+        """Return whether a version whose incremental patch lacks room fits as a snapshot and then as the baseline."""
         slots, current = self._slots, self._replica.current() or self.replaced()
         if current is None or not size_bytes <= await self._free(0) < 2 * size_bytes:
             return False
@@ -214,12 +216,12 @@ class BaselinePlacement:
         return slots.folder.is_in_ram or (self._is_on_disk and is_free)
 
     def replaced(self) -> Slot | None:
-        """Return the slot on disk that has to make way for such a snapshot, even if it is damaged."""
+        """Return the slot on disk that the snapshot of `takes_snapshot` would replace, even if it is damaged."""
         base = None if self._slots.folder.is_in_ram else self._replica.pending.base()
         return base if base and (base.suspect or base.withdrawn or base == self._replica.current()) else None
 
     async def relieve(self, size_bytes: int) -> bool:
-        """Free more room after a version of this size has lacked it, and return whether that gained any."""
+        """Free more disk space after a version of this size did not fit, and return whether any was gained."""
         most_bytes, stored_bytes = 2 * size_bytes, self._context.store.total_bytes  # the patch and its journal
         if await self._free(most_bytes) < most_bytes and self._context.store.total_bytes >= stored_bytes:
             async with self._replica.exclusive():
@@ -236,7 +238,7 @@ class BaselinePlacement:
                     await self._give_up_chain(latest, size_bytes)
 
     async def clear_for_ranks(self, size_bytes: int) -> bool:
-        """Make room for the ranks' snapshot. Returns False if this disk has no baseline to rely on instead."""
+        """Make room for a sharded trainer's snapshot. Returns False if this disk has no baseline to rely on instead."""
         view, stream = self._context.driver.view, self._slots.stream
         if self._is_volatile or (view.is_seeding(stream) and is_sharded(view.records, stream)):
             return False
@@ -244,7 +246,7 @@ class BaselinePlacement:
             if (slot := self._replica.pending.base()) is None:
                 return False
             if not (slot.suspect or slot.withdrawn):
-                with going_on("no room was made for a snapshot"):
+                with going_on("could not free disk space for a snapshot"):
                     await self._give_up_chain(slot, size_bytes)
         self._replica.versions.notify()  # the head replaces the chain itself if the publish fails
         return True
@@ -262,7 +264,7 @@ class BaselinePlacement:
         return self._slots.folder.is_in_ram or not self._is_on_disk
 
     def _kept_bytes(self, current: Slot) -> int:
-        """Return how much stays free for the next steps, and for baselines in RAM to return or get a snapshot."""
+        """Return how much stays free for the next patches, and for baselines in RAM to return or get a snapshot."""
         if self._upkeep is None:
             return 0
         size_bytes, recent = current.layout.size, self._context.driver.view.records.routes(current.stream)[-4:]
@@ -280,7 +282,7 @@ class BaselinePlacement:
         return await self._free(0) + sum(map(size_of, self._context.driver.view.complete(self._slots.stream)))
 
     async def _give_up_chain(self, current: Slot, more_bytes: int) -> None:
-        """Rely on the slot, and delete the chain from its start until the next steps and `more_bytes` have room."""
+        """Rely on the slot, and delete the chain from its start until the next patches and `more_bytes` have room."""
         has_chain = await self.chain(current) is not None
         try:
             await self._secure()
@@ -294,7 +296,11 @@ class BaselinePlacement:
         await self._secure()
         if has_chain and await self.chain(current) is None:
             self.gave_up_chain = True
-            _log.info("old chain deleted for room; the slot is synced", stream=current.stream, version=current.version)
+            _log.info(
+                "deleted the old patch chain to free disk space; the slot is synced instead",
+                stream=current.stream,
+                version=current.version,
+            )
 
     async def _verify(self, current: Slot) -> None:
         """Hash the slot while the chain could still repair it. Raises StorageError."""

@@ -48,7 +48,7 @@ def remember_base(catalog: Catalog, manifest: bytes, directory: Path, layout: La
 
 
 def _verdict_setting(manifest: bytes) -> str:
-    """The catalog's key for a base's stamp when its bytes were last read, followed by what was found."""
+    """The catalog's key for the result of a base's last verification, stored with the stamp that it had then."""
     return f"base verdict/{manifest.hex()}"
 
 
@@ -81,7 +81,7 @@ class Bases:
         return bool(registered_bases(self._routes()))
 
     def stranded(self, lost: Collection[bytes], versions: Iterable[bytes]) -> bytes | None:
-        """Return the first of these manifests that the stored patches give only from the bases in `lost`."""
+        """Return the first of these manifests that can be rebuilt only from one of the bases in `lost`."""
         if not lost:
             return None
         driver, stream = self._context.driver, self._replica.stream
@@ -131,11 +131,13 @@ class Bases:
             directory = await asyncio.to_thread(self.directory, manifest)
             try:
                 if directory is None:
-                    lost[manifest] = "its base was not published from a directory; name a copy as base in config.toml"
+                    lost[manifest] = "its base has no known directory; name a copy as base in config.toml"
                 elif await self._is_intact(manifest, directory, layout):
                     usable[manifest] = directory
                 else:
-                    lost[manifest] = f"its base {directory} was deleted or changed; put it back if you need them"
+                    lost[manifest] = (
+                        f"its base {directory} was deleted or changed; put it back if you need those versions"
+                    )
             except FolderStuckError as error:
                 lost[manifest] = f"its base {error}"
         return usable, lost

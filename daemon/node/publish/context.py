@@ -66,13 +66,13 @@ class PublishContext:
         return replace(self.codec, bands=bands)
 
     def chunks_for(self, stream: str, model_bytes: int, patch_share: float, relays: Iterable[int]) -> int:
-        """Return how many chunks a step should have, given each site's relay count. Call it on the event loop."""
+        """Return an incremental patch's chunk count, given each site's relay count. Call it on the event loop."""
         if self._is_cpu_bound(stream, model_bytes, patch_share):
             return few_chunks(int(model_bytes * patch_share), relays, self.threads)
         return chunks_for(relays)
 
     def sizes_for(self, stream: str, model_bytes: int, patch_share: float, relays: Iterable[int]) -> tuple[int, int]:
-        """Return `job_bytes` and `chunk_bytes` of a step, for `PatchEncoder`. Call it on the event loop."""
+        """Return `job_bytes` and `chunk_bytes` to encode an incremental patch. Call it on the event loop."""
         wanted = self.chunks_for(stream, model_bytes, patch_share, relays)
         fast = self._is_cpu_bound(stream, model_bytes, patch_share)
         return plan_sizes(model_bytes, patch_share, wanted, incremental=True, fast_links=fast)

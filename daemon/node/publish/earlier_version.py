@@ -1,4 +1,4 @@
-"""Give the encoder of a cumulative patch its first version, made a few blocks at a time from the steps."""
+"""Rebuild the source version of a cumulative patch for its encoder, a few blocks at a time."""
 
 from __future__ import annotations
 
@@ -52,5 +52,7 @@ class EarlierVersion:
 
         reading = self._reading.ranges([(file, start, size)], put, Distance.LOCAL)
         if asyncio.run_coroutine_threadsafe(reading, self._loop).result():
-            raise NotRetainedError(f"the stored patches do not give the earlier {self.layout.files[file].path}")
+            raise NotRetainedError(
+                f"the stored patches cannot rebuild the earlier version of {self.layout.files[file].path}"
+            )
         return out

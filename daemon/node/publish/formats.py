@@ -1,4 +1,4 @@
-"""Check the format of a publish on the head, and keep one step's number from naming another step in any format."""
+"""Check the format of a publish on the head, so that a version number means the same step in every format."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ class HeadFormats:
             )
         own = next((name for name, each in members.items() if each == main), "")
         if given.is_further and (main == stream or not own):
-            raise RefusedError(f"stream {stream} cannot be a further format before {main} has a version with a format")
+            raise RefusedError(
+                f"stream {stream} cannot hold a further format of {main} yet: first publish {main} with formats"
+            )
         if members.get(given.name, stream) != stream or (own not in {"", given.name} and not given.is_further):
             held = ", ".join(f"{name} in {each}" for name, each in members.items() if name)
             raise RefusedError(f"stream {stream} cannot hold the format {given.name}, because {main} has {held}")
@@ -59,7 +61,7 @@ class HeadFormats:
         return ()
 
     def first_free(self, stream: str, own: Format | None) -> int:
-        """Return the lowest number that the stream's other formats leave to this version."""
+        """Return the lowest version number that does not conflict with the stream's other formats."""
         if own is None and not formats_of(self._records, stream):
             return 0
         return first_free(own.step if own else b"none", self._used(owner(stream, own), stream))

@@ -23,7 +23,7 @@ LEAST_GAIN_S: Final = 0.005
 """A smaller gain is lost in the noise, so a small model keeps the smaller patch."""
 
 ABSENCE_S: Final = 3600
-"""How long after its last record an offline host is expected back. One step with several bands costs it a rebuild."""
+"""How long after its last record an offline host is expected back. One patch with several bands costs it a rebuild."""
 
 
 def needs_one_band(view: View, stream: str) -> bool:

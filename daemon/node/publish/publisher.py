@@ -40,10 +40,13 @@ _FIRST_VERSION: Final = 1
 _LAST_VERSION: Final = 2**63 - 1
 
 _ROOM_TRIES: Final = 3
-"""A publish may wait for a snapshot, delete old patches, and delete the chain."""
-_AS_SNAPSHOT: Final = "the version was sent as a snapshot, because the head's disk lacks room for so large a step"
+"""The most tries of a publish that lacks room. It may wait for a snapshot, delete old patches, and delete the chain."""
+_AS_SNAPSHOT: Final = (
+    "the version was sent as a snapshot, because the head's disk lacks room for so large an incremental patch"
+)
 _NOT_WITHDRAWN: Final = (
-    "the disk also refuses to withdraw the signed version, which may appear if the daemon restarts before it has room"
+    "the signed version could not be deleted from the disk either, so it may appear if the daemon restarts before "
+    "the disk has room"
 )
 
 
@@ -248,7 +251,7 @@ class Publisher:
 
     @contextmanager
     def _admitting_leftovers(self) -> Iterator[None]:
-        """Add to a disk's error that the failed version's records are still stored, if they are."""
+        """If a failed version's records could not be deleted, say so in the disk's error."""
         try:
             yield
         except (StorageError, OSError) as error:
@@ -257,7 +260,7 @@ class Publisher:
             raise CatalogError(f"{error}; {_NOT_WITHDRAWN}") from error
 
     async def make_room(self, stream: str, folder: Path, staged_bytes: int) -> None:
-        """Free what can be made again, so that a trainer can stage the next version in `folder`."""
+        """Delete data that can be rebuilt, so that a trainer can stage the next version in `folder`."""
         if self.owns(stream) and (snapshots := self._snapshots(stream)):
             await snapshots.before_staging(folder, staged_bytes)
 
@@ -360,7 +363,8 @@ class Publisher:
         free = self._formats.first_free(stream, own)
         if asked is not None and asked < free:
             raise NotRisingError(
-                f"version {asked} of {stream} is not free in all of its formats: give {free} or higher, or none",
+                f"version {asked} of {stream} is not free in all of its formats: give {free} or higher, or omit the "
+                "number",
                 max(free, self._next_version(stream, None)) - 1,
             )
         return max(self._next_version(stream, asked), free)
@@ -395,7 +399,7 @@ class Publisher:
             return newest + 1
         if (announced is not None or lost) and asked <= newest:
             raise NotRisingError(
-                f"version {asked} of {stream} is not above the latest, {newest}: give a higher one, or none to "
+                f"version {asked} of {stream} is not above the latest, {newest}: give a higher number, or omit it to "
                 f"get {newest + 1}",
                 newest,
             )

@@ -54,7 +54,7 @@ class RamTenants:
         self._tenants[tenant.folder] = tenant
 
     def remove(self, folder: RamFolder) -> None:
-        """Forget a folder whose lock the caller holds."""
+        """Unregister a folder. The caller holds its lock."""
         self._tenants.pop(folder, None)
 
     async def let_go(self, folder: RamFolder) -> None:
@@ -64,7 +64,7 @@ class RamTenants:
                 pass
 
     async def claim(self, folder: RamFolder, size_bytes: int, held_bytes: int) -> None:
-        """Note a publish, and make room for it if idle tenants have enough. The sizes are as for `lacking_bytes`."""
+        """Record a publish, and move idle tenants to disk if that frees enough RAM. Sizes are as in `lacking_bytes`."""
         if (live := self._tenants.get(folder)) is None:
             return
         now_s = time.monotonic()

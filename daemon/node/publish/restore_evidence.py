@@ -68,7 +68,7 @@ class RestoreEvidence:
             await asyncio.sleep(_POLL_S)
             self._reason = self._missing() or await self._confirm()
             self._driver.dial_seeds(always=not self._has_survivor)  # new nodes must not stand in for the backup's
-        _log.info("this restored head signs from now on", forced=bool(self._reason))
+        _log.info("this restored head can now publish", forced=bool(self._reason))
         if not (self._reason or self._driver.locator):  # any later term is a successor's now, whatever the clocks say
             self._driver.term.store(is_new=False)
         self._reason = ""
@@ -87,7 +87,7 @@ class RestoreEvidence:
         return ""
 
     def _missing(self) -> str:
-        """Return what is missing, or ""."""
+        """Return why this head may not know the latest version yet, or ""."""
         view, gossip, waited_s = self._view, self._gossip, time.monotonic() - self._started_s
         is_early = waited_s < restore_guard.WAIT_S
         self._listen()
@@ -108,11 +108,13 @@ class RestoreEvidence:
             is_complete = self._has_survivor and all(each.stopped for each in absent.values())
             return "other nodes may still connect" if is_early and not is_complete else ""
         if not self._has_member:
-            return "it has reached no node from before the restore that has a version or is older than the backup"
+            return (
+                "it has reached no node from before the restore that either has a version or joined before the backup"
+            )
         if not absent:
             return f"its peers have restarted and may lag, and {self._unknown()} of the backup's nodes may be missing"
         names = ", ".join(f"{short(node)} at {each.site}" for node, each in sorted(absent.items())[:_NAMED])
-        return f"its peers have restarted and may lag, and it has not heard from {len(absent)} more ({names})"
+        return f"its peers have restarted and may lag, and it has not heard from {len(absent)} more nodes ({names})"
 
     def _is_own(self, stream: str) -> bool:
         record, key = self._gossip.streams.get(stream), self._driver.identity.publisher_key
@@ -120,7 +122,7 @@ class RestoreEvidence:
         return bool(record and key and is_live and record.publisher == key.public_key().public_bytes_raw())
 
     def _inherit_fence(self) -> str:
-        """Turn on a fence that is younger than the backup. Return its URL if this head lacks that mirror."""
+        """Inherit a fence that was enabled after the backup. Return its URL if this head does not use that mirror."""
         fence = self._driver.fence
         if fence.is_on or fence.config.fence != "auto":
             return ""
@@ -149,7 +151,7 @@ class RestoreEvidence:
         return True
 
     def _listen(self) -> None:
-        """Note the peers that have passed on what they know."""
+        """Record the peers that have been connected long enough to pass on all their versions' headers."""
         for peer in self._view.connected():
             record = peer.record
             if record is None or record is self._heard.get(peer.node) or peer.node not in self._gossip.nodes:
@@ -177,7 +179,7 @@ class RestoreEvidence:
         return self._members[node].not_after - NODE_VALIDITY.total_seconds()
 
     def _unknown(self) -> int:
-        """Return how many of the backup's nodes are not among the known ones. It holds only their number."""
+        """Return how many of the backup's nodes are not among the known ones. The backup has only their count."""
         others = self._gossip.nodes.keys() - {self._view.node}
         return max(self._backup.peers - sum(self._issued_at(node) <= self._backup.made_at for node in others), 0)
 

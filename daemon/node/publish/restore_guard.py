@@ -29,9 +29,9 @@ _log: Final = structlog.get_logger(__name__)
 SYNC_S: Final = 3.0
 """How long a peer must have been connected: several rounds of anti-entropy."""
 WAIT_S: Final = LAST_RETRY_S + 1
-"""Every running host dials again within this time."""
+"""How long a restored head waits for its hosts. Every running host dials again within this time."""
 _COPIES: Final = 3
-"""A head needs room for so many models to make a step from nothing: the parent, its snapshot and the new version."""
+"""To publish an incremental patch, an empty head needs room for this many models: parent, snapshot and new version."""
 _METADATA_STALL_S: Final = DOUBT_S + 2
 """Within this time, a peer that has failed once is asked again."""
 _POLL_S: Final = 0.1
@@ -79,7 +79,7 @@ async def wait_for_evidence(view: View) -> None:
 
 
 async def wait_for_peers(swarm: View, home: Path) -> bool:
-    """Do as `wait_for_evidence` before a publish, and return whether that ends a home's time as a restored one."""
+    """Call `wait_for_evidence` before a publish, then remove the restore marker. Return whether there was one."""
     await wait_for_evidence(swarm)
     if is_restored := lookup.exists(marker := home / RESTORED):
         await asyncio.to_thread(marker.unlink, missing_ok=True)
@@ -111,7 +111,7 @@ async def wait_for_metadata(view: View, stream: str, *, is_restored: bool = Fals
 
 
 async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalog, *, has_base: bool) -> None:
-    """Delay an ordinary publish while a head gets the latest version: after a restore, a reboot or only seeding."""
+    """Delay an ordinary publish while the head fetches the latest version, after a restore, a reboot or seeding."""
     view, stream = driver.view, replica.stream
     latest = view.records.head(stream)
     if latest is None or replica.slots.find(view.records.head_digest(stream) or b"") is not None:
@@ -135,7 +135,7 @@ async def wait_for_parent(driver: SwarmDriver, replica: Replica, catalog: Catalo
 
 
 def surviving_parent(driver: SwarmDriver, replica: Replica) -> Slot | None:
-    """Return a restored head's slot if all later versions were lost with the old head, so that hosts stop there too."""
+    """Return a restored head's slot as the parent if all later versions were lost, so that no host has one."""
     slot = replica.current()
     if slot is None or Backup.of(driver.catalog) is None:
         return None
@@ -147,7 +147,7 @@ async def _download_parent(driver: SwarmDriver, replica: Replica, *, for_absent_
     view, stream = driver.view, replica.stream
     seen, deadline_s, earlier = (0, 0), time.monotonic() + STALL_S, replica.failures.last
     while (latest := view.records.head_digest(stream)) and replica.slots.find(latest) is None:
-        if not (for_absent_hosts or view.hosted_versions(stream)):  # nobody would gain from a step
+        if not (for_absent_hosts or view.hosted_versions(stream)):  # nobody would gain from an incremental patch
             return
         if surviving_parent(driver, replica) is not None:
             return

@@ -1,4 +1,4 @@
-"""Publish an older version again as a step, on a head that has no copy of the model.
+"""Publish an older version again as an incremental patch, on a head that has no copy of the model.
 
 The new version has the older one's layout, digest table and element sums.
 """
@@ -37,7 +37,7 @@ from .window_encoder import WindowEncoder
 
 
 class RollbackStep:
-    """One attempt to publish the version `target` as a step from the latest one. `copies` are local copies of any."""
+    """One attempt to publish `target` again as an incremental patch. `copies` are local copies of any versions."""
 
     def __init__(
         self,
@@ -58,13 +58,13 @@ class RollbackStep:
         self._is_committed = False
 
     async def publish(self, label: str) -> PublishResult:
-        """Make the version, as a step from the newest one that hosts can get. They cannot read this node's pins.
+        """Publish the version as an incremental patch from the newest one that hosts can get without this node's pins.
 
         Raises NotRetainedError if there is none or either version cannot be read, and StorageError.
         """
         began_s, reader, stream = time.monotonic(), self._reader, self._reserved.stream
         if (source := self._context.driver.view.holdings(stream).newest()) is None:
-            raise NotRetainedError("no connected node has a version from which a step could lead")
+            raise NotRetainedError("no connected node has a version from which an incremental patch could start")
         parent = await reader.patches.patch_to(source.target)
         epoch, hosted = await self._reserved.open_stream(), self._context.driver.view.hosted_versions(stream)
         if parent.epoch != epoch and parent.target not in hosted:

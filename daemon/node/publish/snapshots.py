@@ -1,9 +1,9 @@
 """Encode snapshots and cumulative patches in the background, so that late joiners have a short chain.
 
-The work pins the slot that it reads. The first version of a cumulative patch is a base, or is made from that slot and
-the steps. A publish that finds no free slot or no room waits for a running snapshot, which would otherwise never finish
-under constant publishing. It cancels a cumulative patch once, and waits for the retry. Work that a publish is not
-expected to wait for runs at the lowest priority.
+The work pins the slot that it reads. The source version of a cumulative patch is a base, or is rebuilt from that slot
+and the incremental patches. A publish that finds no free slot or no room waits for a running snapshot, which would
+otherwise never finish under constant publishing. It cancels a cumulative patch once, and waits for the retry. Work that
+a publish is not expected to wait for runs at the lowest priority.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class Snapshots:
         self._is_busy = is_busy
         self._reserve = reserve
         self._saved: Slot | None = None  # pinned until it has a snapshot
-        self._tried = 0, 0  # the last version to which a cumulative patch was made from the steps, or failed
+        self._tried = 0, 0  # the last version to which a cumulative patch was made from patches, or failed
         self._lost: set[bytes] = set()  # bases whose files are not where they were
         self._metadata = LostMetadata(context, replica.slots)
         self._bases = Bases(context, replica, options)
@@ -133,7 +133,7 @@ class Snapshots:
         """The block checksums of the bases and of the last target, by manifest. They verify faster than digests."""
 
     async def run(self) -> None:
-        """Make what is due after each commit, until cancelled."""
+        """Encode the patches that are due after each commit, until cancelled."""
         await finish(asyncio.to_thread(self._drop_frozen))
         while True:
             changed = self._replica.versions.changes()
@@ -164,7 +164,7 @@ class Snapshots:
                 slots.inventory.drop(frozen)
 
     async def recover_from_base(self) -> bool:
-        """Do `Bases.lend`, and return whether the head has no slot but an intact base."""
+        """Call `Bases.lend`, and return whether the head has no slot but an intact base."""
         await self._bases.lend()
         return not self._replica.slots.slots() and bool((await self._bases.check())[0])
 
@@ -185,7 +185,7 @@ class Snapshots:
 
     async def before_staging(self, folder: Path, staged_bytes: int) -> None:
         """Make room for the rest of a version like the latest in `folder`, and keep it free until `folder` is gone."""
-        with going_on("no room was made for staging"):
+        with going_on("could not free disk space for a staged checkpoint"):
             if (latest := self._context.driver.view.records.head(self._stream)) is None:
                 return
             await self._clear_for_staging(folder, staged_bytes)
@@ -366,17 +366,20 @@ class Snapshots:
         )
 
     async def _why_files(self, tip: PendingVersion, old: Slot) -> str:
-        """Return which work needs the files of a pending version, if any. The ranks make the ordinary snapshots."""
+        """Return why a pending version's files must be built, or "".
+
+        Ordinary snapshots come from the trainer's ranks.
+        """
         if await self.baseline.chain(tip) is None:
-            return "no snapshot could restore them"
+            return "no snapshot could restore the files"
         if await self.baseline.is_short(old):
-            return "the disk is tight"
+            return "disk space is low"
         view, due = self._context.driver.view, self._due(tip, tip.size_bytes)
         by_number = view.has_old_followers(tip.stream)
         renewals = due_renewals(tip.order, view.records.routes(tip.stream), by_number=by_number)
         if renewals or any(each.source for each in due):
             return "hosts with the base need a shorter chain"
-        return "a snapshot lacks room" if due and await self.baseline.lacks(old, tip.size_bytes) else ""
+        return "the disk lacks room for a snapshot" if due and await self.baseline.lacks(old, tip.size_bytes) else ""
 
     async def _replace_lost_base(self) -> None:
         """Make a snapshot of the oldest version in a slot that could only be rebuilt from a base that is gone."""
@@ -406,7 +409,7 @@ class Snapshots:
         return self.baseline.gave_up_chain or time.monotonic() >= self._chain_lost_s + LOST_CHAIN_S
 
     async def _chain_start(self, current: Slot) -> Anchor:
-        """Return what begins a new chain: a snapshot, unless the stream has done without one thanks to a base."""
+        """Choose the first patch of a new chain: a snapshot, or a patch from a base if the stream has no snapshots."""
         routes = self._context.driver.view.records.routes(current.stream)
         if any(each.kind is Route.FULL for each in routes) or not (intact := (await self._bases.check())[0]):
             return Anchor(Route.FULL, b"")
@@ -416,7 +419,8 @@ class Snapshots:
     def _held_by_users(self) -> set[bytes] | None:
         """Return the versions of the hosts that could use a cumulative patch, or None if any host may.
 
-        b"" stands for a new host. One that rebuilds on demand takes steps, since any other patch would cost a rebuild.
+        b"" stands for a new host. One that rebuilds on demand takes incremental patches, since any other patch would
+        cost a rebuild.
         """
         if self._options.always_anchors:
             return None
@@ -464,7 +468,7 @@ class Snapshots:
                 await self._encode_anchor(anchor, target, into, most_bytes)
 
     async def _start_chain(self, anchor: Anchor, target: Slot, into: Transition | None) -> None:
-        """Make a patch that takes the place of the old chain, even if that has to go first."""
+        """Make a patch that replaces the old chain, and delete that chain first if the disk needs the room."""
         most_bytes = 0
         try:
             most_bytes = await self.baseline.clear_for(target, self._most_bytes(anchor, target))
@@ -539,7 +543,7 @@ class Snapshots:
         self._checks = {manifest: checks for manifest, checks in known.items() if manifest in sources}
 
     def _most_bytes(self, anchor: Anchor, target: Slot) -> int:
-        """Return a bound on a patch's size: the model's size, or that of the known steps it replaces if smaller."""
+        """Return a bound on a patch's size: the model's size, or that of the patches that it replaces if smaller."""
         routes = self._context.driver.view.records.routes(self._replica.stream)
         steps = [each for each in routes if each.kind is Route.STEP]
         way = plan_route(frozenset((anchor.source,)), target.manifest, steps, size_of) if anchor.source else None

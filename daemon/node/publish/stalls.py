@@ -26,12 +26,12 @@ _LONGEST_GAP_S: Final = 10.0
 
 
 def never() -> bool:
-    """The `GiveWay` of a publish that needs nothing from its caller."""
+    """A `GiveWay` that never disconnects, for a publish that does not depend on its caller."""
     return False
 
 
 class Holders(Generic[K]):
-    """The running publishes. One is ended only when another wants its place, so a mere pause does no harm."""
+    """The running publishes. A frozen one is ended only when another is waiting, so a mere pause does no harm."""
 
     def __init__(self) -> None:
         self._held: dict[K, tuple[GiveWay, asyncio.Event]] = {}

@@ -67,7 +67,7 @@ from .index_pages import IndexPages
 _log: Final = structlog.get_logger(__name__)
 
 FIRST_PATCH_SHARE: Final = 1 / 150
-"""Guess of a step's patch over the full size, before any step has been measured."""
+"""The assumed size of an incremental patch as a fraction of the model, until one has been measured."""
 
 _REPAIR_S: Final = 30.0
 """How long a publish waits for the right bytes of its parent's damaged blocks."""
@@ -76,7 +76,7 @@ _REPAIR_S: Final = 30.0
 class RepairFirstError(SlotDamagedError):
     """A publish was aborted so that its parent can be repaired with `blocks`.
 
-    A damaged block would be sent in full. Such a step gives no relative delta, so every host would rebuild its files.
+    A damaged block would be sent in full. Such a patch gives no relative delta, so every host would rebuild its files.
     """
 
     def __init__(self, blocks: dict[int, bytes]) -> None:
@@ -115,7 +115,7 @@ class Draft:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """A version that exists now, and what it cost."""
+    """A committed version, and the size and time of its publish."""
 
     slot: Slot
     full_bytes: int
@@ -206,7 +206,7 @@ class VersionEncoder:
         return self._announcer.keep_blob(source.layout.encode())
 
     async def _give_up(self) -> None:
-        """Leave nothing of the attempt in the store. Peers drop what they have of it with the next opening."""
+        """Delete this publish attempt's chunks. Peers drop theirs when the next announcement arrives."""
         self._context.driver.give_up(self._draft.attempt)
         await finish(asyncio.to_thread(self._announcer.discard, self._diff.names if self._diff else ()))
 
@@ -291,10 +291,12 @@ class VersionEncoder:
     def _check_size(self, found: DiffResult) -> None:
         limit_bytes = self._draft.max_patch_bytes
         if limit_bytes is not None and sum(made.size for made in found.chunks) > limit_bytes:
-            raise NoSpaceError("the step would leave the disk no room to rebuild the baseline after a reboot")
+            raise NoSpaceError(
+                "the incremental patch would leave the disk no room to rebuild the baseline after a reboot"
+            )
 
     async def _prefer_repair(self, bad: list[int]) -> None:
-        """Raise RepairFirstError if the right bytes of these blocks of the parent can be had."""
+        """Raise RepairFirstError if the right bytes of these blocks of the parent are available."""
         parent, got = self._draft.parent, dict[int, bytes]()
         if not (parent and self._known and self._draft.may_repair and 0 < len(bad) <= REPAIR_BLOCKS):
             return
@@ -346,7 +348,7 @@ class VersionEncoder:
         _log.info("announced", stream=draft.stream, version=draft.version, attempt=short(draft.attempt))
 
     def _prepare_parent(self, slot: Slot) -> Parent:
-        """Collect what verifies the parent, before an update in place can move or overwrite any of it."""
+        """Collect the hashes that verify the parent, before an update in place can move or overwrite any of it."""
         layout, threads = self._draft.source.layout, self._context.threads
         with self._replica.slots.hold(slot) as files:
             checks = self._draft.parent_checks

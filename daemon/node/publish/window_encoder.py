@@ -34,7 +34,7 @@ from .context import PublishContext
 from .version_encoder import FIRST_PATCH_SHARE
 
 _THREAD_BLOCKS: Final = 8
-"""The blocks of a window that are worth one more thread, whose last chunk is only partly filled."""
+"""A window gets one thread for each so many blocks, since every thread leaves its last chunk partly filled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +80,9 @@ class _Side:
     async def load(self, numbers: set[int], copies: Sequence[Copy]) -> None:
         self.blocks = blocks = {n: memoryview(bytes(data)) for n, data in self.blocks.items() if n in numbers}
         if await self.reading.blocks(numbers - blocks.keys(), blocks.__setitem__, copies):
-            raise NotRetainedError("no copy and no retained steps give all blocks of a version")
+            raise NotRetainedError(
+                "some blocks of a version cannot be made from any reachable copy and the retained patches"
+            )
 
     def read(self, extent: Extent) -> Bytes:
         """Return a copy of an extent."""
@@ -110,7 +112,7 @@ class WindowEncoder:
         *,
         drain: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Encode a step, or a snapshot if there is no `source`. Raises NotRetainedError and StorageError.
+        """Encode an incremental patch, or a snapshot without a `source`. Raises NotRetainedError and StorageError.
 
         `copies` are local copies of any versions. `drain` is awaited after each window.
         """
@@ -161,4 +163,7 @@ def _add(builder: ChunkBuilder, piece: _Piece, old: _Side | None, new: _Side) ->
     for trial in builder.add([Span(piece.placed.number, piece.placed.region.kind, first, before, after)]):
         apply_chunk(trial.data, lambda _region, offset, size: result[offset - first :][:size])
     if not np.array_equal(result, after):
-        raise StorageError(f"{new.reading.layout.files[piece.placed.file].path}: a chunk does not decode to its bytes")
+        raise StorageError(
+            f"{new.reading.layout.files[piece.placed.file].path}: a chunk does not decode to the bytes that were "
+            "encoded"
+        )

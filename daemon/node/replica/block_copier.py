@@ -1,8 +1,8 @@
 """Fill a partial copy with blocks of one recent version, from copies at any version.
 
 The target stays fixed as long as its blocks can be made, so each is written once. That ends if the sources move on by
-steps that cannot be taken backwards. The copy then goes on at a later version, and the earlier blocks are brought
-forward in one pass at the end. No peer has to keep an old version.
+patches that cannot be undone. The copy then goes on at a later version, and the earlier blocks are brought forward in
+one pass at the end. No peer has to keep an old version.
 
 Hosts that join together trade their blocks. `BlockTrade` chooses where each one comes from.
 """
@@ -44,7 +44,7 @@ _LOOK_S: Final = 0.1
 """Interval at which partners' news is checked for a run to fetch."""
 
 _SURVEY_S: Final = 2.0
-"""Interval at which the whole copies are listed again."""
+"""Interval at which the list of the peers' whole copies is refreshed."""
 
 _GUESSES: Final = 3
 """Node records lag behind the slots, so after a refusal this many of the newest versions are tried as well."""
@@ -88,7 +88,7 @@ class BlockCopier:
         return self._usable(copy.manifest for copy in copies if copy.distance is Distance.SITE or not within_site)
 
     def _passed_on(self, *, within_site: bool) -> set[bytes]:
-        """Return the versions of joining peers. In a large fleet, only they may be connected to a whole copy."""
+        """Return the versions that joining peers have. In a large fleet, only they may be connected to a whole copy."""
         view = self._view
         partial_copies = self._usable(
             head.manifest
@@ -112,12 +112,12 @@ class BlockCopier:
         return torn - view.hosted_versions(self._stream) if torn else set()
 
     def _orphans(self) -> set[bytes]:
-        """Return a torn version. A host with files awaits the next step. A new host tries it once, and then settles."""
+        """Return the result of `torn` if this host should not copy it: it has files, or has already tried once."""
         torn, plan = self.torn(), self._view.plan(self._stream)
         return torn if torn and (self._replica.slots.slots() or (plan and plan.settles)) else set()
 
     def is_skipped(self) -> bool:
-        """Whether the head has skipped the version of this host's files, from which steps lead back and then on."""
+        """Whether the head has skipped this host's version, so that patches must be undone before later ones apply."""
         latest = self._view.records.head_digest(self._stream)
         slots = [slot for slot in self._replica.slots.slots() if not slot.withdrawn]
         if not (latest and slots):
@@ -284,7 +284,7 @@ class BlockCopier:
     async def _import(
         self, reading: Reading, blocks: list[int], copies: Sequence[Copy] = (), *, is_near: bool
     ) -> list[int]:
-        """Write blocks from whole copies, and return those that none gave. That may call for a next target."""
+        """Write blocks from whole copies, and return those that none supplied. A failure may select a new target."""
         reach, write = Distance.SHARES if is_near else Distance.FAR, self._copy.write_all
         left = await reading.runs(blocks, write, copies, reach)
         if left:

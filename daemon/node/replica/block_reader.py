@@ -64,8 +64,8 @@ class BlockReader:
     ) -> Block | None:
         """Return a verified block of a version, or None if no slot here holds it.
 
-        With `pin`, a stream with several slots keeps the version while requests keep coming. `run` does the blocking
-        part, and gives the result its form.
+        With `pin`, a stream with several slots keeps the version while requests keep coming. `run` performs the
+        blocking read, and may encrypt the block.
         """
         reading = self._reading.get(manifest) or await self._begin(manifest)
         slot = _find(reading.replica, manifest) if reading else None

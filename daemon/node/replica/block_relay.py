@@ -80,7 +80,7 @@ class BlockRelay:
         return data if version[1].startswith(await asyncio.to_thread(digest, data), DIGEST_BYTES * block) else None
 
     async def _to_relay(self, manifest: bytes, block: int) -> tuple[Layout, bytes] | None:
-        """Return a version's layout and digests if this node relays it. Only the head does, so no request circles."""
+        """Return a version's layout and digests if this node relays it. Only the head does, so requests cannot loop."""
         view, version = self._driver.view, self._driver.view.manifest(manifest)
         if version is None or version.stream not in self._replicas or not view.is_seeding(version.stream):
             return None

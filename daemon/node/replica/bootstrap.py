@@ -44,7 +44,7 @@ PATIENCE_POLLS: Final = 5
 STRANDED_POLLS: Final = 60
 """Replaces PATIENCE_POLLS if a chain would be far cheaper than a copy.
 
-That no peer offers a step is no reason to stop sooner: one that has restarted offers it only after reading its index.
+The wait continues even if no peer offers a patch, because a restarted peer must read its index first.
 """
 
 _RECORDS_POLLS: Final = 20
@@ -79,7 +79,7 @@ class Bootstrap:
                 await self._join(await self._until_needed())
                 self._has_failed = False
             except (StorageError, ProtocolError, OSError) as error:
-                _log.warning("could not join by blocks", stream=self._stream, reason=str(error))
+                _log.warning("could not copy the checkpoint from peers", stream=self._stream, reason=str(error))
                 self._replica.failures.report(f"could not copy the checkpoint from peers, will resume: {error}")
                 if isinstance(error, ChunkMissingError | ChunkCorruptError):
                     self._driver.rescan(self._stream)
@@ -97,7 +97,7 @@ class Bootstrap:
             return False
         if self._copier.is_skipped():
             return True
-        # A snapshot spreads to many hosts faster than blocks do, but the steps after it cost another pass.
+        # A snapshot spreads to many hosts faster than blocks do, but later patches cost another pass.
         is_near = view.near_share(state) > 0.99
         if is_near and (len(chain) == 1 or state.have.data or self._replica.slots.slots()):
             return False
@@ -115,7 +115,7 @@ class Bootstrap:
         )
 
     def _lacks_records(self) -> bool:
-        """Whether records have yet to arrive. They may be the steps that follow a neighbor's copy."""
+        """Whether records have yet to arrive. They may be the patches that follow a neighbor's copy."""
         view = self._driver.view
         return view.is_receiving_history(self._stream) or view.records.lacks_records(self._stream)
 
@@ -154,7 +154,7 @@ class Bootstrap:
                 return None
 
     def _patience(self) -> int:
-        """Return the polls to wait. A chain is worth many if this host has a version, or no peer has a whole copy."""
+        """Return how many polls to wait for a chain: more if this host has a version, or no peer has a whole copy."""
         has_slots = bool(self._replica.slots.slots())
         if self._is_withheld() or self._copier.is_skipped():
             return 2 * PATIENCE_POLLS if has_slots else 1
@@ -253,7 +253,7 @@ class Bootstrap:
             driver.follow_partial(self._stream, b"")
 
     async def _open(self, base: PartialBase | None) -> None:
-        """Choose the version to copy, and keep what an earlier attempt and the local base have."""
+        """Choose the version to copy, and reuse the blocks of an earlier attempt and of the local base."""
         replica, copy, copier = self._replica, self._copy, self._copier
         async with replica.exclusive():
             await finish(asyncio.to_thread(self._drop_standby))

@@ -1,8 +1,8 @@
-"""Keep what a slow reader of relative deltas needs in order to catch up.
+"""Keep the patches and files that a slow reader of relative deltas needs to catch up.
 
-Many steps arrive while an engine loads a large model or waits for a rebuild. It takes them a few at a time afterwards,
-and may need the files of a version on the way. If the patches were deleted, or the slot had moved on, it would have to
-load in full and would fall behind again.
+Many patches arrive while an engine loads a large model or waits for a rebuild. It takes them a few at a time
+afterwards, and may need the files of a version on the way. If the patches were deleted, or the slot had moved on, it
+would have to load in full and would fall behind again.
 
 Locking: only the event loop uses this.
 """
@@ -39,7 +39,7 @@ class _Reader:
     until_s: float
 
     def is_among(self, held: Order, read: Collection[Order]) -> bool:
-        """Return whether this reader may be the one that reads some files. It makes no request meanwhile."""
+        """Return whether this reader may be loading one of the versions `read`, and is silent for that reason."""
         return any(held <= version <= self.newest for version in read)
 
 
@@ -71,7 +71,7 @@ class CatchUp:
         self._released: list[HeldVersion] = []  # since the last call of `needed`
 
     def hold(self, versions: Sequence[HeldVersion]) -> None:
-        """Replace the held versions. The engine of one that is released still needs the steps after it."""
+        """Replace the held versions. The engine of one that is released still needs the patches after it."""
         self._released = [*self._released, *(each for each in self.held if each not in versions)][-_MAX_READERS:]
         self.held = versions
 
@@ -90,7 +90,7 @@ class CatchUp:
             self._behind_until_s = until_s
 
     def needed(self, stored: Sequence[Transition], read: Collection[Order]) -> tuple[set[Order], list[Transition]]:
-        """Return the versions that readers hold, and the steps after the oldest of them."""
+        """Return the versions that readers hold, and the patches after the oldest of them."""
         now_s = time.monotonic()
         holds, self._released = [*self.held, *self._released], []
         linked = {name for each in stored for name in (each.source, each.target)} if holds else set()

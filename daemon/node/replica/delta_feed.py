@@ -1,4 +1,4 @@
-"""Offer a step's changes to readers before the step is committed, and take them back if no build confirms them.
+"""Offer a patch's changes to readers before its commit, and put them in doubt if no build confirms them.
 
 Invariant: a patch that went into a delta before its build is remembered until a build has applied it. If that build
 fails its check, or the version is reached without the patch, the delta is put in doubt. A version in doubt is never
@@ -31,7 +31,7 @@ from .building.staging import Staging
 from .schedule import BuildSchedule
 
 _FOLLOW_S: Final = 60.0
-"""Steps are staged for this long after a reader stopped waiting for a delta, since it waits again after its update."""
+"""Patches are staged for this long after a reader last waited for a delta, since it waits again after its update."""
 
 _PORTION_STEPS: Final = 64
 _PORTION_WAIT_S: Final = 300.0
@@ -39,7 +39,7 @@ _PORTION_WAIT_S: Final = 300.0
 
 
 class DeltaFeed:
-    """Decides which of one stream's steps are staged, and tracks the patches that deltas have trusted."""
+    """Decides which of one stream's patches are staged, and tracks the patches that deltas have trusted."""
 
     def __init__(self, slots: StreamSlots, staging: Staging, early: EarlyBuild, schedule: BuildSchedule) -> None:
         self._slots = slots
@@ -79,7 +79,7 @@ class DeltaFeed:
         return before and Changes(before.source, target, before.logs + staged.logs)
 
     def expect(self, wait_s: float, prepare: Callable[[], Awaitable[object]]) -> None:
-        """Note that a reader waits for a delta. Steps are then staged, and `prepare` runs before one is applied."""
+        """Note that a reader waits for a delta. Patches are then staged, and `prepare` runs before one is applied."""
         self._stage_until_s = max(self._stage_until_s, time.monotonic() + wait_s + _FOLLOW_S)
         self._prepare_delta = prepare
         self._schedule.in_use()
@@ -118,9 +118,9 @@ class DeltaFeed:
         return patch.attempt != self._staging.ahead.ended
 
     async def stage(self, patch: Transition, current: Slot | None) -> bool:
-        """Complete the staging of a step, and make its delta before the slot's update competes for the cores.
+        """Complete the staging of a patch, and make its delta before the slot's update competes for the cores.
 
-        Returns whether the step was staged.
+        Returns whether the patch was staged.
         """
         if current is None or current.manifest != patch.source or not self._stages(patch.attempt):
             return False
@@ -130,7 +130,7 @@ class DeltaFeed:
         return self._staged is not None
 
     def unstage(self) -> None:
-        """Forget the staged step, after its build has ended."""
+        """Forget the staged patch, after its build has ended."""
         self._staged = self._staging.ahead.begun = None
 
     def _stages(self, attempt: bytes) -> bool:

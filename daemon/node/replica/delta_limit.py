@@ -28,7 +28,7 @@ from .building.patch_reader import chunk_readers, read_layout
 AUTO_SHARE: Final = 0.02
 MIN_AUTO_BYTES: Final = 512 << 10
 MAX_AUTO_BYTES: Final = 10 << 30
-"""Two steps of 0.15% at 1 TB, so that an engine gains ground with twice the memory of an ordinary step."""
+"""The automatic limit's maximum. It holds two steps of 0.15% at 1 TB, so that an engine can catch up."""
 
 _HEADER_BYTES: Final = 4096
 _ENTRY_BYTES: Final = 300

@@ -1,4 +1,4 @@
-"""Watch a stream's slots for what happens outside the daemon: expired leases, and changed or removed files.
+"""Watch a stream's slots for external events: expired leases, and changed or removed files.
 
 Invariant: a slot that another process has changed or removed is reported, and the swarm plans again without it.
 

@@ -24,7 +24,7 @@ STALL_S: Final = 30.0
 """A download is given up after this long without a new chunk."""
 
 _UNOFFERED_S: Final = 5.0
-"""The same if this node has no request open, because nobody offers what it lacks."""
+"""Replaces STALL_S if this node has no open request, because no peer offers the missing chunks."""
 
 _AHEAD: Final = 8
 """This many patches are downloaded at a time, because each chunk costs work for all of them."""

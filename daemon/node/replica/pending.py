@@ -49,13 +49,13 @@ class PendingVersion:
 
 
 def steps_to_mark(routes: Iterable[Transition], held: Iterable[bytes], mark: Mark | None) -> tuple[Transition, ...]:
-    """Return the steps from one of the `held` manifests to the high-water mark, or none if there is no such chain."""
+    """Return the patches from one of the `held` manifests to the high-water mark, or none if there is no such chain."""
     steps = [each for each in routes if each.kind is Route.STEP and each.source]
     return (plan_route(set(held), mark.manifest, steps, size_of) if mark else None) or ()
 
 
 class PendingChain:
-    """One stream's pending steps, of which readers are told."""
+    """One stream's pending steps, which readers see as committed versions."""
 
     def __init__(self, slots: StreamSlots, store: ChunkStore, driver: SwarmDriver) -> None:
         self._slots = slots
@@ -113,12 +113,12 @@ class PendingChain:
         return steps if self._slots.on_demand or all(map(self._is_retained, steps)) else ()
 
     def _is_retained(self, step: Transition) -> bool:
-        """Return whether any of a step's own metadata is stored. Patches share their layouts and empty blobs."""
+        """Return whether any of a patch's own metadata is stored. Patches share their layouts and empty blobs."""
         blobs = (step.parts[0].digests, *(part.index for part in step.parts if part.count))
         return any(self._store.has(name) for ref in blobs for name, _ in ref.chunks)
 
     def fetch(self, chain: Sequence[Transition]) -> None:
-        """Fetch what a chain has lost even if the planned one avoids it, and stop that for the previous chain."""
+        """Fetch a chain's lost chunks even outside the planned chain, and stop doing so for the previous chain."""
         before, self._wanted = self._wanted, set() if self.can_apply(chain) else {step.attempt for step in chain}
         if before or self._wanted:
             self._driver.want_patches(self._slots.stream, self._wanted, before - self._wanted)

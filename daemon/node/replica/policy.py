@@ -38,7 +38,7 @@ class Demand:
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """What one node has of a stream, and who wants its files."""
+    """A node's versions and patches of one stream, and the readers that want its files."""
 
     node: bytes
     base: Slot | None  # the newest slot
@@ -89,5 +89,5 @@ def why_long(state: State) -> str:
 
 
 def scale(node: bytes, base: Slot) -> float:
-    """Return the share of each automatic limit that applies on a node until its next rebuild."""
+    """Return the factor on a node's automatic limits until its next rebuild. It varies by node and version."""
     return 1 - _SPREAD * digest(node + base.manifest)[0] / 256

@@ -131,7 +131,7 @@ class ReadGate:
         return self._schedule.rebuilding is not None or time.monotonic() < self._advanced_s + stall_s
 
     async def overwrite_ended(self) -> None:
-        """Wait for such an update, and keep the next ones out of the readers' way."""
+        """Wait while `is_overwriting`, and have the next updates use a standby slot if there is room for one."""
         if (slot := self._slots.overwritten()) and self.is_overwriting and self._may_copy(slot):
             await asyncio.to_thread(self._slots.expect_readers)
         changed = self._versions.changes()

@@ -1,4 +1,4 @@
-"""Commit a stream's stored steps, and give the replica the chains that `policy` finds due.
+"""Commit a stream's stored patches, and give the replica the chains that `policy` finds due.
 
 While files are *wanted*, the build commits each version, so that readers hear only of versions that have files. They
 are always wanted under `each_step`, and never on a host under `on_demand`. A head that is the only node of a sharded
@@ -46,7 +46,7 @@ VERIFY_BYTES_PER_S: Final = 200e6
 """Readers and publishes wait for a slot's verification and repair as long as one pass takes at this rate."""
 
 _METADATA_WAIT_S: Final = 5.0
-"""How long a complete step waits for the metadata of the slot's version, before it causes a rebuild."""
+"""How long a complete patch waits for the metadata of the slot's version, before it causes a rebuild."""
 
 _CRAMPED_S: Final = 3600.0
 """For this long after a rebuild ran out of space, shorter chains are applied."""
@@ -128,7 +128,7 @@ class Rebuilds:
             self._wake.set()
 
     async def run(self) -> None:
-        """Commit the offered steps until cancelled."""
+        """Commit the offered patches until cancelled."""
         self._want_metadata()
         while True:
             await self._wake.wait()
@@ -153,7 +153,7 @@ class Rebuilds:
             self._wake.set()
 
     def _want_metadata(self) -> None:
-        """Fetch the metadata of the slot's version if it is missing. The next step needs its element sums."""
+        """Fetch the metadata of the slot's version if it is missing. The next patch needs its element sums."""
         base = self._pending.base() if self._slots.on_demand else None
         lacking = frozenset({base.manifest} if base and self._patch_to(base) is None else ())
         if lacking != self._lacking:
@@ -202,7 +202,7 @@ class Rebuilds:
         return is_home_full or files.free_bytes(self._slots.directory) < needed_bytes
 
     def _ahead(self) -> Chain:
-        """Cut the stored chain down to what the newest slot has not taken, and drop it if it cannot be followed."""
+        """Trim the stored chain to the patches after the newest slot, and drop it if it cannot be applied."""
         base, route = self._pending.base(), self._schedule.route
         if base and base.manifest in (targets := [step.target for step in route]):
             route = route[targets.index(base.manifest) + 1 :]
@@ -226,7 +226,7 @@ class Rebuilds:
             return self._problem[1]
         if not before and step.source != base.manifest:
             return f"version {step.version} came as a {'patch from another version' if step.source else 'snapshot'}"
-        if self._slots.prefers_one:  # a head's engines take no relative deltas, so any step will do
+        if self._slots.prefers_one:  # a head's engines take no relative deltas, so any incremental patch will do
             return "" if step.kind is Route.STEP else f"version {step.version} came as a cumulative patch"
         parent = before[-1] if before else await self._await_patch_to(base)
         try:
@@ -284,7 +284,7 @@ class Rebuilds:
         )
 
     def built(self) -> None:
-        """Note that a slot was committed, so that the steps after it are looked at again."""
+        """Note that a slot was committed, so that the patches after it are looked at again."""
         self._is_short = self._lacked_space = self._schedule.has_work = False
         self._look()
 
@@ -300,7 +300,7 @@ class Rebuilds:
         return self._lacked_space and self._schedule.has_work
 
     def lacked_space(self, steps: int) -> None:
-        """Apply fewer steps at a time, since the undo journal of this many did not fit."""
+        """Apply fewer patches at a time, since the undo journal of this many did not fit."""
         self._lacked_space = True
         self._most_steps, self._cramped_until_s = max(steps // 2, 1), time.monotonic() + _CRAMPED_S
 

@@ -8,8 +8,8 @@ A build that fails commits nothing, and is retried or planned again.
 
 `Rebuilds` chooses the chains that are built, and commits the steps whose files nobody wants yet.
 
-`Replica` runs the builds. Each other job has a part, which callers use directly. A part uses only those that are
-declared before it.
+`Replica` runs the builds. Every other job has its own attribute, which callers use directly. Each uses only the
+attributes declared before it.
 
 Locking: this state belongs to the event loop, and `run` is the stream's only task that follows patch chains. Blocking
 work runs in threads, and a cancelled build keeps its lock until its thread has ended. Locks are taken in this order:
@@ -17,7 +17,7 @@ work runs in threads, and a cancelled build keeps its lock until its thread has 
 1. The scrubber's lock, for one check or repair.
 2. `building_lock`, the *build lock*. `run` holds it for one step at a time. Publishes, joins by blocks, repairs and
    hashing on read hold it too.
-3. The stream's turn in `DeltaCache`, which a staged step takes to make its delta.
+3. The stream's turn in `DeltaCache`, which a staged patch takes to make its delta.
 4. The slot lock (see `storage/slots/table.py`), a thread lock that the event loop never takes.
 """
 
@@ -128,7 +128,7 @@ class Replica:
         self.versions = versions = HeldVersions(slots, self.base, driver, schedule, deltas, self.readers, pending)
         self.steps = RelativeSteps(store, threads)
         self.arrival = asyncio.Event()
-        """Set when a chunk is stored. It wakes the task that decodes steps for relative deltas, which clears it."""
+        """Set when a chunk is stored. It wakes the task that decodes patches for relative deltas, which clears it."""
         self.rebuilds = rebuilds = Rebuilds(
             slots, store, driver, schedule, versions, failures, self.steps, pending_share
         )
@@ -211,7 +211,7 @@ class Replica:
         self.rebuilds.offer(route)
 
     def metadata_arrived(self) -> None:
-        """Compare the local base and look at waiting steps again, now that the metadata of another patch is stored."""
+        """Compare the local base and check waiting patches again, now that another patch's metadata is stored."""
         self.rebuilds.metadata_arrived()
         if self.versions.awaits_base:
             self.schedule.wake()

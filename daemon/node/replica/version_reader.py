@@ -1,4 +1,4 @@
-"""Make blocks of any retained version from the nearest copy at any version, and the steps between the two.
+"""Make blocks of any retained version from the nearest copy at any version, and the patches between the two.
 
 Joins, repairs, checkouts, rollbacks and trainer nodes' shares get their bytes here.
 
@@ -58,8 +58,8 @@ RunSink = Callable[[Made], object]
 
 _THREAD_BLOCKS: Final = 16
 _MOST_BLOCKS: Final = 128
-"""The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory,
-and one more for the chunks of its steps."""
+"""The most blocks in a window, which has `_THREAD_BLOCKS` per thread. A read needs about two windows of memory, and one
+more for the chunks of its patches."""
 
 _LEAST_RUN: Final = 4
 """Fewer blocks than this are not worth another thread."""
@@ -71,13 +71,13 @@ _TRIES: Final = 6
 """A window is asked of at most this many copies at each distance, besides those that the site had at first."""
 
 _RETRY_S: Final = 120.0
-"""A copy whose steps could not be fetched is passed over for this long."""
+"""A copy whose patches could not be fetched is passed over for this long."""
 
 _PLAN_S: Final = 5.0
 """How long a plan of paths is reused. Making one visits every record of the stream."""
 
 _REPLAN_S: Final = 0.5
-"""The same while a partner's version has no path."""
+"""Replaces _PLAN_S while the plan has no path from a trading partner's version."""
 
 _DETOUR_SHARE: Final = 4
 
@@ -86,7 +86,7 @@ _APPLY_SHARE: Final = 64
 
 
 class _Given(NamedTuple):
-    """What a copy gave, and whether those are blocks that have yet to be verified."""
+    """The bytes that a copy supplied, and whether they are blocks that have yet to be verified."""
 
     made: Made
     must_check: bool = False
@@ -130,7 +130,10 @@ class VersionReader:
         """Fetch the patches between two versions, and keep them while the context lasts. Raises NotRetainedError."""
         paths = self.paths_to(target)
         if source not in paths.costs:
-            raise NotRetainedError(f"neither this node nor its peers retain the steps of {self._stream} that it needs")
+            raise NotRetainedError(
+                f"neither this node nor its peers retain the incremental patches of {self._stream} that lead to this "
+                "version"
+            )
         path = paths.path(source)
         with self.patches.keeping(move.patch for move in path):
             yield await self.prepare(source, path)
@@ -245,7 +248,7 @@ class Reading:
         self._paths, self._planned_s = reader.paths_to(manifest), time.monotonic()
 
     def can_use(self, source: bytes, blocks: int) -> bool:
-        """Whether the steps from another version are on offer, and cost less than so many blocks, or a part of all."""
+        """Whether the patches from `source` are on offer and cost less than both `blocks` blocks and a fixed cap."""
         is_stale = source not in self._paths.costs and time.monotonic() > self._planned_s + _REPLAN_S
         cost = self._recent_paths(anew=is_stale).costs.get(source)
         is_given_up = self._unreachable.get(source, 0) > time.monotonic()
@@ -265,11 +268,11 @@ class Reading:
     async def runs(
         self, numbers: Iterable[int], sink: RunSink, copies: Sequence[Copy] = (), reach: Distance = Distance.FAR
     ) -> list[int]:
-        """Do what `blocks` does, but pass `sink` many blocks at a time, by their numbers."""
+        """Like `blocks`, but pass `sink` many blocks at a time, by their numbers."""
         return await self._read(self._extents(numbers), sink, copies, reach, whole=True)
 
     async def runs_from(self, copy: Copy, numbers: Iterable[int], sink: RunSink) -> list[int]:
-        """Do what `runs` does for at most one window, and ask only `copy`."""
+        """Like `runs`, but for at most one window, and only from `copy`."""
         wanted, paths = self._extents(numbers), self._recent_paths()
         if copy.manifest not in paths.costs:
             return [*wanted]
@@ -282,7 +285,7 @@ class Reading:
         return dict(zip(wanted, block_table(self.layout)[wanted].tolist(), strict=True))
 
     async def _hand_out(self, given: _Given, sink: RunSink) -> set[int]:
-        """Pass on what is right, and return its numbers. Each thread takes one run, which it hashes in one call."""
+        """Pass the verified blocks to `sink`, and return their numbers. Each thread hashes one run in one call."""
         if not (numbers := sorted(given.made)):
             return set()
 
@@ -301,9 +304,9 @@ class Reading:
         return self._paths
 
     async def ranges(self, extents: Iterable[Extent], sink: RangeSink, reach: Distance = Distance.FAR) -> list[Extent]:
-        """Do what `blocks` does for any extents, which are cut at the blocks' borders, but verify nothing.
+        """Like `blocks`, but for any extents, which are split at block boundaries and not verified.
 
-        The caller checks the whole that it makes of them, and falls back to `blocks`.
+        The caller checks the data that it assembles from them, and falls back to `blocks`.
         """
         pieces = [piece for extent in sorted(extents) for piece in within_blocks(*extent)]
         take = partial(_singly, lambda number, data: sink(*pieces[number][:2], data))
@@ -349,7 +352,7 @@ class Reading:
         return missing
 
     async def _try(self, copy: Copy, path: Sequence[Move], wanted: Wanted, *, whole: bool) -> _Given | None:
-        """Return what a copy gives, or None if it is worth another try."""
+        """Return the bytes that a copy supplies, or None if the read should be retried."""
         try:
             return await self._make(copy, path, wanted, whole=whole)
         except (ChunkMissingError, ChunkCorruptError):
@@ -399,7 +402,7 @@ class Reading:
         return replay, digests
 
     async def _stored_history(self) -> Replay | None:
-        """Return the longest stored chain to this version. It has the side files that later steps have replaced."""
+        """Return the longest stored chain to this version. It has the side files that later patches have replaced."""
         if self._history is None:
             paths = self._reader.paths_to(self.manifest, stored_forwards=True)
             if path := paths.path(NOTHING if NOTHING in paths.costs else max(paths.costs, key=paths.costs.__getitem__)):

@@ -100,5 +100,7 @@ class ControlRights:
                 each for each in self._driver.grants if each != node and not self._gossip.members.is_revoked(each)
             ]
             if granted and len(others) >= MAX_CONTROLLERS:
-                raise InvalidRequestError(f"this node has made {MAX_CONTROLLERS} grants", remedy="withdraw one first")
+                raise InvalidRequestError(
+                    f"this node has made {MAX_CONTROLLERS} grants, which is the limit", remedy="withdraw one first"
+                )
             await self._driver.set_grants(tuple(sorted([*others, node] if granted else others)))

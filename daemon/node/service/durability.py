@@ -14,7 +14,7 @@ from ..net.view import View
 
 
 def durability(view: View, stream: str) -> Durability | None:
-    """Return what survives of a stream that this node publishes, or None before its first version."""
+    """Return the versions of a published stream that would survive a loss of machines, or None before the first."""
     if (latest := view.records.head_header(stream)) is None:
         return None
     holdings = view.holdings(stream)

@@ -64,7 +64,7 @@ from .vouches import Vouching
 _FIRST_ROUND_S: Final = 2.0
 """How long the first query of a stream waits for all hosts to answer."""
 _POLL_S: Final = 0.2
-"""Departures and node records cause no report, so a barrier also checks at this interval."""
+"""Hosts going offline and node records cause no report, so a barrier also checks at this interval."""
 _EXPIRY_S: Final = 2.0
 
 
@@ -239,7 +239,7 @@ class FleetService:
         return TrafficReport(self._gateways.traffic, tunnels, round_trips_us[:MAX_ROUND_TRIPS])
 
     def _expects_gateway(self, stream: str) -> bool:
-        """Return whether a gateway for the stream is missing here, or else this host has another job."""
+        """Return whether this host should have a gateway for the stream, and not just another role."""
         if self._gateways.has_worker():
             return False
         if self.served.may_return(stream):
@@ -331,7 +331,7 @@ class FleetService:
         raise BarrierTimeoutError(message + self._hints(span, hosts, version), **msgspec.to_builtins(result))
 
     def _hints(self, span: Span, hosts: list[HostState], version: int) -> str:
-        """Return what else may explain a barrier's timeout."""
+        """Return further possible causes of a barrier's timeout, to append to its message."""
         known = self._streams()
         text = f"; the cluster has only {', '.join(known)}" if known and span.stream not in known else ""
         if held := sum(each.online and each.held_at is not None for each in hosts):
@@ -417,7 +417,7 @@ class FleetService:
         return span.merge(hosts, self._lasting_gaps(span, now_s) if span.members else {})
 
     def _lasting_gaps(self, span: Span, now_s: float) -> dict[Member, str]:
-        """Return those of `Span.gaps` for the newest step that an ordinary publish would have closed by now."""
+        """Return the newest step's `Span.gaps` that have lasted longer than an ordinary publish needs to close them."""
         before, gaps = self._gaps_s.pop(span.stream, {}), span.gaps(span.latest[1]) if span.latest else {}
         if gaps:
             self._gaps_s[span.stream] = {each: before.get(each, now_s) for each in gaps}

@@ -20,7 +20,7 @@ from ...ipc.fleet import FleetHost, printable
 REFUSED_S: Final = 10.0
 """How long all hosts must refuse a version before a barrier gives up."""
 _RETURN_S: Final = 600.0
-"""For so long after its last contact, an offline host is expected back."""
+"""For this long after its last contact, an offline host is expected back."""
 _LINES: Final = 5
 _NAMED: Final = 3
 _OLDER: Final = "its gateway or daemon does not report engine settings, as in 0.4.0 and older"
@@ -44,7 +44,7 @@ class FleetSettings:
         self._differences = {data: self._difference(ActualSettings.decode(data)) for data in kinds}
 
     def _difference(self, actual: ActualSettings) -> str:
-        """Name the flags in which an engine is not in the majority. In a tie, nobody is."""
+        """Name the flags in which an engine differs from the majority. A tie counts as a difference for both sides."""
         found = []
         for name, votes in self._disputed.items():
             if (own := actual.values.get(name)) is not None:

@@ -123,7 +123,7 @@ class GatewayRegistry:
         return tuple(each.streams[stream] for _, each in sorted(self._live().items()) if stream in each.streams)
 
     def engines(self) -> tuple[EngineState, ...]:
-        """Return the engines that take turns. Only one of each stream keeps its cause, because every node gets them."""
+        """Return the engines that restart in turns. Only one per stream keeps its `cause`, to keep the record small."""
         engines = [each.engine for _, each in sorted(self._live().items()) if each.engine][:MAX_ENGINES]
         telling = {each.stream: each for each in engines if each.cause}.values()
         return tuple(each if each in telling else msgspec.structs.replace(each, cause="") for each in engines)

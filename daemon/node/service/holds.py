@@ -1,10 +1,10 @@
 """Keep the versions at which this host's engines are held, while the stream goes on.
 
 Invariant: a held version can be made from what is on this host. It is in the slot or pending, or a short chain of
-steps leads to it, back from the slot or on from a copy. Before a build would end that, the version gets a copy.
-A hold is refused without room for that copy. If the room is gone when it is needed, the build waits.
-A publish must not wait and a reboot cannot, so no hold depends on a head's slot or on one in RAM.
-Any other slot is synced while there is a hold, and so are the steps.
+incremental patches leads to it, back from the slot or on from a copy. Before a build would end that, the version gets a
+copy. A hold is refused without room for that copy. If the room is gone when it is needed, the build waits. A publish
+must not wait and a reboot cannot, so no hold depends on a head's slot or on a slot in RAM. Any other slot is synced
+while there is a hold, and so are the patches.
 
 Locking: everything runs on the event loop. One lock covers the records and the copies, and follows the build lock.
 """
@@ -51,7 +51,7 @@ MAX_HOLDS: Final = 32
 MAX_STEPS: Final = MAX_PENDING_STEPS // 2
 """The longest chain that stands in for a copy. With the pending steps, it stays within the gossip window."""
 _UNKNOWN: Final = b"?"
-"""Stands for a version from which no steps lead back."""
+"""A placeholder manifest for a version from which no patches lead back."""
 _LOOK_S: Final = 5.0
 _RETRY_S: Final = 30.0
 _TRIAL_S: Final = 6 * 3600.0
@@ -68,7 +68,7 @@ class _Record(msgspec.Struct, frozen=True):
     copy: VersionId | None = None
     """The copy from which it is made, or None for the slot."""
     engine_settings: str = ""
-    """What the target declares. A hold outlasts the version's manifest."""
+    """The target's declared engine settings, kept because a hold outlasts the version's manifest."""
     format: str = ""
 
 
@@ -147,7 +147,9 @@ class StreamHolds:
             with contextlib.ExitStack() as kept:
                 if request.version is not None or request.initial is not None:
                     if len(records) >= MAX_HOLDS:
-                        raise InvalidRequestError(f"{self._stream} has {MAX_HOLDS} holds here", remedy="release one")
+                        raise InvalidRequestError(
+                            f"{self._stream} has {MAX_HOLDS} holds here, which is the limit", remedy="release one"
+                        )
                     record = _Record(request.version, request.initial, self._deleted, self.target(request.version))
                     records[name] = await self._secured(record, kept)
                     if request.version not in {None, *(each.version for each in self._records.values())}:
@@ -218,20 +220,22 @@ class StreamHolds:
             await within(_LOOK_S, changed.wait())
             changed = self._replica.versions.changes()
             async with self._lock:
-                # After a start, stored steps would seem to be missing.
+                # After a start, stored patches would seem to be missing.
                 if not self._driver.view.uncounted(self._stream):
                     await self._tend()
             await self._sync_slots()
 
     async def _before_build(self, manifest: bytes | None) -> None:
-        """Raises StorageError if the build has to wait for a copy."""
+        """Secure the held versions before a build. Raises StorageError if the build has to wait for a copy."""
         async with self._lock:
             self._building = manifest or b""
             if self._records and self._replica.pending.base():
                 await self._tend(manifest or _UNKNOWN)
                 for name, record in self._records.items():
                     if record.copy is None and (error := self._write_failure(name)) and not self._replica.is_on_head:
-                        raise StorageError(f"the files stay until held version {record.version} has a copy: {error}")
+                        raise StorageError(
+                            f"the files are not updated until held version {record.version} has a copy: {error}"
+                        )
 
     def _write_failure(self, name: str) -> Exception | None:
         """Return why a hold's copy could not be written. Waiting would not bring back a version that is lost."""
@@ -286,15 +290,15 @@ class StreamHolds:
         self._synced = {name: step for name, step in self._synced.items() if any(each.needs(step) for each in held)}
 
     def _is_left_behind(self, target: VersionId) -> bool:
-        """Return whether the slot is too far past a held version to keep the steps between them.
+        """Return whether the slot is too far past a held version to keep the patches between them.
 
-        Builds do not wait for a version that is lost, so its steps and records would pile up without end.
+        Builds do not wait for a version that is lost, so its patches and records would pile up without end.
         """
         base, since = self._replica.pending.base(), self._driver.view.records.versions_since
         return base is not None and since(self._stream, target.order) - since(self._stream, base.order) > 3 * MAX_STEPS
 
     async def _secured(self, record: _Record, kept: contextlib.ExitStack, coming: bytes = b"") -> _Record:
-        """Return a record whose version can be made here, also once the slot has the version `coming`."""
+        """Return the record, updated so that its version can still be made once the slot has the version `coming`."""
         replica, view = self._replica, self._driver.view
         base, newest = replica.pending.base(), replica.slots.mark.committed()
         coming = coming or (self._building if replica.schedule.rebuilding is not None else b"")
@@ -328,7 +332,7 @@ class StreamHolds:
         return record
 
     async def _sync(self, path: Sequence[Move], oldest: VersionId) -> None:
-        """Make a chain's steps durable, and the metadata of its oldest version."""
+        """Make a chain's patches durable, and the metadata of its oldest version."""
         if not (new := {move.patch.attempt: move.patch for move in path if move.patch.attempt not in self._synced}):
             return
         store, first = self._replica.store, await self._replica.reader.patches.patch_to(oldest.manifest)
@@ -357,7 +361,7 @@ class StreamHolds:
     async def _will_do(
         self, path: Sequence[Move], target: VersionId, kept: contextlib.ExitStack, *, backward: bool
     ) -> bool:
-        """Fetch a short chain of steps in one direction, and return whether it gives every byte of `target`."""
+        """Fetch a short chain of patches in one direction, and return whether it gives every byte of `target`."""
         steps, supply = [move.patch for move in path], self._replica.reader.patches
         if not 0 < len(steps) <= MAX_STEPS or sum(map(size_of, steps)) > max(target.size_bytes, MIN_PENDING_BYTES):
             return False
@@ -369,7 +373,7 @@ class StreamHolds:
         return not backward or await finish(asyncio.to_thread(self._can_undo, steps, first))
 
     def _can_undo(self, steps: Sequence[Transition], first: Transition) -> bool:
-        """Return whether steps lose nothing of the version that `first` leads to. Blocks."""
+        """Return whether undoing the patches restores every byte of the version that `first` leads to. Blocks."""
         known, layout_of = self._reversible, self._replica.steps.layout_of
         for step, parent in zip(steps, [*steps[1:], first], strict=True):
             if step.attempt not in known:

@@ -351,7 +351,7 @@ class NodeService:
             await self._holds(stream).rename(request.inherit, name)
 
     async def _once_open(self, stream: str) -> Replica:
-        """Return the replica for a lease or a hold, which outlast a restart. A gateway takes a refusal for a loss."""
+        """Wait for a stream's slots to open, and return its replica. A gateway would take an error for a lost lease."""
         await self._publisher.opened(stream)
         return self._replicas.get(stream) or self._replica(stream)  # leases also outlast a deletion
 
@@ -359,7 +359,7 @@ class NodeService:
         return self.holds[self._replica(stream).stream]
 
     def _check_host(self, prefix: str, lease: Lease) -> None:
-        """Raise VersionNotReadyError unless the one node whose id begins so says that it has the lease's version."""
+        """Raise VersionNotReadyError unless the node whose ID begins with `prefix` reports the lease's version."""
         records = self._driver.view.records.nodes
         found = [node for node in records if node.hex().startswith(prefix)]
         if len(found) != 1:
@@ -476,7 +476,7 @@ class NodeService:
         return await deltas.wait(start, end, timeout_s, after_doubts, may_stop=may_stop)
 
     async def backlog(self, stream: str, start: int | None) -> Backlog:
-        """Describe the steps after a pending version, or after the files."""
+        """Describe the patches after a pending version, or after the files."""
         return await backlog_of(self._replica(stream), start)
 
     async def sums(self, stream: str, version: int | None) -> TensorSums:
@@ -558,7 +558,7 @@ class NodeService:
         return self._patches.fetching(stream)
 
     def metrics(self) -> bytes:
-        """Everything that is counted, in Prometheus's text format."""
+        """Return all metrics in Prometheus's text format."""
         return self._metrics.text()
 
     # -- the node -------------------------------------------------------------------------------------------

@@ -36,13 +36,13 @@ class PatchInspector:
         self._read: OrderedDict[bytes, list[GroupChange]] = OrderedDict()
 
     def known(self, stream: str) -> list[PatchInfo]:
-        """Every transition that is known, newest version first."""
+        """Return every known patch, newest version first."""
         here = {each.attempt for each in self._view.complete(stream)}
         found = [self._info(each, here=each.attempt in here) for each in self._view.records.routes(stream)]
         return sorted(found, key=lambda info: (info.epoch, info.version, info.kind), reverse=True)
 
     async def contents(self, stream: str, version: int) -> PatchContents:
-        """What the patch to a version changes; of several, the one that is cheapest to read."""
+        """Describe what the patch to a version changes. If there are several, use the one that is cheapest to read."""
         found = [each for each in self._view.complete(stream) if each.version == version]
         if not found:
             require_published(stream, version, self._view.published(stream))

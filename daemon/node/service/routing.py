@@ -33,7 +33,11 @@ _LET_GO_S: Final = 1.0
 
 
 class Routing:
-    """`gateways` returns the local gateways that tunnels may reach. `changed` is called when a router's reach does."""
+    """Tracks this host's routers and tunnels.
+
+    `gateways` returns the local gateways that tunnels may reach. `changed` is called when the set of gateways that a
+    router reaches changes.
+    """
 
     def __init__(
         self,
@@ -171,7 +175,7 @@ class Routing:
         return bool(own and other and own.site != other.site)
 
     def _take_tunnels(self) -> None:
-        """Only a node with a router starts workers for those who dial it."""
+        """Accept tunnels while this node has a router. Other nodes start no tunnel workers."""
         tasks = self._tasks
         self._driver.greet_tunnel = partial(self._acceptor.greet, tasks) if tasks and self._routers else None
 

@@ -64,7 +64,7 @@ class ServedStreams:
         return self._clock() < max(self._began_s + START_S, self._named_s.get(stream, -math.inf) + LINGER_S)
 
     def abandoned(self, streams: Iterable[str]) -> list[str]:
-        """Return those of `streams` for which every call in the last LINGER_S has found only others served."""
+        """Return those of `streams` that have had no gateway for LINGER_S, while other streams had one."""
         live, now_s = self.live(), self._clock()
         self._unused_s = {each: self._unused_s.get(each, now_s) for each in streams if live and each not in live}
         return [each for each, since_s in self._unused_s.items() if now_s - since_s >= LINGER_S]

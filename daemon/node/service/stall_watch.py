@@ -68,7 +68,7 @@ class StallWatch:
         if self._is_publisher_online(replica.stream):
             lag.online_s = now_s
         if is_at_work:  # a sync may sleep behind a whole checkpoint's dirty pages
-            since_s, limit_s, stall = max(lag.awake_s, self._disk.busy_s), disk_limit_s, "its work on it has hung"
+            since_s, limit_s, stall = max(lag.awake_s, self._disk.busy_s), disk_limit_s, "its update has hung"
         else:
             since_s, limit_s, stall = lag.moved_s, _STALL_S, "has received nothing"
         if lag.disk_problem or now_s < since_s + limit_s:

@@ -133,7 +133,7 @@ class StreamLifecycle:
             _log.info("no longer following a stream that is not served here", stream=stream, remedy=remedy)
 
     def problems(self) -> Iterator[str]:
-        """Yield what an operator should know, one line each."""
+        """Yield the streams' problems for `status`, one line each."""
         for stream, cause in sorted(self._host.unusable.items()):
             yield f"stream {stream} cannot be followed: {cause}"
         for stream, cause in sorted(self._blocked.items()):

@@ -63,9 +63,10 @@ def stream_files(replica: Replica) -> StreamFiles | None:
 
 
 async def backlog_of(replica: Replica, start: int | None) -> Backlog:
-    """Describe the steps after a pending version, or after the files for None. Raises UnknownVersionError.
+    """Describe the patches after a pending version, or after the files for None. Raises UnknownVersionError.
 
-    A head offers its old files only while it cannot rebuild them, because its engines do not catch up by steps.
+    A head offers its old files only while it cannot rebuild them, because its engines do not catch up by relative
+    deltas.
     """
     base, slots = replica.pending.base(), replica.slots
     is_busy = replica.failures.is_busy or bool(base and slots.count == 1 and slots.leases.is_leased(base))
@@ -92,7 +93,7 @@ async def backlog_of(replica: Replica, start: int | None) -> Backlog:
 
 
 def known_version(name: bytes, manifest: Manifest) -> VersionInfo:
-    """A version of which the manifest is known, by its digest `name`, and that stands in no slot."""
+    """Describe a version that is in no slot, from its manifest, whose digest is `name`."""
     return VersionInfo(
         stream=manifest.stream,
         epoch=manifest.epoch,
@@ -120,7 +121,7 @@ def head_info(head: Header, declared: str) -> HeadInfo:
 
 
 def lease_info(replica: Replica, lease: Lease) -> LeaseInfo:
-    """A hold on a version."""
+    """Describe a lease on a version."""
     slot = replica.slots.find(lease.manifest)
     return LeaseInfo(
         lease=lease.id,

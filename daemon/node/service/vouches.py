@@ -33,7 +33,7 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True):
     result: CheckResult
     node: bytes = b""
     witness: bytes = b""
-    """The ID for which the node was believed: its own, or its invite's."""
+    """The witness ID under which the node was trusted: its own, or its invite's."""
     issuer: bytes = b""
     """The ID of the issuing key that enrolled the node, which could have named any invite."""
 
@@ -63,7 +63,7 @@ class Vouching:
         self._load()
         self._own: tuple[CheckResult, ...] = ()
         self._seen: set[_Entry] = set()
-        """The last round's reports. If there are more than fit, they must not displace each other for ever."""
+        """The last round's reports. They are not added again, or surplus ones would displace each other for ever."""
         self._changing = driver.state_barrier.lock
         driver.state_barrier.reloads.append(self._load)
 
@@ -96,15 +96,21 @@ class Vouching:
     async def change(self, name: str, *, granted: bool) -> None:
         """Name a witness, or withdraw it with its results. Raises InvalidRequestError or ForbiddenError."""
         if not re.fullmatch(r"[0-9a-f]{64}", name):
-            raise InvalidRequestError(f"{name[:80]!r} is not an ID", remedy="give its 64 hex digits")
+            raise InvalidRequestError(
+                f"{name[:80]!r} is not an ID of a node or an invite", remedy="give its 64 hex digits"
+            )
         if not self._is_issuer(self._driver.node):
-            raise ForbiddenError("only a node with a valid issuing key can vouch", remedy="run the command on the head")
+            raise ForbiddenError(
+                "only a node with a valid issuing key can vouch for delta checks", remedy="run the command on the head"
+            )
         async with self._driver.state_barrier.changing(VOUCHES), self._changing:
             witness, known = bytes.fromhex(name), set(self._stored.witnesses)
             if not (granted or witness in known):
-                raise InvalidRequestError(f"{name} is no witness of this node", remedy="see 'patchswarm vouch list'")
+                raise InvalidRequestError(f"{name} is not a witness of this node", remedy="see 'patchswarm vouch list'")
             if len(known | {witness}) > MAX_WITNESSES:
-                raise InvalidRequestError(f"this node has {MAX_WITNESSES} witnesses", remedy="withdraw one first")
+                raise InvalidRequestError(
+                    f"this node has {MAX_WITNESSES} witnesses, which is the limit", remedy="withdraw one first"
+                )
             await self._collect(tuple(sorted(known | {witness} if granted else known - {witness})))
 
     async def _collect(self, witnesses: tuple[bytes, ...]) -> None:

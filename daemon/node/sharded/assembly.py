@@ -68,7 +68,7 @@ _log: Final = structlog.get_logger(__name__)
 _T = TypeVar("_T")
 
 _THREAD_BYTES: Final = 2 * 1024 * 1024
-"""So many bytes of reports are worth another thread."""
+"""Reports get one verification thread for each so many bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class Assembly:
         if start and (start.epoch == epoch or source in self._driver.view.hosted_versions(stream)):
             parent = source, start.attempt
             if source != self._latest:
-                _log.warning("skipping versions that left with a trainer node", stream=stream, after=start.version)
+                _log.warning("skipping versions that were lost with a trainer node", stream=stream, after=start.version)
         known = self._driver.view.transition_to(stream, parent[0])
         is_step = known is not None and known.kind is Route.STEP and layout.size > 0
         self._patch_share = max(size_of(known) / layout.size, 1e-5) if known and is_step else FIRST_PATCH_SHARE
@@ -182,7 +182,7 @@ class Assembly:
         await self._announcer.announce(self._streamed)
 
     async def close(self) -> None:
-        """Leave nothing of a publish that was not committed. Peers drop what they have of it with the next one."""
+        """Delete the data of a publish that was not committed. Peers drop theirs when the next publish begins."""
         self._driver.assembling.pop(self.grant.streamed_attempt, None)
         if not self._committed:
             await self._give_up()
@@ -213,13 +213,13 @@ class Assembly:
         return await asyncio.to_thread(timed)
 
     def _list(self, node: bytes, new: NewChunks) -> None:
-        """Sign an index page for a node's new chunks. Raises ProtocolError unless they are its to name."""
+        """Sign an index page for a node's new chunks. Raises ProtocolError unless they are new and in its range."""
         if node not in self._nodes:
             raise MessageError(f"node {short(node)} has no part in publish {short(new.attempt)}")
         part = self._nodes.index(node)
         own, end = self._numberings[part], new.first + len(index_entries(new.entries))
         if new.first < self._unlisted[part] or end > own.first + own.count:
-            raise MessageError(f"node {short(node)} named chunks twice or outside its range")
+            raise MessageError(f"node {short(node)} listed chunk indexes twice or outside its range")
         self._unlisted[part] = end
         self._listed.append((part, new))
         page = IndexPage(self.grant.stream, new.attempt, part, new.first, new.entries)
@@ -264,7 +264,7 @@ class Assembly:
             await self._give_up()
             raise
         self._committed = True
-        with going_on("could not keep a copy of a step"):
+        with going_on("could not keep a copy of an incremental patch"):
             await keep_step(self._context, patches[0], manifest.size)
         elements, changed = sum(each.elements for each in reports), sum(each.changed for each in reports)
         return Assembled(manifest, patches[0], elements, changed)
@@ -276,7 +276,10 @@ class Assembly:
         for number, new in self._listed:
             part = reports[number].patches[0]
             if not part.index.startswith(new.entries, (new.first - part.first) * INDEX_ENTRY.size):
-                raise MessageError(f"node {short(self._nodes[number])} reported other chunks than it had named")
+                raise MessageError(
+                    f"node {short(self._nodes[number])} reported chunks that differ from those it had listed during "
+                    "the publish"
+                )
 
     def _describe(self, reports: Sequence[PartReport], job: int) -> tuple[Manifest, list[Transition]]:
         """Store the version's metadata blobs, and return its manifest and patch records."""

@@ -1,4 +1,4 @@
-"""Decide whether a trainer node can stop without taking a version with it, and where to go on if it did."""
+"""Decide whether a trainer node can stop without losing a version, and which version is the parent after a loss."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..net.view import View
 
 
 def stranded_version(lasting: Holdings, node: bytes) -> int | None:
-    """Return the first version that `node` encoded and that is lost unless more remains than `lasting`."""
+    """Return the first version that `node` encoded and that cannot be made from the holdings `lasting`."""
     safe = lasting.newest_order() or (-1, -1)
     stranded = [order for order in encoded_by(lasting.gossip, lasting.stream, node) if order > safe]
     return min(stranded)[1] if stranded else None
@@ -37,10 +37,10 @@ def is_undecided(gossip: Records, stream: str, share: Baseline) -> bool:
 
 
 def step_source(view: View, stream: str, trainers: Collection[bytes]) -> bytes:
-    """On the head, return the manifest digest of the version from which the next step of these `trainers` should lead.
+    """On the head, return the manifest digest of the version from which these `trainers`' next patch should start.
 
-    That is the latest one, unless its trainer, or a destroyed head, has gone with steps that no host took.
-    A step from the version before those spares all hosts a snapshot.
+    That is the latest one, unless its trainer, or a destroyed head, has gone with patches that no host took. An
+    incremental patch from the version before those spares all hosts a snapshot.
 
     A node has gone unless it is connected or one of the `trainers`, because a head that has just started takes a
     killed node for online. A host that is counted wrongly costs only a later snapshot.

@@ -20,7 +20,7 @@ from ...errors import HomeError
 from ...ipc.job import is_run_name
 
 _REMEMBERED: Final = 10_000
-"""The most names, nodes and attempts, each. The earliest are forgotten."""
+"""The most names, nodes and attempts that are remembered of each kind. The earliest are forgotten."""
 
 
 class JobOrder(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ class JobOrder(msgspec.Struct, frozen=True):
         return self.names.get(_key(name.encode())) or (0 if is_taken else claimed) or self.last + 1
 
     def with_signed(self, number: int) -> JobOrder:
-        """Return the order given that this job has made a version, which an order from a backup may not show."""
+        """Return the order, updated for a job that has signed a version. An order from a backup may not show that."""
         return replace(self, last=max(self.last, number), publishing=max(self.publishing, number))
 
     def with_order(self, other: JobOrder) -> JobOrder:

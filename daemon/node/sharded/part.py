@@ -64,7 +64,7 @@ A third chunk per thread would shrink that rest, but each chunk costs work on ev
 _LEAST_JOB_BYTES: Final = 64 * 1024 * 1024
 
 THREADS_PER_RANK: Final = 4
-"""The runs of buffers that a rank has in an incremental patch, each of which keeps one thread busy."""
+"""The most threads for each rank. In an incremental patch, a rank has this many runs of buffers, one per thread."""
 
 
 def job_bytes_for(chosen_bytes: int, node_bytes: int, threads: int) -> int:
@@ -175,7 +175,7 @@ class Part:
                 if numberings:
                     own = dict(zip(grant.nodes, numberings, strict=False)).get(context.driver.node)
                     if own is None or own.key != self.key:
-                        raise MessageError("the chunk numbering belongs to another part")
+                        raise MessageError("the chunk numbering was not made for this trainer node's part")
                     self._stream = ChunkStream(context, grant, mode, own)
                 self._encoder = await self._run(prepare)
 

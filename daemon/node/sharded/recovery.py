@@ -1,4 +1,4 @@
-"""Make what a trainer node lacks of its share of the parent, so that a publish after a restart is an ordinary step.
+"""Recover a trainer node's share of the parent version, so that a publish after a restart is an incremental patch.
 
 The ranks lead all nodes through the stages of `Stage`. A node rarely holds a whole block, so the nodes verify what they
 have made together, by joining their hashes. Nothing that has not passed that check enters the share.
@@ -60,7 +60,7 @@ _FUTILE_WINDOWS: Final = 4
 
 
 class _Match(msgspec.Struct, frozen=True, array_like=True):
-    """The version that the ranks' weights are, except for some regions."""
+    """The version that the ranks' weights match, except for some regions."""
 
     manifest: bytes
     differing: frozenset[int]
@@ -125,7 +125,7 @@ class ShareRecovery:
             )
         if stage not in self._stages:
             if not all(each.done() for each in self._stages.values()):
-                raise MessageError("a stage of a share's recovery began during another")
+                raise MessageError("a stage of a share's recovery began before the previous stage had ended")
             self._stages[stage] = asyncio.create_task(self._run(stage, inputs))
         await asyncio.wait([task := self._stages[stage]], timeout=wait_s)
         return task.result() if task.done() and not task.cancelled() else None
@@ -141,7 +141,7 @@ class ShareRecovery:
                 self._draft.keep_weights(batch, data)
 
     def install(self) -> None:
-        """Move what was made into the share, once no other node reads the old one. Blocks."""
+        """Move the recovered bytes into the share, once no other node reads the old share. Blocks."""
         if not all(each.done() for each in self._stages.values()):
             raise MessageError("a rank began to send during a share's recovery")
         if (draft := self._draft) is not None and draft.made:
@@ -166,7 +166,7 @@ class ShareRecovery:
     @property
     def _reader(self) -> VersionReader:
         if self._source is None:
-            raise NotRetainedError("this part has no reader of other versions")
+            raise NotRetainedError("this trainer node cannot read earlier versions")
         return self._source
 
     async def _run(self, stage: Stage, inputs: Sequence[bytes]) -> bytes:
@@ -174,7 +174,7 @@ class ShareRecovery:
             return await _in_thread(self._part_sums)
         if (draft := await self._open() if stage is Stage.OWN_SHARE else self._draft) is None:
             return b""
-        with self._passing_over("making them failed"):
+        with self._passing_over("rebuilding them failed"):
             match stage:
                 case Stage.OWN_SHARE:
                     await self._from_own_share(draft)
@@ -198,7 +198,9 @@ class ShareRecovery:
             yield
         except (StorageError, ProtocolError, OSError) as error:
             self._cause = f"{what}: {error}"
-            _log.info("a source for a share was passed over", stream=self._grant.stream, reason=self._cause)
+            _log.info(
+                "skipped a source that failed during a share's recovery", stream=self._grant.stream, reason=self._cause
+            )
 
     async def _open(self) -> ParentDraft | None:
         batches = [batch for rank in self.ranks for batch in rank]

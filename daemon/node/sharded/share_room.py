@@ -34,7 +34,10 @@ class ShareRoom:
         self._is_gain = sum(own[1:]) >= SLACK_SHARE * share_bytes
 
     async def wants_snapshot(self) -> bool:
-        """Delete what is not needed. Return whether this is the last chance for a snapshot, or only one gives room."""
+        """Free unneeded data.
+
+        Return whether a snapshot is due now: it would not fit later, or only it can free room.
+        """
         wanted_bytes = self._snapshot_bytes + self._step_bytes
         free_bytes = await self._upkeep.free(wanted_bytes)
         if free_bytes < 2 * self._step_bytes and self._is_gain and self._driver.view.synced_elsewhere(self._stream):

@@ -1,4 +1,4 @@
-"""Keep a copy of the newest steps on a head that only seeds, so that they stay in the site when trainer nodes go.
+"""Copy the newest incremental patches to a head that only seeds, so that they outlast the trainer nodes.
 
 Retention never deletes a patch that new hosts need from its origin, so the limits for these copies are applied here.
 """
@@ -20,7 +20,7 @@ _SLACK: Final = 1 / 8
 
 
 async def keep_step(context: PublishContext, patch: Transition, model_bytes: int) -> None:
-    """Begin to download a step that was just committed, and delete the copies that no longer fit."""
+    """Begin to download a patch that was just committed, and delete the copies that no longer fit."""
     driver, storage, stream = context.driver, context.config().storage, patch.stream
     if patch.kind is not Route.STEP or not driver.view.is_seeding(stream):
         return
@@ -37,7 +37,7 @@ async def keep_step(context: PublishContext, patch: Transition, model_bytes: int
         count = min(count, storage.retain_versions)
     plan = driver.view.plan(stream)
     if plan and not plan.relayed_for and sum(sizes[count:]) > _SLACK * sum(sizes[:count]):
-        # A trainer node may have left because its steps were here.
+        # A trainer node may have left because its patches were here.
         safe = driver.view.holdings(stream).without_trainers().without({driver.node}).newest_order() or (0, 0)
         seeding = {part.node for part in patch.parts}
         old = (each for each in steps[max(count, 1) :] if each.order <= safe or seeding >= {p.node for p in each.parts})

@@ -173,7 +173,7 @@ class TrainerNode:
         return share.place if share and (share.committed.checksums or share.pending.checksums) else None
 
     def pending_chunks(self) -> list[bytes] | None:
-        """Return this node's chunks of the publishes whose outcome it has not learned, or None if any may be one."""
+        """Return this node's chunks of publishes whose outcome is unknown, or None if those chunks cannot be listed."""
         if any(is_ahead_of_gossip(self._gossip, stream, share) for stream, share in self._baselines.items()):
             return None
         return [name for baseline in self._baselines.values() for name in baseline.pending.chunks]
@@ -195,7 +195,7 @@ class TrainerNode:
     def lost_chunks(self, stream: str, parent: bytes = b"") -> bool:
         """Return whether this node has lost chunks that it made and that a new host would need.
 
-        The next step leads from the manifest `parent`, so no host will need the steps after that one.
+        The next patch leads from the manifest `parent`, so no host will need the patches after that one.
         """
         chain = self._driver.view.needed_chain(stream)
         if start := self._gossip.manifests.get(parent):
@@ -282,7 +282,7 @@ class TrainerNode:
         await finish(asyncio.to_thread(rewind))
         may_have_no_rank = baseline.is_empty and len(grant.nodes) > 1 and grant.nodes[0] == self._driver.node
         if self.may_use_ram and not may_have_no_rank:
-            with going_on("no room was made for the share"):
+            with going_on("could not free RAM for the share"):
                 await self._context.ram.claim(baseline.place, *baseline.sizes(layout.layout.size, len(grant.nodes)))
         await finish(asyncio.to_thread(prepare))
         self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
@@ -290,7 +290,7 @@ class TrainerNode:
         if len(grant.nodes) == 1 and self._may_defer(stream):
             replica.rebuilds.defer()
         else:
-            replica.rebuilds.want_files("the trainer has other nodes now")
+            replica.rebuilds.want_files("the trainer now runs on several nodes")
         part = Part(self._context, grant, layout, baseline, replica.reader)
         if self.upkeep:
             part.room = ShareRoom(self._driver, self.upkeep, grant, layout.layout.size, self.snapshots.get(stream))

@@ -22,7 +22,9 @@ class FleetCollector(Collector):
     def collect(self) -> Iterable[Metric]:
         """Return the current values."""
         labels = ("host", "node", "site")
-        counts = _gauge("hosts", "Rollout hosts: online, offline (departed), committed or serving the latest", "state")
+        counts = _gauge(
+            "hosts", "Rollout hosts: online, offline (`departed`), committed or serving the latest", "state"
+        )
         committed = _gauge("committed_version", "Version that a host has committed", *labels)
         serving = _gauge("serving_version", "Oldest version that a host's engines serve", *labels)
         contact = _gauge("last_contact_seconds", "Time since the last contact with a host", *labels)

@@ -45,7 +45,7 @@ class Metrics:
         self._registry.register(collector)
 
     def text(self) -> bytes:
-        """Everything, as Prometheus's text format 0.0.4."""
+        """Return all metrics in Prometheus's text format 0.0.4."""
         return generate_latest(self._registry)
 
     def describe(self) -> Iterable[Metric]:
@@ -103,7 +103,7 @@ class Metrics:
             lag.add_metric([stream], behind.versions)
             lag_s.add_metric([stream], behind.seconds)
             is_proven = bool(current and current.proven)
-            if replica.pending.steps and (files := replica.pending.base()):  # a pending version is never proven
+            if replica.pending.steps and (files := replica.pending.base()):  # a pending version is never verified
                 is_proven = files.proven and not files.withdrawn
             proven.add_metric([stream], float(is_proven))
             failed.add_metric([stream], replica.failures.last.at if replica.failures.last else 0)
@@ -113,7 +113,7 @@ class Metrics:
         slots = GaugeMetricFamily("patchswarm_slots", "Slots by state", labels=["stream", "state"])
         leases = _gauge("leases", "Leases that hold slots")
         free = _gauge("disk_free_bytes", "Free bytes in the slot directory")
-        pending = _gauge("pending_steps", "Committed steps that the files lack")
+        pending = _gauge("pending_steps", "Pending steps: committed, but not yet applied to the files")
         for stream, replica in self._replicas.items():
             pending.add_metric([stream], len(replica.pending.steps))
             held = replica.slots.slots()

@@ -17,7 +17,7 @@ _KEPT: Final = 256
 """How many publish IDs are remembered as having received their first chunk."""
 
 _RECENT: Final = 4
-"""How many announced versions are remembered. A step that is older than all of them gets no timeline."""
+"""How many announced versions are remembered. A patch that is older than all of them gets no timeline."""
 
 
 class TimelineRecorder:

@@ -85,13 +85,13 @@ class Connection:
         memory: SharedMemory | None = None,
     ) -> None:
         self.timeout_s: float | None = None
-        """How long a rank may give neither a message nor a sign of life."""
+        """How long a rank may send neither a message nor a liveness signal."""
         self._deadline: asyncio.Timeout | None = None
         self.needs_trainer = False
-        """Whether a publish depends on the client, so that its signs of life are counted."""
+        """Whether a publish depends on the client, so that its liveness signals are counted."""
         self.on_frozen: Callable[[bool], None] = lambda _: None
         """Called when the client freezes or thaws."""
-        self._silent_s: float | None = None  # trainers up to 0.5.0 give no signs of life
+        self._silent_s: float | None = None  # trainers up to 0.5.0 send no liveness signals
         self._dropped = asyncio.Event()
         self._reader = reader
         self._writer = writer
@@ -116,7 +116,7 @@ class Connection:
                 self._frames.put_nowait(await read_body(self._reader, size, self._writer.transport))
 
     async def watch(self) -> None:
-        """Count the client's signs of life until `give_way` drops it. A stall of this process counts as one beat."""
+        """Count the client's liveness signals until `give_way` drops it. A stall of this process counts as one miss."""
         while not await within(BEAT_S, self._dropped.wait()):
             was_frozen, beats = self._is_frozen, b""
             with contextlib.suppress(OSError):
@@ -133,11 +133,14 @@ class Connection:
         return (self._silent_s or 0) >= _FROZEN_S
 
     def is_alive(self) -> bool:
-        """Return False if the client has missed its last signs of life."""
+        """Return False if the client has missed its last liveness signals."""
         return (self._silent_s or 0) <= BEAT_S
 
     def give_way(self, least_s: float = 0) -> bool:
-        """Do as `GiveWay` says, but not before a silence of `least_s`."""
+        """Disconnect a trainer that is frozen and has been silent for at least `least_s`.
+
+        Return whether it is dropped.
+        """
         if (self._silent_s or 0) >= max(least_s, _FROZEN_S) and not self._dropped.is_set():
             why = f"the trainer was frozen for {self._silent_s:g} s while a reader or another publish waited"
             _log.warning("ending a publish", reason=why)

@@ -1,4 +1,4 @@
-"""Carry the calls of a trainer node to a head that runs no rank, over a TLS connection of their own.
+"""Define the TLS connection over which a trainer node publishes through a head that runs no rank.
 
 The frames and most messages are those of the tensor socket. Closing the connection abandons its publish.
 
@@ -6,12 +6,13 @@ The frames and most messages are those of the tensor socket. Closing the connect
     a publish    Begin -> Granted  [Start -> Announced]  Commit -> Done
     other        Describe -> Described, or HandOff -> Stranded
 
-One TCP connection carries about 3 MB per round trip, and the reports in a `Commit` can have hundreds. So a far trainer
-node sends them ahead on further connections, and leaves out of its `Commit` those that the head has received:
+One TCP connection carries about 3 MB per round trip, and the reports in a `Commit` can take hundreds of MB. So a
+distant trainer node first sends reports on extra connections. Its final `Commit` omits the reports that the head has
+received:
 
     reports      Enter with `report_bytes`, Commit -> Received
 
-During a publish, the trainer node may also send `Frozen` to a head that has named its incarnation.
+During a publish, the trainer node may also send `Frozen` if the head's `Entered` had an `incarnation`.
 """
 
 from __future__ import annotations
@@ -39,46 +40,53 @@ M = TypeVar("M", bound=messages.Message)
 T = TypeVar("T")
 
 NO_CHUNKS: Final = Numbering(bytes(32), 0, 0)
-"""Stands for the head's part, of which the ranks do not know."""
+"""The empty chunk numbering of the head's part. The daemon adds it, because the ranks do not know of that part."""
 
 _POLL_S: Final = 0.02
 _SUSPECT_MS: Final = 8000  # the first keepalive probe has had 3 s for its answer
 
 
 class Enter(messages.Message, frozen=True, omit_defaults=True):
-    """Names the stream, and the job, which gets its number now. The name may be empty."""
+    """The first message of a connection.
+
+    It names the stream and the job, and the head answers with the job's number.
+    """
 
     stream: StreamName
     job: str
     number: Counter
-    """The number that the head gave this job before, or 0."""
+    """The number that the head gave this job earlier, or 0 if it has none."""
     attempt: str = ""
     """The job's attempt, which a head of 0.4.0 or earlier ignores."""
     report_bytes: Counter = 0
-    """The size of the message that follows at once, if this connection only brings reports."""
+    """The size of the `Commit` that follows at once, if this connection only carries reports. Otherwise 0."""
     format: FormatName | None = None
-    """The further format of `stream` that the call is about. A head up to 0.5.0 ignores it."""
+    """The format of `stream` that the call concerns, unless it is the first. A head up to 0.5.0 ignores it."""
 
 
 class Entered(messages.Message, frozen=True, omit_defaults=True):
-    """The latest version's manifest digest, and the root of the layout that an empty one in `Begin` stands for."""
+    """The head's answer to `Enter`.
+
+    `latest` is the latest version's manifest digest. `layout` is the root hash of the layout that the head uses if
+    `Begin` has an empty one.
+    """
 
     latest: bytes
     layout: bytes
     number: Counter
     """The job's number, or 0 if it has no name."""
     incarnation: bytes = b""
-    """That of the head's daemon. Heads up to 0.5.0 send none of the fields from here on."""
+    """The ID of this run of the head's daemon. Heads up to 0.5.0 send neither this field nor the following ones."""
     is_publishing: bool = False
-    """Whether a publish in which the caller takes part has yet to end."""
+    """Whether a publish that includes the calling node is still running."""
     takes_reports: bool = False
-    """Whether reports may come ahead of their `Commit`."""
+    """Whether the head accepts reports on extra connections, before the final `Commit`."""
     has_formats: bool = False
-    """Whether the head heeds the format in `Enter` and `Begin`."""
+    """Whether the head supports the format in `Enter` and `Begin`."""
 
 
 class Frozen(messages.Message, frozen=True):
-    """The leading rank has frozen, or has thawed."""
+    """Tells the head that the leading rank has stopped responding, or responds again."""
 
     is_frozen: bool
 
@@ -88,7 +96,7 @@ class Announced(messages.Message, frozen=True):
 
 
 class Received(messages.Message, frozen=True):
-    """The head keeps these reports for the running publish."""
+    """The head's confirmation that it has stored reports for the running publish."""
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(
@@ -97,11 +105,11 @@ _DECODER: Final = msgspec.msgpack.Decoder(
 
 
 class HeadLink:
-    """One end of a connection."""
+    """One end of a connection between a trainer node and its head."""
 
     def __init__(self, streams: Streams) -> None:
         self.watch: Callable[[], Awaitable[NoReturn]] | None = None
-        """Runs during each `call`, and raises if the answer should not be awaited any longer."""
+        """Runs during each `call`, and raises to end the wait, as when the head has restarted."""
         self.is_receiving = False
         self.is_trainer_frozen = False
         self._reader, self._writer = streams
@@ -121,7 +129,9 @@ class HeadLink:
         if isinstance(message, messages.Failed):
             raise LocalError.of(message.problem)
         if not isinstance(message, kind):
-            raise MessageError(f"expected {kind.__name__}, not {type(message).__name__}")
+            raise MessageError(
+                f"expected {kind.__name__} between the trainer node and the head, not {type(message).__name__}"
+            )
         return message
 
     async def _next(self, limit_bytes: int) -> object:
@@ -129,12 +139,14 @@ class HeadLink:
         try:
             size = int.from_bytes(await self._reader.readexactly(messages.LENGTH_BYTES), "little")
             if size > limit_bytes:
-                raise MessageError(f"a message has {size} bytes, but the limit is {limit_bytes}")
+                raise MessageError(
+                    f"a message between the trainer node and the head has {size} bytes, but the limit is {limit_bytes}"
+                )
             return _DECODER.decode(await read_body(self._reader, size))
         except (OSError, EOFError):
             raise ConnectionLostError("the connection between the trainer node and the head broke") from None
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise MessageError(f"invalid message: {error}") from None
+            raise MessageError(f"invalid message between the trainer node and the head: {error}") from None
         finally:
             self.is_receiving = False
 
@@ -144,11 +156,11 @@ class HeadLink:
         return await self.watching(self.receive(kind))
 
     async def watching(self, work: Awaitable[T]) -> T:
-        """Await `work` beside `watch`."""
+        """Await `work` while `watch` runs. An exception from `watch` cancels it."""
         return await (first(work, self.watch()) if self.watch else work)
 
     def suspect(self) -> None:
-        """Shorten the time after which the connection breaks if the other machine is silent."""
+        """Shorten the TCP timeout, so that the connection breaks sooner if the other machine is gone."""
         self._limit_silence(_SUSPECT_MS)
 
     def _limit_silence(self, limit_ms: int) -> None:
@@ -161,12 +173,12 @@ class HeadLink:
         self._writer.close()
 
     def abort(self) -> None:
-        """Close the connection at once, since the other end may never take what is left."""
+        """Close the connection at once and discard unsent data, which the other end may never read."""
         self._writer.transport.abort()
 
 
 async def until(condition: Callable[[], object], timeout_s: float) -> None:
-    """Wait until a condition holds, or the time is over."""
+    """Wait until `condition` is true, or until `timeout_s` has passed."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while not condition():  # noqa: ASYNC110 - gossip has no event for these

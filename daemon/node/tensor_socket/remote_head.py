@@ -38,7 +38,7 @@ _RECORD_POLL_S: Final = 1.0
 _REMEMBERED_JOBS: Final = 1000
 _REPORT_LINKS: Final = 16
 _AHEAD_BYTES: Final = 4 << 20
-"""Smaller reports gain less from further connections than their handshakes cost."""
+"""Reports below this size are not sent on extra connections, whose handshakes would cost more than they save."""
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class RemoteHead:
         self._term = 0
 
     def of(self, stream: str) -> RemoteHead:
-        """Return the head of what may be a further format, or else this one. All formats share the jobs' numbers."""
+        """Return the `RemoteHead` for one of the stream's formats, or else this one. All formats share job numbers."""
         if stream == self.stream or named_main(stream) != self.stream:
             return self
         if stream not in self._formats:
@@ -110,7 +110,7 @@ class RemoteHead:
         """Learn the outcome of this node's last publish. Raises PublishBusyError while the head may still commit it."""
         async with self._connected("") as (_, entered):
             if entered.is_publishing:
-                raise PublishBusyError(f"the head is still at work on a version of {self.stream}", remedy="wait for it")
+                raise PublishBusyError(f"the head is still publishing a version of {self.stream}", remedy="wait for it")
         await self.heard_of(entered.latest)
 
     async def keep(self, request: messages.Keep) -> messages.Kept:
@@ -163,9 +163,9 @@ class RemoteHead:
         return messages.Stranded(*min(found)) if found else messages.Stranded(None)
 
     async def hand_off_format(self, *, lacks_outcome: bool) -> messages.Stranded:
-        """Do as `hand_off` for this stream alone. If this node `lacks_outcome`, only the head can tell.
+        """Like `hand_off`, but for this stream alone. If this node `lacks_outcome`, only the head can tell.
 
-        The last host may be leaving because this node is there. So a good answer counts only once this node has
+        The last host may be leaving because it relies on this node. So stopping counts as safe only once this node has
         withdrawn its parts.
         """
         answer = await self._stranded(lacks_outcome)
@@ -175,7 +175,7 @@ class RemoteHead:
         return await self._stranded(lacks_outcome)
 
     async def _stranded(self, needs_head: bool) -> messages.Stranded:
-        """Return the version that would be lost with this node. Ask the head first, since it keeps the steps."""
+        """Return the version that would be lost with this node. Ask the head first, since it keeps the patches."""
         ignored = () if needs_head else (LocalError,)
         with contextlib.suppress(*ignored), retrying_for(_LEAST_SILENT_S):  # `train` asks again and again
             if needs_head:
@@ -238,7 +238,7 @@ class RemoteHead:
         name, attempt = self._identify(job)
         enter, entered = Enter(self._right.stream, name, self._numbers.get(name, 0), attempt, 0, self._format), None
         try:
-            while entered is None:  # the link may have reached a daemon that has been replaced since
+            while entered is None:  # the connection may have reached a daemon that has been replaced since
                 link, known = await self._dial(min(_ANSWER_S, silence_limit_s(_LEAST_SILENT_S))), self._incarnation()
                 with contextlib.ExitStack() as stack:
                     stack.callback(link.abort)
@@ -259,12 +259,12 @@ class RemoteHead:
             raise
 
     async def _watch(self, link: HeadLink, entered: Entered, known: bytes, term: int) -> NoReturn:
-        """Raise ConnectionLostError if the head is frozen or replaced. It had this incarnation and term in gossip."""
-        is_other = entered.incarnation not in (b"", known)  # then the signs of life may be another daemon's
+        """Raise ConnectionLostError once the head is frozen or replaced. `known` and `term` came from gossip."""
+        is_other = entered.incarnation not in (b"", known)  # then another daemon may be the one that responds
         await within(SILENT_S if is_other else None, self._until_restart(known))
         while self._incarnation() == entered.incarnation:  # gossip was late
             await self._until_restart(entered.incarnation)
-        while not entered.incarnation and self._known_term() <= term:  # the link may reach the new daemon
+        while not entered.incarnation and self._known_term() <= term:  # the connection may reach the new daemon
             link.suspect()
             await self._until_restart(self._incarnation())
         raise ConnectionLostError("the head was restarted or replaced during the call")
@@ -272,8 +272,8 @@ class RemoteHead:
     async def _until_restart(self, known: bytes) -> None:
         """Wait until gossip shows another incarnation of the head. Raises ConnectionLostError if it is silent.
 
-        The kernel of a frozen head keeps the link alive. But only a running daemon, of any release, keeps a control
-        connection or completes a handshake.
+        The kernel of a frozen head keeps the TCP connection alive. But only a running daemon, of any release, keeps a
+        control connection or completes a handshake.
         """
         silent_s, limit_s = 0.0, silence_limit_s(_LEAST_SILENT_S)
         while silent_s < limit_s:
@@ -289,7 +289,8 @@ class RemoteHead:
                 silent_s += min(time.monotonic() - began_s, _LEAST_SILENT_S - 1)  # this process may have been frozen
         raise ConnectionLostError(
             f"the head is frozen or cut off: it gave no sign of life for {limit_s:g} s",
-            remedy="resume, restart or replace it; hooks, and a Publisher with retry_s, wait for that",
+            remedy="resume, restart or replace it; framework hooks, and a Publisher with retry_s, retry until it is "
+            "back",
         )
 
     def _incarnation(self) -> bytes:
@@ -306,7 +307,7 @@ class RemoteHead:
         return self._term != before
 
     def _remember(self, name: str, number: int) -> None:
-        """Keep a job's number for a head that a restore makes forget it. The empty name has the latest one."""
+        """Store a job's number, because a restored head may forget it. The empty name maps to the highest number."""
         if name:
             self._numbers[name] = number
         self._numbers[""] = max(number, self._numbers.pop("", 0))
@@ -335,7 +336,7 @@ class RemoteHead:
             why = f"{address} is another node, or runs an earlier release"
         unreachable = UnavailableError(
             f"the head, which signs each version of {self.stream}, cannot be reached ({why})",
-            remedy="start its daemon; hooks, and a Publisher with retry_s, wait for that",
+            remedy="start its daemon; framework hooks, and a Publisher with retry_s, retry until it is back",
         )
         if is_needed:
             self._unreachable = unreachable

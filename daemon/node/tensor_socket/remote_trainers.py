@@ -65,7 +65,7 @@ class _Publish:
     give_way: GiveWay
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     reports: dict[bytes, View] = field(default_factory=dict)
-    """Those that came ahead of the commit, by their signed receipts."""
+    """The reports that arrived before the commit, by their signed receipts."""
     report_bytes: int = 0
 
 
@@ -120,7 +120,7 @@ class RemoteTrainers:
                 raise lost from None
 
     def _give_way(self, link: HeadLink, node: bytes) -> bool:
-        """Do as `GiveWay` says, for the publish that this node leads."""
+        """Abort this node's publish if its trainer is frozen or offline, and return whether it was aborted."""
         if is_frozen := link.is_trainer_frozen or not self._driver.view.is_online(node):
             _log.warning("ending a publish", reason="its trainer is frozen or cut off", node=short(node))
             link.abort()
@@ -160,8 +160,8 @@ class RemoteTrainers:
             case messages.Begin() if request.nodes[:1] == [node]:
                 if owner(stream, request.format) != enter.stream:
                     raise NotPublisherError(
-                        f"this node's token is for stream {enter.stream} and its formats, and this version of "
-                        f"{stream} is none of them",
+                        f"this node's token is for stream {enter.stream} and its formats, but this publish to "
+                        f"{stream} names none of them",
                         remedy="publish with the stream's name and its formats",
                     )
                 await self._require_right(enter.stream, request.nodes)
@@ -175,13 +175,13 @@ class RemoteTrainers:
         """Keep reports for the publish that this node leads. The commit verifies them."""
         publish = self._running.get(_stream_of(enter))
         if publish is None or publish.nodes[0] != node:
-            raise MessageError("reports came from a node that leads no publish")
+            raise MessageError("a node sent part reports, but it is not leading a publish")
         if publish.report_bytes + enter.report_bytes > messages.MAX_MESSAGE_BYTES:
-            raise MessageError("the reports are too large")
+            raise MessageError("the trainer nodes' reports are too large")
         publish.report_bytes += enter.report_bytes
         message = await first(link.receive(messages.Commit, enter.report_bytes), publish.ended.wait())
         if not isinstance(message, messages.Commit):
-            raise MessageError("the publish ended before its reports had come")
+            raise MessageError("the publish ended before the trainer nodes' reports had arrived")
         publish.reports.update(message.parts)
         return Received()
 
@@ -202,7 +202,7 @@ class RemoteTrainers:
                 await assembly.announce(request.mode, numberings)
                 request = await link.call(Announced(), messages.Message)
             if not isinstance(request, messages.Commit) or not request.parts:
-                raise MessageError("expected the parts to commit")
+                raise MessageError("expected a Commit message with the trainer nodes' parts")
             ahead = self._running[stream].reports
             parts = [(receipt, report or ahead.get(receipt, b"")) for receipt, report in request.parts]
             committing, (_, data) = time.perf_counter(), parts[0]
@@ -250,11 +250,11 @@ class RemoteTrainers:
         if job == self._order(main).publishing and self._order(main).is_replaced(job, enter.attempt):
             raise NotPublisherError(
                 f"{enter.attempt} of job {enter.job} is superseded: a later one has begun to publish stream {main}",
-                remedy="stop this one",
+                remedy="stop this attempt",
             )
         raise NotPublisherError(
             f"job {enter.job or 'of this node'} is superseded: a later job has begun to publish stream {main}",
-            remedy="stop this one, or start it again with a new name in PATCHSWARM_JOB",
+            remedy="stop this job, or start it again with a new name in PATCHSWARM_JOB",
         )
 
     async def _number(self, enter: Enter, nodes: Sequence[bytes], *, publishes: bool) -> int:
@@ -270,7 +270,7 @@ class RemoteTrainers:
                 await finish(asyncio.to_thread(order.save, self._path(enter.stream)))
                 self._orders[enter.stream] = order
             if order.publishing != known.publishing:
-                _log.info("a new job publishes", stream=enter.stream, job=enter.job, nodes=len(nodes))
+                _log.info("a new job has begun to publish", stream=enter.stream, job=enter.job, nodes=len(nodes))
         if self._mirrored.get(enter.stream) != order:
             await self._barrier.save("the order of the jobs")
             self._mirrored[enter.stream] = order
@@ -295,7 +295,7 @@ class RemoteTrainers:
         return entitled
 
     async def _require_right(self, stream: str, nodes: Sequence[bytes]) -> dict[bytes, str]:
-        """Return what `_entitled` does. Raises NotPublisherError unless all `nodes` may publish the stream."""
+        """Return the result of `_entitled`. Raises NotPublisherError unless all `nodes` may publish the stream."""
         gossip = self._gossip
 
         def unknown() -> list[str]:
@@ -315,7 +315,10 @@ class RemoteTrainers:
         return entitled
 
     async def _is_unrelated(self, stream: str, main: str, entitled: dict[bytes, str]) -> bool:
-        """Return whether a stream is no format of `main`. Until it has a version, a token of its own says so."""
+        """Return whether a stream is not a format of `main`.
+
+        One without a version is unrelated if it has its own token.
+        """
         if self._gossip.head_header(stream):
             return main_stream(self._gossip, stream) != main
         rights = await asyncio.to_thread(invites.for_publishing, self._folder)

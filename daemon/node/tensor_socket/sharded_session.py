@@ -58,7 +58,7 @@ _SETTLE_S: Final = 10.0
 """The longest wait for a daemon that has just started to connect, and for the head's own replica."""
 
 _PATIENCE_SHARE: Final = 1 / 12
-"""A rank is kept waiting for a recovery for this share of the connection's timeout, which is a quarter of its own."""
+"""In a recovery, a rank gets an answer within this share of the connection's timeout (a quarter of the rank's own)."""
 
 BATCHES_AT_ONCE: Final = 16
 """A rank hands over up to this many buffers with one message, because each message costs it time in Python."""
@@ -219,7 +219,9 @@ class ShardedSessions:
             grant = peek(granted.grant, Grant)
             order, job = self._jobs.get(grant.stream, ((0, 0), 0))
             if order == (grant.epoch, grant.version) and granted.job < job:
-                raise NotPublisherError("this job is superseded: a later one has begun to publish", remedy="stop it")
+                raise NotPublisherError(
+                    "this job is superseded: a later one has begun to publish", remedy="stop this job"
+                )
             self._jobs[grant.stream] = (grant.epoch, grant.version), granted.job
 
     async def outcome(self, request: messages.Await) -> PublishResult:
@@ -249,7 +251,7 @@ class ShardedSessions:
 
 
 async def _recover_until_start(connection: Connection, part: Part, batches: list[PlacedBatch]) -> messages.Start:
-    """Answer a rank while the nodes make what they lack of their shares."""
+    """Answer a rank's requests while the nodes recover their shares."""
     wait_s, shown = connection.timeout_s and connection.timeout_s * _PATIENCE_SHARE, 0
     part.recovery.patience_s = wait_s or part.recovery.patience_s
     while True:

@@ -97,7 +97,7 @@ class AcceptedTunnel:
         return self.reason
 
     async def linger(self) -> None:
-        """After `run`, wait until the router's clients have taken what had arrived for them."""
+        """After `run`, wait until the router's clients have read the data that has arrived."""
         while await self._hear():
             pass
 
@@ -143,7 +143,7 @@ class TunnelAcceptor:
         return bool(self._ports or self._refusing)
 
     def drain(self) -> None:
-        """Let new connections wait, although their tunnels work."""
+        """Stop feeding new connections into the tunnels. They wait in their ports' queues."""
         self._is_draining = True
         for tunnel in self._carrying:
             tunnel.tell(Drain())

@@ -1,7 +1,7 @@
 """Pass messages and sockets between a router's daemon and its tunnel workers.
 
 Each worker has a channel, on which the daemon sends `Adopt` and the worker `Beat`. Each tunnel has another, for the
-remaining messages. Closing a channel ends what it stands for, so nothing outlives a daemon that was killed.
+remaining messages. Closing a channel ends its worker or tunnel, so nothing outlives a daemon that was killed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class _Message(msgspec.Struct, frozen=True, tag=True):
 
 
 class Adopt(_Message, frozen=True):
-    """Answer a host's TLS handshake. It comes with the connection, and with the channel for that tunnel."""
+    """Tells a worker to answer a host's TLS handshake. It carries the connection and that tunnel's channel."""
 
     authority_der: bytes
     certificate: bytes
@@ -67,7 +67,7 @@ class Admit(_Message, frozen=True):
 
 
 class Offer(_Message, frozen=True):
-    """Carry the connections of a gateway's port, which comes with it."""
+    """Tells a worker to carry the connections of a gateway's port. It carries the listening socket."""
 
     gateway: str
 
@@ -93,7 +93,7 @@ class Alive(_Message, frozen=True):
 
 
 class Close(_Message, frozen=True):
-    """Cut the tunnel. What has come out of it is still delivered."""
+    """Close the tunnel. Data that has already arrived is still delivered."""
 
     reason: str
 

@@ -80,7 +80,7 @@ class TunnelDialer:
         """Each router's incarnation and addresses when its task began."""
         self.tunnels: dict[bytes, TunnelGroup] = {}
         self._closed = Traffic()
-        """What the tunnels that have closed have carried."""
+        """The total traffic of the closed tunnels."""
         self.failures: dict[bytes, str] = {}
         """Why the last dial of a router failed."""
 
@@ -136,7 +136,7 @@ class TunnelDialer:
 
     async def _probe(self, gateway: str) -> None:
         if await is_frozen(*self._addresses_of[gateway]):
-            _log.warning("gateway frozen, so its requests are cut", port=self._addresses_of[gateway][1])
+            _log.warning("a gateway is frozen, so its requests are aborted", port=self._addresses_of[gateway][1])
             for tunnel in self.tunnels.values():
                 tunnel.cut(gateway)
         await asyncio.sleep(_PROBE_S)

@@ -18,7 +18,7 @@ from .traffic import Traffic
 
 EXTRA_TUNNELS: Final = 3
 EXTRA_FROM_S: Final = 0.02
-"""The round trip from which a host opens them."""
+"""The round-trip time from which a host opens extra tunnels."""
 _BULK_S: Final = 30.0
 
 
@@ -28,7 +28,7 @@ class TunnelGroup:
     def __init__(self, first: Tunnel) -> None:
         self.first, first.choose = first, self._choose
         self._tunnels = [first]
-        """The open ones, and the closed ones that still have connections."""
+        """The open tunnels, and the closed ones that still have connections."""
         self._former = Traffic()
         self._has_left = asyncio.Event()
 
@@ -99,7 +99,7 @@ class TunnelGroup:
             self._has_left.set()
 
     async def linger(self) -> None:
-        """After `run`, wait until the router's clients have taken what had arrived for them."""
+        """After `run`, wait until the router's clients have read the data that has arrived."""
         await self.first.linger()
         while len(self._tunnels) > 1:
             self._has_left.clear()

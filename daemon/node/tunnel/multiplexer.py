@@ -6,8 +6,9 @@ reopens at once, so a slow reader stalls only its own stream. SETTINGS_INITIAL_W
 streams, open ones included. While smaller ones await their acknowledgment, the connection's window does not reopen.
 There is no half-close: RST_STREAM follows the last byte.
 
-Each end carries a response until the next one has it, so an idle tunnel can be cut without loss. The host soon follows
-RST_STREAM with a PING, and waits for the answer. The router waits until its client closes, even if the tunnel is gone.
+Each end counts a response as in flight until the next hop has received it, so an idle tunnel can be cut without loss.
+The host soon follows RST_STREAM with a PING, and waits for the answer. The router waits until its client closes, even
+if the tunnel is gone.
 
 A connection that does not reach its gateway gets a 503, by which the router knows that the request has not run. A TLS
 client takes that for a failed handshake. A host that wants no more connections sets its limit on streams to 0.
@@ -124,16 +125,16 @@ class Tunnel:
         )
         self._h2.max_inbound_frame_size = FRAME_BYTES
         self._owed_bytes = self._window_bytes // 4
-        """How much of a window is given back at a time."""
+        """How many consumed bytes a stream collects before its window is reopened."""
         self._is_settling = True
-        """Whether settings await their acknowledgment. h2 would take that for later ones too."""
+        """Whether sent settings await their acknowledgment, which h2 would apply to later settings too."""
         self._streams: set[Stream] = set()
         self._by_number: dict[int, Stream] = {}
         self._finished: list[Stream] = []
         """The streams that the host has sent to their end, and that no PING has followed yet."""
         self._has_finished = asyncio.Event()
         self._unconfirmed: dict[bytes, list[Stream]] = {}
-        """The same by the data of that PING, until its answer."""
+        """The finished streams that await a PING's answer, by that PING's data."""
         self._due: deque[Stream] = deque()
         self._due_in_bulk: deque[Stream] = deque()
         self._wake = asyncio.Event()
@@ -256,7 +257,7 @@ class Tunnel:
         return self.reason
 
     async def linger(self) -> None:
-        """After `run`, wait until the router's clients have taken what had arrived for them."""
+        """After `run`, wait until the router's clients have read the data that has arrived."""
         while self._streams:
             self._wake.clear()
             await self._wake.wait()
@@ -282,7 +283,7 @@ class Tunnel:
             self._writer.write(data)
             self._wire_sent_bytes += len(data)
             if self._writer.transport.get_write_buffer_size() > _MAX_UNSENT_BYTES:
-                raise ConnectionError("the other end does not read")
+                raise ConnectionError("the other end of the tunnel does not read")
 
     # -- following the link ---------------------------------------------------------------------------------
 
@@ -292,7 +293,7 @@ class Tunnel:
         self._h2.ping(self._timed[0])
 
     def _follow(self, round_trip_s: float) -> None:
-        """Adapt to a measured round trip. Only this lets the windows grow, so that they do not swing."""
+        """Adapt to a measured round trip. Windows grow only here, so that they do not oscillate."""
         self._round_trips_s.append(round_trip_s)
         self._measured.set()
         least_s = min(self._round_trips_s)

@@ -31,7 +31,7 @@ _log: Final = structlog.get_logger(__name__)
 
 MAX_WORKERS: Final = 32
 FROZEN_BEATS: Final = 10
-"""A worker that misses this many beats is killed. Counting them keeps a stall of the daemon from passing for that."""
+"""A worker that misses this many beats is killed. Beats are counted, not timed, in case the daemon itself stalls."""
 _START_BEATS: Final = 60
 _LATE_BEATS: Final = 3
 _IDLE_BEATS: Final = 60
@@ -73,7 +73,7 @@ class WorkerPool:
         elif marked := [each for its_mark, each in self._places if its_mark == mark]:
             worker = marked[-1]  # an earlier tunnel of that host may still be delivering
         else:
-            raise ConnectionError("an extra tunnel without a first one")
+            raise ConnectionError("a host opened an extra tunnel without a first one")
         channel, theirs = Channel.pair()
         with contextlib.closing(channel):
             with connection, theirs:

@@ -23,7 +23,7 @@ _PREFIX_BYTES: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """What the tunnels of one process share."""
+    """The state that all tunnels of one process share."""
 
     budget: Budget
     congestion: str = "auto"
@@ -33,7 +33,7 @@ class Resources:
     """The congestion controls whose refusal has been logged."""
 
     def share(self, node: bytes) -> Resources:
-        """Return those for the tunnels to one node."""
+        """Return these resources with one node's share of the budget."""
         return replace(self, budget=self.budget.share(node))
 
 
@@ -49,7 +49,7 @@ class Stream(asyncio.Protocol):
         self.outgoing = bytearray()
         self.packer: Packer | None = None
         self.unacknowledged = 0
-        """The part of the window that the socket has taken, and that the other end has not got back."""
+        """The bytes that the socket has taken, but that have not been returned to the other end's window yet."""
         self.is_due = self.is_lost = self.is_reset = False
         self.is_accepted = False
         """Whether the host has said that it has taken the stream."""
@@ -141,7 +141,7 @@ class Stream(asyncio.Protocol):
             try:
                 self.transport.write(self._resources.codec.decompress(data) if is_compressed else data)
             except ValueError as error:
-                _log.warning("request in a tunnel cut", gateway=self.gateway, reason=str(error))
+                _log.warning("aborted a request in a tunnel", gateway=self.gateway, reason=str(error))
                 self.abort()
 
     def _drop_backlog(self) -> None:

@@ -58,9 +58,10 @@ class Budget:
         return min(max(_power_of_two(free_bytes // _SHARES), LEAST_BYTES), MOST_BYTES)
 
     def tunnel_window_bytes(self, requests: int, request_window_bytes: int) -> int:
-        """Return how much may be on its way in a tunnel, given the requests' window that the other end has confirmed.
+        """Return how many bytes may be in flight in a tunnel. `request_window_bytes` is the confirmed request window.
 
-        That is nothing until it has confirmed a smaller one, or while its node holds more than any node may.
+        The result is 0 while that window exceeds `window_bytes`, or while this node's waiting bytes exceed the limit
+        for one node.
         """
         if request_window_bytes > self.window_bytes or self.held_bytes > max(self.limit_bytes, _MOST_OF_ONE_NODE_BYTES):
             return 0
@@ -68,7 +69,7 @@ class Budget:
         return min(part_bytes + max(requests, 1) * LEAST_BYTES, _MOST_OF_ONE_TUNNEL_BYTES)
 
     def take(self, size_bytes: int) -> None:
-        """Count bytes that have begun to wait, or with a negative size, those that no longer do."""
+        """Add to the count of waiting bytes. A negative size subtracts bytes that have been read."""
         before, counted = self.window_bytes, min(self.held_bytes, self.limit_bytes // 2)
         self.held_bytes += size_bytes
         if self._whole:

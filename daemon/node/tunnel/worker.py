@@ -1,4 +1,4 @@
-"""Run the router's ends of some tunnels, in a process of their own. The daemon decides, and this carries the bytes."""
+"""Run the router's ends of some tunnels in a worker process. The daemon makes all decisions."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class Carrier:
         return set(self._ports) if self._group.first.is_ready and not (self._is_draining or self._is_probing) else set()
 
     def _update(self) -> None:
-        """Stop accepting at once where that is due. A tunnel that has closed would use up its requests' attempts."""
+        """Close the ports that must stop accepting. A closed tunnel would use up the retries of their requests."""
         for gateway in self._servers.keys() - self._wanted():
             self._servers.pop(gateway).close()
         while self._ports and self._group.first.reason:

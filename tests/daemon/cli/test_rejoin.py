@@ -62,7 +62,7 @@ async def test_a_refused_rejoin_changes_neither_the_home_nor_the_token(root, mon
         for token, code, reason in [
             (head.invite(), Exit.REFUSED, "was revoked"),
             (make_head(root / "other").invite(), Exit.REFUSED, "another cluster"),
-            (head.invite(publish="qwen"), Exit.REFUSED, "did not join to publish"),
+            (head.invite(publish="qwen"), Exit.REFUSED, "did not join as a publisher"),
             (head.invite()[:-3], Exit.BAD_INPUT, "damaged"),
         ]:
             result = await cluster.command("host", "join", token, "--site=host")

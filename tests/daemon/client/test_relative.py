@@ -44,7 +44,7 @@ def test_a_relative_delta_applies_once_to_every_dtype(held_as):
     assert apply_delta(state, DELTA) == DELTA.elements
     assert contents(state) == contents(as_numpy(NEW))
     check_sums(state, signed(NEW))
-    with pytest.raises(BadInputError, match="taken this delta already"):
+    with pytest.raises(BadInputError, match="had this delta applied already"):
         apply_delta(state, DELTA)
     assert contents(state) == contents(as_numpy(NEW))
 

@@ -287,7 +287,7 @@ def test_a_head_makes_room_for_staged_files(stream, tmp_path, random, kind):
             assert publisher.publish(iter(tensors.items())) == version
             assert publisher.last.patch_bytes < size_bytes / 20
             if kind == "ext4":
-                assert head.log.read_text().count("old chain deleted for room") == version - 1
+                assert head.log.read_text().count("deleted the old patch chain") == version - 1
                 wait_until(lambda: head.log.read_text().count("snapshot created") == publisher.last.version - 1)
         with head.client.lease(stream) as lease:
             found = {name: each for path in lease.path.glob("*.safetensors") for name, each in load_file(path).items()}

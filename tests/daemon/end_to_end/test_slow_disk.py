@@ -95,7 +95,7 @@ def test_a_host_reports_a_build_that_hangs_although_its_disk_syncs(request, root
         head.client.publish(root / "2", stream="qwen")
         try:
             wait_until(problem, 200)
-            assert "its work on it has hung" in problem()
+            assert "its update has hung" in problem()
         finally:
             with (root / "fifo").open("r+b", buffering=0):
                 (root / "fifo").unlink()

@@ -265,7 +265,7 @@ async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(
                 assert not fleet.holds(3)
             # It need not be idle: it may be asking again for version 3, which this host cannot build yet.
             await fleet.gateway.until(lambda now: now.applied and now.applied.version == 2 and fleet.holds(2))
-            with pytest.raises(UnknownVersionError, match="neither held here nor reached"):
+            with pytest.raises(UnknownVersionError, match="no stored patches lead to it"):
                 await client.delta(STREAM, 2, 3, after_doubts=[doubt.id for doubt in fleet.doubts])
         await fleet.repaired(3)
         await fleet.step(4)

@@ -355,7 +355,7 @@ async def test_an_excerpt_is_verified_shared_and_refused_with_a_cause(deep, monk
         (manifest, ["head"], "no tensor 'head'"),
         ("00" * 32, names, "no longer announced"),
         (manifest[:10], names, "manifest"),
-        (manifest, names, "cannot spare 256"),
+        (manifest, names, "they need 256"),
     ]:
         with pytest.raises(LocalError, match=cause):
             await asyncio.to_thread(fetch, *arguments)

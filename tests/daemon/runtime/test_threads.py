@@ -95,7 +95,7 @@ async def test_closed_threads_finish_what_they_have_and_take_no_more():
     had = [workers.do(partial(int, n)) for n in range(20)]
     workers.close()
     workers.close()
-    with pytest.raises(RuntimeError, match="are to end"):
+    with pytest.raises(RuntimeError, match="is closed"):
         workers.do(lambda: 1)
     assert await asyncio.gather(*had) == list(range(20))
     await until(lambda: not any(each.name.startswith("closing") for each in threading.enumerate()))

@@ -65,7 +65,7 @@ def has_copy(s, host):
 @drill("frozen", "frozen", "", **FAR)
 @drill("hung_disk", "disk", "is stuck", **FAR)
 @drill("hung_syncs", "syncs", "is stuck", **FAR)
-@drill("hung_build", "build", "its work on it has hung", **FAR)
+@drill("hung_build", "build", "its update has hung", **FAR)
 @drill("stalled_download", "download", "has received nothing", **FAR)
 def a_stuck_host_delays_one_publish_briefly(s, fault, reason):
     host, hooks = begin(s, on_demand=fault == "syncs")

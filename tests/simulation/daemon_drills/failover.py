@@ -48,7 +48,9 @@ def a_head_is_cut_off_as_it_signs_and_returns_after_its_replacement(s):
     assert (daemon.code, old.command("daemon").code) == (8, 8)
     assert heads.step() == 4
     s.sleep(11)
-    assert "is older than" not in str(s.call(s.head, "node").problems)
+    problems = str(s.call(s.head, "node").problems)
+    assert "is older than" not in problems
+    assert "peers hold a newer record" not in problems
 
 
 @drill("empty_mirror", False, "another", **FENCED)
@@ -150,11 +152,11 @@ def no_node_waits_for_metadata_that_was_destroyed_with_the_head(s):
     s.sleep(15)  # so the stranded host begins to copy that version just before the next one comes
     replace(s, heads)
     assert s.world.until(
-        lambda: s.counts["log: skipping versions that left with a trainer node"], 30, longest_pause_s=0.1
+        lambda: s.counts["log: skipping versions that were lost with a trainer node"], 30, longest_pause_s=0.1
     )
     assert s.world.until(lambda: s.counts[published] == 3, 3, longest_pause_s=0.1), "the trainer nodes wait"
     assert s.world.until(lambda: s.history.observe(host) == 3, 2, longest_pause_s=0.1), "the host waits"
-    assert s.counts["log: could not join by blocks"]
+    assert s.counts["log: could not copy the checkpoint from peers"]
     assert heads.finish() == 3
     heads.check_first_step(3)
 
@@ -173,7 +175,7 @@ def a_new_head_skips_a_version_of_which_only_its_own_part_is_lost(s):
     s.isolate()
     replace(s, heads)
     heads.check_first_step(heads.finish())
-    assert s.counts["log: skipping versions that left with a trainer node"]
+    assert s.counts["log: skipping versions that were lost with a trainer node"]
 
 
 @drill(kind=Kind.TOKEN, tier="extended", **FENCED)

@@ -68,7 +68,7 @@ def the_only_host_joins_just_before_the_head_is_lost(s, evidence):
         assert s.try_to_publish(), s.trainer.failure
     else:
         assert not s.try_to_publish()
-        assert "has a version or is older than the backup" in s.trainer.failure
+        assert "has a version or joined before the backup" in s.trainer.failure
         experiments.check_progress(s.fleet, s.trainer)
     assert s.history.latest == 3
 

@@ -244,7 +244,7 @@ def a_failed_version_stays_away_although_the_disk_takes_no_write(s, then):
 def a_trainer_is_told_if_the_disk_refuses_even_a_rename(s, restarts, keeps_chunks):
     """What comes back is the trainer's tree, or has no bytes at all. Either way it keeps its number."""
     with failed_publish(s, ("",) if keeps_chunks else (*WRITES, "rename")):
-        assert "may appear if the daemon restarts before it has room" in s.trainer.failure
+        assert "may appear if the daemon restarts before the disk has room" in s.trainer.failure
         given = weights.checkpoint(s.trainer.model.weights)
         if restarts:
             s.head.kill()
@@ -306,7 +306,7 @@ def the_snapshot_returns_if_the_staged_version_is_never_published(s, how):
     with mock.patch.object(snapshots, "STAGING_IDLE_S", 40):
         stager = s.world.spawn(s.head.host, "stager", stage)
         s.sleep(2)
-        assert s.counts["log: old chain deleted for room; the slot is synced"] == 1
+        assert s.counts["log: deleted the old patch chain to free disk space; the slot is synced instead"] == 1
         if how == "power":
             s.reboot(s.head, keeps_names=True)
         elif how == "both":
@@ -336,7 +336,7 @@ def a_host_whose_snapshot_gives_way_to_staged_files_copies_blocks(s):
         s.until(lambda: stopped, 5)
     folder = staging.ranks_folder(s.head.home / "slots" / staging.DEFAULT_NAME, STREAM, "step", "")
     s.head.ask(lambda client: make_room(client, STREAM, folder))
-    assert s.counts["log: old chain deleted for room; the slot is synced"] == 1
+    assert s.counts["log: deleted the old patch chain to free disk space; the slot is synced instead"] == 1
     s.thaw(host)
     s.expect(host, 2)
     assert s.counts["log: fetching blocks"]

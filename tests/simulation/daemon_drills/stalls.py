@@ -145,5 +145,5 @@ def a_new_host_tries_a_version_only_once_if_one_of_its_shares_is_frozen(s):
     s.thaw(host)
     s.sleep(3)
     s.expect(s.fleet.join(on_demand=True), 1, 60)  # the blocks of the head's share earn no second attempt
-    assert s.counts["log: could not join by blocks"] == 1
+    assert s.counts["log: could not copy the checkpoint from peers"] == 1
     s.thaw(node)

@@ -194,7 +194,7 @@ def a_full_head_syncs_its_baseline_before_its_ranks_replace_the_chain(s):
     s.trainer.ranks = 2
     s.trainer.model.reshape()
     s.try_to_publish()
-    assert s.counts["log: old chain deleted for room; the slot is synced"]
+    assert s.counts["log: deleted the old patch chain to free disk space; the slot is synced instead"]
     s.fleet.store.failing = 1.0
     s.cut_power(s.head)
     s.head.disk.capacity_bytes = s.head.capacity_bytes
@@ -214,7 +214,7 @@ def a_new_host_copies_an_earlier_version_if_the_latest_died_with_its_trainer(s):
     s.fleet.heal()
     s.sleep(8)
     s.expect(s.fleet.join(on_demand=True), 1, 60)
-    assert s.counts["log: could not join by blocks"] == 1
+    assert s.counts["log: could not copy the checkpoint from peers"] == 1
 
 
 @drill(kind=Kind.TOKEN, retain_versions=1, tier="extended")
@@ -319,7 +319,7 @@ def a_part_of_an_unheard_version_outlasts_a_failed_step(s, parent):
     with mock.patch.object(assembly, "_check_nodes"), mock.patch.object(Part, "start", side_effect=StorageError("EIO")):
         assert not s.try_to_publish()
     assert "EIO" in s.trainer.failure
-    assert s.counts["log: skipping versions that left with a trainer node"] == (parent == 1)
+    assert s.counts["log: skipping versions that were lost with a trainer node"] == (parent == 1)
     s.trainer.end_job()
     s.world.network.isolated = []
     host.start()

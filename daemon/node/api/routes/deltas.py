@@ -30,18 +30,18 @@ _Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)]
 
 
 class DeltaQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query of GET …/delta: from which version to which; without `to`, to the current one."""
+    """Query of GET …/delta: the two versions. Without `to`, the delta leads to the current version."""
 
     start: _Number = msgspec.field(name="from")
     to: _Number | None = None
     after_doubts: str = ""
-    """The IDs, joined by commas, of the stream's doubts from before the reader loaded the version `from`."""
+    """The comma-separated IDs of the doubts that the stream already had when the reader loaded the version `from`."""
     relative: bool = False
     """Ask for steps instead of values. Such a delta needs no files on the host."""
 
     @property
     def options(self) -> dict[str, bool]:
-        """The keyword arguments for the service. One that knows no relative deltas still serves the others."""
+        """The keyword arguments for the service. They suit a service without relative deltas unless one is wanted."""
         return {"relative": True} if self.relative else {}
 
     @property
@@ -65,7 +65,7 @@ class SumsQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class BacklogQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query of GET …/backlog: from which version; without it, that of the files."""
+    """Query of GET …/backlog: the version to start from. The default is the version of the node's files."""
 
     start: _Number | None = msgspec.field(name="from", default=None)
 
@@ -147,7 +147,7 @@ class DeltaEndpoint(EndpointGroup):
 
     @endpoint("GET", STREAM + "/backlog", problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError))
     async def backlog(self, call: Call[BacklogQuery, Nothing]) -> Backlog:
-        """What lies between the files and the current version."""
+        """The pending steps between the node's files and its current version."""
         return await self._service.backlog(call.stream, call.query.start)
 
 

@@ -23,17 +23,17 @@ METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class PatchInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """One transition that leads to a version."""
+    """One patch that leads to a version."""
 
     epoch: int
     version: int
     kind: str
-    """step, skip, full or base."""
+    """`step` (incremental patch), `skip` (cumulative patch), `full` (snapshot) or `base`."""
     chunks: int
     size_bytes: int
-    """Of the sealed chunks."""
+    """The size of the encrypted chunks."""
     full_bytes: int
-    """Of the whole checkpoint; 0 when its manifest is not known here."""
+    """The size of the whole checkpoint; 0 when its manifest is not known here."""
     here: bool
     """Whether every chunk of it is on this node."""
 
@@ -45,7 +45,7 @@ class PatchList(msgspec.Struct, frozen=True):
 
 
 class GroupChange(msgspec.Struct, frozen=True, kw_only=True):
-    """How much of a group of tensors a patch changes. A group has the names that differ in numbers only."""
+    """How much of a group of tensors a patch changes. Names that differ only in numbers form a group."""
 
     group: str
     elements: int
@@ -81,7 +81,7 @@ class EventBackend(Protocol):
     """The node's monitoring data. Methods raise UnknownStreamError for a stream that is not followed."""
 
     def status(self, stream: str) -> StreamStatus:
-        """One stream."""
+        """Return one stream's status."""
         ...
 
     def lives(self, stream: str) -> list[VersionLife]:
@@ -105,7 +105,7 @@ class EventBackend(Protocol):
         ...
 
     def metrics(self) -> bytes:
-        """Everything that is counted, in Prometheus's text format."""
+        """Return all metrics in Prometheus's text format."""
         ...
 
 
@@ -117,7 +117,7 @@ class EventEndpoints(EndpointGroup):
 
     @endpoint("GET", STREAM + "/lives", problems=(UnknownStreamError,))
     async def lives(self, call: Call[Nothing, Nothing]) -> LifeList:
-        """What happened to the newest versions on this node, newest first."""
+        """The timelines of the newest versions on this node, newest first."""
         return LifeList(self._service.lives(call.stream))
 
     @endpoint("GET", STREAM + "/events", problems=(UnknownStreamError,), media="text/event-stream")

@@ -51,7 +51,7 @@ class TensorQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class Index:
-    """A layout, by name."""
+    """A layout's files and tensors, indexed by name."""
 
     files: dict[str, int]
     """Size in bytes by path."""

@@ -57,7 +57,7 @@ class HistoryEndpoints(EndpointGroup):
 
     @endpoint("PUT", STREAM + "/holds/{name}", problems=(*_PROBLEMS, ForbiddenError), right=Right.PUBLISH)
     async def hold(self, call: Call[Nothing, HoldRequest]) -> None:
-        """Keep the version at which an engine is held, or cease to."""
+        """Keep the version at which an engine is held, or release that hold."""
         await self._service.hold(call.stream, call.name, call.body)
 
     @endpoint("GET", VERSION + "/archive", problems=_PROBLEMS, media=_TAR)

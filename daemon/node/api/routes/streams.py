@@ -41,8 +41,8 @@ STREAM: Final = "/v1/streams/{stream}"
 class VersionQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Query of GET …/version: wait up to `wait` seconds until the current version is at least `min`.
 
-    With `epoch`, until (epoch, version) is at least (`epoch`, `min`). With `label` it is the newest version with that
-    label that the current one is or has superseded, `min` and `epoch` bounding it from below.
+    With `epoch`, until (epoch, version) is at least (`epoch`, `min`). With `label`, the answer is the newest version
+    with that label, up to the current one. `min` and `epoch` are then its lower bound.
     """
 
     min: Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)] = 0
@@ -73,9 +73,9 @@ class StreamEndpoints(EndpointGroup):
         problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError, VersionNotReadyError),
     )
     async def version(self, call: Call[VersionQuery, Nothing]) -> VersionInfo:
-        """The current version; with min and wait, once it is at least that; with label, the newest with it.
+        """The current version. With min, wait for at least that version; with label, for the newest with that label.
 
-        A wait in vain is a problem, so that `curl -f` and every other client notice it.
+        A timeout is an error response, so that `curl -f` and every other client notice it.
         """
         query = call.query
         if query.label is not None:

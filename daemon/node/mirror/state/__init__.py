@@ -1,1 +1,1 @@
-"""Keep what a head has decided since its backup in the mirror, for the head that replaces it."""
+"""Mirror the changes to a head's state since its backup, for the head that replaces it."""

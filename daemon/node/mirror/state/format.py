@@ -31,7 +31,7 @@ Stamp = tuple[int, int]
 
 
 class State(msgspec.Struct, frozen=True, array_like=True):
-    """What a replacement needs beyond the backup and the streams' own objects."""
+    """The state that a replacement head needs besides the backup and the streams' own objects."""
 
     invites: dict[str, bytes]
     """The contents of the invite files, by file name. `jobs` is keyed in the same way."""
@@ -64,7 +64,7 @@ def seal(body: bytes, name: Stamp | str, key: Ed25519PrivateKey) -> bytes:
 
 
 def unseal(sealed: bytes, name: Stamp | str, key: Ed25519PrivateKey) -> bytes:
-    """Return what this key signed under this name. Raises SealError."""
+    """Decrypt an object that `seal` made with this key and name, and verify its signature. Raises SealError."""
     signed = decrypt(sealed, key, _DOMAIN)
     signature, body = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
     try:

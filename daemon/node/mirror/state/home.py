@@ -1,7 +1,7 @@
 """Collect a head's state from its home, and merge a later state into a home. Both functions block.
 
-Invites, uses, withdrawals, revocations and the list of pins only add up, so a merge keeps what commands have done since
-the restore. Grants and witnesses are replaced, unless a command has changed them since.
+Invites, uses, withdrawals, revocations and the list of pins only grow, so a merge keeps the changes made since the
+restore. Grants and witnesses are replaced, unless a command has changed them since.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _MAX_PEERS: Final = 64
 
 
 def collect(home: Home, catalog: Catalog, revocations: list[bytes], peers: list[str], deletions: list[bytes]) -> State:
-    """Return the home's state, with what gossip knows. Raises HomeError, StorageError and OSError."""
+    """Return the home's state, including the records from gossip. Raises HomeError, StorageError and OSError."""
     return State(
         invites.files(home.invites),
         {path.name: path.read_bytes() for path in sorted(lookup.glob(home.invites, "*.jobs"))},

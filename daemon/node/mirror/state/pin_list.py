@@ -31,7 +31,7 @@ class PinList(msgspec.Struct, frozen=True):
         return msgspec.json.encode(self)
 
     def merged(self, other: PinList) -> PinList:
-        """Return what both know. If a pin has two keys, that of `other` counts."""
+        """Return the union of two lists. If a pin has two keys, the key in `other` wins."""
         dropped = dict.fromkeys((*self.dropped, *other.dropped))
         keys = {pin: key for pin, key in (*self.keys, *other.keys) if prefix_of(key) not in dropped}
         return PinList(tuple(keys.items()), tuple(dropped)[-_MAX_DROPPED:])

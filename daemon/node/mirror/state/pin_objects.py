@@ -56,7 +56,7 @@ class PinObjects:
     async def upload(
         self, local: Checkout, sizes: Mapping[str, int], throttle: Callable[[int], Awaitable[None]]
     ) -> None:
-        """Upload what `sizes` lacks. Each block is verified first."""
+        """Upload the objects that are missing from `sizes`. Each block is verified first."""
         blocks = await asyncio.to_thread(lambda: block_table(local.layout).tolist())
 
         def read(number: int) -> bytes:

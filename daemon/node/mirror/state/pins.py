@@ -96,7 +96,7 @@ class PinMirror:
     async def download(self, pin: VersionId, folder: Path, threads: int) -> Checkout:
         """Write a pin's files into a new directory. Raises BucketError and StorageError."""
         if self._bucket is None or pin not in self._keys:
-            raise BucketError("this node does not use the mirror that has it")
+            raise BucketError("this node does not use the mirror that holds this pinned version")
         return await PinObjects(self._bucket, self._folder, pin, self._keys[pin]).download(folder, self._space, threads)
 
     async def run(self, bucket: Bucket, write_state: Callable[[], Awaitable[None]]) -> None:
@@ -148,7 +148,8 @@ class PinMirror:
                     await objects.upload(local, sizes, self._driver.peers.chunk_io.throttle_upload)
                 elif not objects.is_whole(sizes):
                     raise BucketError(
-                        "neither this head nor the mirror has all of it", remedy="pin it again, or unpin it"
+                        "neither this head nor the mirror has a complete copy of the pinned version",
+                        remedy="pin it again, or unpin it",
                     )
             except _FAILURES as error:
                 self._whole.discard(pin)
@@ -161,7 +162,7 @@ class PinMirror:
         return sum(map(len, listed.values()))
 
     async def _adopt(self, bucket: Bucket, listed: Mapping[str, Mapping[str, int]]) -> list[str]:
-        """Add the pins that the mirror has and the list lacks, as after the loss of the state. Name the rest."""
+        """List the mirror's pins that a lost state has left unlisted. Return a problem for each one without a key."""
         strays = []
         for prefix in sorted(listed.keys() - {*map(prefix_of, self._keys.values()), *self._list.dropped}):
             try:
@@ -181,7 +182,7 @@ class PinMirror:
         return strays
 
     async def _register(self) -> None:
-        """Drop the pins of deleted streams. With `mirror.fence`, add those that are older than the mirror's list."""
+        """Drop the pins of deleted streams. With `mirror.fence`, add the local pins that the list lacks."""
         gossip = self._driver.view.records
         async with self.barrier.lock:
             streams = sorted(gossip.streams) if self.barrier.is_required() else []

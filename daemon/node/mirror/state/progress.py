@@ -15,13 +15,13 @@ class Progress(msgspec.Struct, frozen=True):
     """How far a home has read and written the mirror's state. Its methods raise StorageError."""
 
     stamp: tuple[int, int] = (0, 0)
-    """The home knows all that the state with this (term, serial) holds, and so does any backup of it."""
+    """The (term, serial) of the latest mirrored state that this home, and so any new backup of it, includes."""
     backup_invites: frozenset[str] | None = None
     """From a restore until the mirror has been read, the IDs of the invites that may be out of date."""
     kept: frozenset[str] = frozenset()
-    """The settings that commands have changed during that time."""
+    """The settings that commands have changed between a restore and the first read of the mirror."""
     found_none: bool = False
-    """The mirror had no state then. It may yet appear, as when its directory is mounted late."""
+    """Whether the mirror had no state at that first read. One may yet appear, as when a directory is mounted late."""
     backup_stamp: tuple[int, int] = (0, 0)
     """The home's `stamp` when `found_none` was set. A state that appears afterwards is merged only if it is newer."""
 

@@ -26,7 +26,7 @@ Roster = dict[bytes, dict[Key, int]]
 
 
 class RosterFile:
-    """Holds the encoded roster in `data`, so that it reaches the mirror even if the disk is full."""
+    """Holds the encoded member list in `data`, so that it reaches the mirror even if the disk is full."""
 
     def __init__(self, home: Home) -> None:
         self._path = home.root / PATH
@@ -35,7 +35,7 @@ class RosterFile:
             self.data = self._path.read_bytes()
 
     def update(self, added: Iterable[Roster], removed: Iterable[Member] = (), now_s: int = 0) -> None:
-        """Change the roster, and drop what expired long ago."""
+        """Change the member list, and drop the memberships that expired long ago."""
         roster = decode(self.data)
         for issuer, ends in (item for each in added for item in each.items()):
             known = roster.setdefault(issuer, {})
@@ -60,7 +60,7 @@ def encode(roster: Roster, most: int = MAX_MEMBERS, now_s: int = 0) -> bytes:
 
 
 def decode(data: bytes) -> Roster:
-    """Return a roster. A damaged one is empty, and gossip fills it again."""
+    """Decode a member list. A damaged one reads as empty, and gossip fills it again."""
     try:
         return msgspec.msgpack.decode(data, type=Roster)
     except msgspec.DecodeError:

@@ -46,13 +46,13 @@ if TYPE_CHECKING:
 _log: Final = structlog.get_logger(__name__)
 
 POLL_S: Final = 5.0
-"""The delay for changes of which nothing tells the writer, such as a new peer or another issuer's revocation."""
+"""The polling interval for changes that wake no writer, such as a new peer or another issuer's revocation."""
 RETRY_S: Final = 0.25
 _DELETE_S: Final = 2.0  # the next change waits meanwhile
 
 
 class _DamagedError(BucketError):
-    remedy = "delete it to go on with the backup's tokens and rights"
+    remedy = "delete that object to continue with the backup's tokens and rights"
     exit = Exit.BAD_INPUT
 
 
@@ -173,7 +173,7 @@ class StateWriter:
             raise
 
     async def _read_with_roster(self, stamp: Stamp) -> State:
-        """Read a state and add its members. A small backup or a full disk may lack even those of an earlier one."""
+        """Read a state and add its members, even if it is old: a small backup or a full disk may have left them out."""
         state = await _read(self._bucket, self._own, stamp)
         await finish(asyncio.to_thread(lambda: self.roster.update([roster.decode(state.roster)])))
         return state
@@ -183,7 +183,9 @@ class StateWriter:
         if barrier.backup_invites is not None:
             if not stamps:
                 self.is_lost = True
-                _log.warning("the mirror has no state, so only the backup's tokens count", url=self._bucket.url)
+                _log.warning(
+                    "the mirror has no state, so this head knows only the tokens in its backup", url=self._bucket.url
+                )
             if cause := await self._why_in_doubt(stamps):
                 barrier.report_doubt(cause)
             async with barrier.lock:
@@ -234,7 +236,7 @@ class StateWriter:
         self._driver.term.require()
 
     async def _note_members(self) -> None:
-        """Add the nodes from gossip and from this head's enrollments to the roster."""
+        """Add the nodes from gossip and from this head's enrollments to the member list."""
         gossip, answered = self._driver.view.records, self._driver.enrolled.copy()
         ca_key, seen = gossip.members.ca_key, {(each.membership, each.issuer_proof) for each in gossip.nodes.values()}
         new = sorted(seen - self._noted)
@@ -263,7 +265,7 @@ class StateWriter:
         return replace(state, roster=self.roster.data)
 
     async def _put(self) -> list[Stamp]:
-        """Write a new object, and return those that it outdates."""
+        """Write a new state object, and return the objects that it supersedes."""
         own, driver, self._written = self._own, self._driver, None
         if driver.renewal.is_copied:
             raise BucketError("another daemon runs with the keys of this node", remedy="")

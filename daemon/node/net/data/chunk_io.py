@@ -26,16 +26,16 @@ _log: Final = structlog.get_logger(__name__)
 
 _TIMER_SLACK_S: Final = 0.001
 _HUNG_S: Final = 3.0
-"""A relay that stores nothing for this long loses its chunks to the next one anyway."""
+"""The disk counts as hung after this long. A relay's chunks are reassigned to the next relay by then anyway."""
 
 _THREADS: Final = usable_threads(4)
 """More threads than cores would only contend for the GIL."""
 
 _SOCKET_THREADS: Final = 128
-"""They mostly wait. One serves one direction of a connection, for the time of a frame."""
+"""Socket threads mostly wait. Each serves one direction of a connection for one frame."""
 
 _BLOCK_THREADS: Final = 16
-"""One reads, hashes and encrypts 2 to 4 GB/s. With few cores there are still two, since a read may wait for a disk."""
+"""Each reads, hashes and encrypts 2 to 4 GB/s. With few cores there are still two, since a read may wait for a disk."""
 
 WAITING_BYTES: Final = 32 * 1024 * 1024
 """Data connections stop reading once this much is waiting to be stored. A longer queue falls out of the CPU cache,
@@ -63,7 +63,9 @@ class ChunkIo:
         self._most_waiting = min(memory_limit // 4, WAITING_BYTES)
         self._connections = connections
         self._threads = Workers(_THREADS, "chunks")
-        self._readers = LazyWorkers(_THREADS, "chunk-reads")  # so that no step is stored behind a snapshot's reads
+        self._readers = LazyWorkers(
+            _THREADS, "chunk-reads"
+        )  # so that no incremental patch is stored behind a snapshot's reads
         self.socket_threads = LazyWorkers(min(_SOCKET_THREADS, affordable_threads()), "sockets")
         self.block_threads = LazyWorkers(max(2, usable_threads(_BLOCK_THREADS)), "block-reads")
         self.upload_bytes = memory_limit // 4

@@ -83,7 +83,7 @@ LOST_TIMEOUTS: Final = 3
 """After this many timeouts in a row, which take at least 1.4 s, the path is taken to drop a packet for its size."""
 
 _OUTAGE_TIMEOUTS: Final = 5
-"""The same once a large packet has passed. An outage of that length would end the control connection too."""
+"""Replaces LOST_TIMEOUTS once a large packet has passed. So long an outage would end the control connection too."""
 
 
 class DataConnection(asyncio.BufferedProtocol):

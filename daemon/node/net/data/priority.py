@@ -37,16 +37,16 @@ PAUSE_S: Final = 0.9
 """The longest pause of block uploads, far below the silence after which a joining host asks others."""
 
 RUN_S: Final = 0.1
-"""How long they then run, so that a long step loses a tenth of its time to them."""
+"""How long block uploads run between two pauses, so that they take a tenth of a long step's time."""
 
 CREDIT_S: Final = 30.0
-"""Joining hosts may be paused or throttled for this much longer than they are not. Then they get half of the time."""
+"""Joining hosts can be paused or throttled for up to this long in a row. After that, they run freely half the time."""
 
 FREE_S: Final = 2.0
-"""They get that half in turns of this length."""
+"""The length of each period in which joining hosts run freely, once CREDIT_S is used up."""
 
 CHUNK_HOLD_S: Final = 0.05
-"""A step counts as in progress for this long after one of its chunks. One on a slow link leaves the CPU idle."""
+"""A step counts as in progress for this long after one of its chunks. Over a slow link, it leaves the CPU idle."""
 
 _ARRIVING_S: Final = 0.15
 _LOOK_S: Final = 0.01
@@ -85,9 +85,9 @@ class TrafficPriority:
         return bool(self._yielding)
 
     def note_step_chunk(self, now_s: float) -> None:
-        """Note that a chunk of a step is about to be sent, because a small patch would be over before the next update.
+        """Note that an incremental patch's chunk is about to be sent, since a small patch ends before the next update.
 
-        One that arrives counts too, since the requests and acknowledgments for the next ones share the uplink.
+        An incoming chunk counts too, since the requests and acknowledgments for the next ones share the uplink.
         """
         is_first, self._patch_seen_s = now_s - self._patch_seen_s > PRESUMED_S, now_s
         if is_first and any(each.is_contended for each in self._yielding):
@@ -130,7 +130,7 @@ class TrafficPriority:
         return has_step and self._may_yield(now_s) and now_s >= self._runs_until_s
 
     def _may_yield(self, now_s: float) -> bool:
-        """Count the time since the last call, and return whether joining hosts can spare more."""
+        """Update the credit for the time since the last call, and return whether joining hosts may still be slowed."""
         passed_s, self._counted_s = now_s - self._counted_s, now_s
         is_yielding = self.is_pausing or (self._is_contended and bool(self._yielding))
         self._credit_s = min(self._credit_s + (-min(passed_s, PAUSE_S) if is_yielding else passed_s), CREDIT_S)

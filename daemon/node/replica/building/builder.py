@@ -5,7 +5,7 @@ Every build is a source, then any patches that are already decoded, then a chain
 | Build | Source | Change logs | Chain |
 |---|---|---|---|
 | A new version | A slot, a local base or nothing | | Any |
-| A staged step | A slot | The step's | |
+| A staged patch | A slot | The patch's | |
 | The rest of an `EarlyBuild` | Its writer | | Without the chunks that it has applied |
 | The standby slot | The previous version's slot | The commit's, if they were kept | Otherwise, the commit's |
 | A copy | A slot or a local base | | |
@@ -71,7 +71,7 @@ DECODED_PER_PATCH_BYTE: Final = 5
 """A change takes about 1.6 bytes in a patch with one band, and up to 8 in a change log or an undo journal."""
 
 _MIN_DROPPED_BYTES: Final = 256 << 20
-"""A pass may keep this much of the headers and side files that it replaces, or as much as its logs may take."""
+"""A pass may buffer this many bytes of the headers and side files that it replaces, or its logs' budget if larger."""
 
 _JOURNAL_SHARE: Final = 0.5
 """A second copy is preferred to an undo journal of more than this share of the model."""
@@ -80,7 +80,7 @@ _CACHED_SHARE: Final = 0.25
 """A model of up to this share of the memory is assumed to stay in the page cache between two passes."""
 
 _CACHED_PATCHES: Final = 4
-"""Such a model is assumed to take this many steps before the kernel writes it back."""
+"""Such a model is assumed to take this many patches before the kernel writes it back."""
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -176,8 +176,8 @@ class VersionBuilder:
     """Builds one stream's versions from the chunk store. One call at a time.
 
     Every byte is checked before a commit: against the signed checksums, or with BLAKE3 if the patch has none or
-    `verify_first` is set. If the slots hash on read, a step that read only the elements it changes is committed
-    unproven instead, except once in `hash_every_s`.
+    `verify_first` is set. If the slots hash on read, a patch that read only the elements it changes is committed
+    unverified instead, except once in `hash_every_s`.
     """
 
     def __init__(self, slots: StreamSlots, store: ChunkStore, *, threads: int, verify_first: bool) -> None:
@@ -244,7 +244,7 @@ class VersionBuilder:
         return not is_deferred or source is None or self._hashes_owed > 0
 
     def prove(self, slot: Slot, patch: Transition) -> bool:
-        """Hash a version that was committed unproven, and return whether it is right. `patch` leads to it."""
+        """Hash a version that was committed unverified, and return whether it is right. `patch` leads to it."""
 
         def matches(files: ByteSource) -> bool:
             return self._matches(patch, lambda hash_block: block_digests(files, self._threads, hash_block=hash_block))

@@ -1,4 +1,4 @@
-"""Decode a step into a log while its chunks arrive, so that little is left to do for a reader's delta."""
+"""Decode an incremental patch into a log while its chunks arrive, so that a reader's delta is ready sooner."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class DecodeAhead(Generic[L]):
     ) -> None:
         """Decode the `new` chunks, or for None the rest of a signed patch. `begin` returns an empty log. Blocks.
 
-        A failure only discards the log. Whoever decodes the patch afresh reports what is wrong, if anything is.
+        A failure only discards the log. Any real error is reported when the patch is decoded again.
         """
         if of.attempt == self.ended:
             return

@@ -132,7 +132,7 @@ class MetadataReader:
         return await self._read(manifest, read_digests)
 
     def engine_settings(self, manifest: bytes) -> str:
-        """Return what a version declares. For one that has left the gossip window, the latest version stands in."""
+        """Return a version's declared engine settings, or the latest version's if it has left the gossip window."""
         return self._view.engine_settings(self._stream, manifest)
 
     def format_name(self, manifest: bytes) -> str:

@@ -1,4 +1,4 @@
-"""Make relative deltas from the stored patches alone, and say why a step gives none. Every call blocks.
+"""Make relative deltas from the stored patches alone, and say why a patch gives none. Every call blocks.
 
 Nothing here reads a slot, so nothing here can tell whether a patch gives the signed version. A delta therefore carries
 the signed element sums of both its versions, and its reader checks them.
@@ -58,7 +58,7 @@ class DeltaBudget:
 
     @property
     def share_bytes(self) -> int:
-        """The part of one stream."""
+        """One stream's share of the budget."""
         return self.limit_bytes // (len(self.streams) or 1)
 
 
@@ -77,7 +77,7 @@ class RelativeSteps:
         self.ahead = DecodeAhead[StepLog](store)
         self._sound = b""  # the publish ID of the last patch that was decoded whole
         self._copy_bytes = 0  # of the last delta's file in MEMORY, which takes from the next delta's room
-        self._step_bytes = 0  # of a decoded step in the last delta, as a guess for the next
+        self._step_bytes = 0  # of a decoded patch in the last delta, as a guess for the next
         self.layout_of = lru_cache(_CACHED_PATCHES)(partial(read_layout, store))
         """Returns a patch's layout. The last ones stay in memory, with the tables that were derived from them."""
         self._read_sums = lru_cache(_CACHED_PATCHES)(partial(read_sums, store))  # it decrypts the whole digest table
@@ -85,7 +85,9 @@ class RelativeSteps:
     def _sums(self, patch: Transition) -> NDArray[np.uint64]:
         data, layout = self._read_sums(patch), self.layout_of(patch)
         if len(data) != 8 * len(layout.derived(_regions)):
-            raise LoadInFullError(f"version {patch.version} has no element sums, as with an older head")
+            raise LoadInFullError(
+                f"version {patch.version} has no element sums, probably because its head runs an older release"
+            )
         return np.frombuffer(data, "<u8")
 
     def sums(self, patch: Transition) -> TensorSums:
@@ -111,7 +113,7 @@ class RelativeSteps:
         Raises ChunkMissingError, ChunkCorruptError or SealError if the patch cannot be read.
         """
         if patch.kind is not Route.STEP:
-            return f"version {patch.version} did not arrive as a step"
+            return f"version {patch.version} did not arrive as an incremental patch"
         if parent_patch is None:
             return f"the patch to the version before {patch.version} is not stored"
         try:
@@ -135,7 +137,7 @@ class RelativeSteps:
         return patch.attempt == self._sound
 
     def decode(self, of: Opening | Transition, new: Arrived) -> None:
-        """Do `DecodeAhead.add` for the next delta's patch."""
+        """Call `DecodeAhead.add` for the next delta's patch."""
         with self._lock:
             self.ahead.add(of, new, self._begin, self._add)
 
@@ -154,7 +156,7 @@ class RelativeSteps:
     ) -> RelativeDelta:
         """Return the finished delta along `route`, in memory or in `folder`. `start` and `end` lead to its two ends.
 
-        A patch that leads to the version reached so far is undone. `check` is called between steps, and may raise to
+        A patch that leads to the version reached so far is undone. `check` is called between patches, and may raise to
         end the work. Raises LoadInFullError with the cause, NoSpaceError, and what reading a patch raises.
         """
 
@@ -224,7 +226,7 @@ class RelativeSteps:
         return sum(map(self._expected_bytes, route)) * _copies(route) < self._room_bytes(layout)
 
     def _expected_bytes(self, of: Opening | Transition) -> int:
-        """Guess a patch's decoded size: that of the last step, as far as its own size makes that plausible."""
+        """Estimate a patch's decoded size from the last patch's, within the range that its own size allows."""
         if isinstance(of, Opening):
             return self._step_bytes
         usual_bytes = DECODED_PER_PATCH_BYTE * size_of(of)
@@ -251,13 +253,13 @@ class RelativeSteps:
 
 
 def _copies(route: Sequence[object]) -> int:
-    """Return how often a buffer holds each change. The steps of a chain are merged behind their logs."""
+    """Return how often a buffer holds each change. The patches of a chain are merged behind their logs."""
     return min(len(route), 2)
 
 
 @contextmanager
 def _explained(patch: Transition) -> Iterator[None]:
-    """Turn what the decoder says about a patch into LoadInFullError."""
+    """Convert the decoder's errors to LoadInFullError."""
     try:
         yield
     except NeedsValuesError as error:

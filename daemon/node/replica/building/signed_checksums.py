@@ -11,7 +11,7 @@ from .....storage.verify import BlockHash, block_checksum, block_digest, block_s
 def cheapest_hash(of: Opening | Transition, last_step: BlockHash) -> BlockHash:
     """Return the cheapest block hash that verifies a patch's result.
 
-    An announcement does not say what will be signed, so it is expected to be like the last step, which had `last_step`.
+    An announcement does not name its checksum, so the previous patch's hash, `last_step`, is assumed.
     """
     if isinstance(of, Opening):
         return block_sum if len(of.parts) > 1 and last_step is block_checksum else last_step

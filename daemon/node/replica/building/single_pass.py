@@ -5,12 +5,12 @@ A `Walk` over the blocks cuts the files into *windows* that fit the memory. A wi
 
 The files have the last patch's layout from the start, so no byte moves twice, however many layouts lie between.
 
-A walk costs Python work for each chunk. If nobody keeps the changes and the result is hashed, many steps with one
-band therefore go through a `Replay` instead, which takes those of all patches at once. So does any number of such steps
-after a snapshot.
+A walk costs Python work for each chunk. If nobody keeps the changes and the result is hashed, a long chain of
+incremental patches with one band therefore goes through a `Replay` instead, which applies the chunks of all patches at
+once. So does any number of such patches after a snapshot.
 
-On both ways, a `SnapshotSource` fills each window of new files, so a snapshot's chunks are not read to plan them.
-A snapshot with several parts is walked instead, because its chunks have many segments and are not in the files' order.
+In both cases, a `SnapshotSource` fills each window of new files, so a snapshot's chunks are not read to plan them. A
+snapshot with several parts is walked instead, because its chunks have many segments and are not in the files' order.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _AHEAD_SHARE: Final = 4
 """Chunks of a snapshot that are read before their window take this share of the memory beside that window."""
 
 _LONG_CHAIN: Final = 9
-"""Fewer patches are walked, which costs little more and checks each record."""
+"""The shortest chain that uses a `Replay`. Shorter ones are walked, which costs little more and checks each record."""
 
 _Copy = tuple[int, int, int, int, int]
 
@@ -92,7 +92,7 @@ class Pass:
 
     @property
     def is_traced(self) -> bool:
-        """Whether the lineage is complete, as `SinglePass` requires. That of a lone patch need not be."""
+        """Whether the lineage has every layout, as `SinglePass` requires. A single patch may lack them."""
         return len(self.lineage.layouts) > len(self.patches)
 
 
@@ -121,7 +121,7 @@ class _Filler:
         return bool(self._unfilled)
 
     def fill(self, blocks: range, dropped: Numbers) -> None:
-        """Hold and fill some blocks, and the dropped regions with these negative numbers unless that was done."""
+        """Fill some blocks in the buffer, and any unfilled dropped regions. `dropped` has their negative numbers."""
         self._buffer.hold(np.arange(blocks.start, blocks.stop))
         _, runs, common = overlaps(np.array([(blocks.start, blocks.stop)]) * BLOCK_BYTES, self._runs)
         files, targets = self._files[runs], dict[int, Bytes]()

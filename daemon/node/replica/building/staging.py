@@ -1,4 +1,4 @@
-"""Decode the next step before it is applied, so that an engine gets its delta without a pass over the model.
+"""Decode the next patch before it is applied, so that an engine gets its delta without a pass over the model.
 
 Decoding only reads the current slot, and only the elements that change. Each record's old and new values are checked
 against its signed checksums, so damage elsewhere in the slot cannot reach the result. That does not hold for records
@@ -46,7 +46,7 @@ class Staging:
         self._threads = threads
 
     def decode(self, of: Opening | Transition, source: Slot, new: Arrived | None) -> None:
-        """Do `DecodeAhead.add` for a patch that starts from `source`."""
+        """Call `DecodeAhead.add` for a patch that starts from `source`."""
         self.ahead.add(of, new, partial(self._begin, source), partial(self._decode, source, of.version))
 
     def complete(self, patch: Transition, source: Slot) -> Changes | None:
@@ -62,9 +62,9 @@ class Staging:
 
     def _begin(self, source: Slot, of: Opening | Transition) -> _Log:
         if self._slots.doubts.covering((of.epoch, of.version)):
-            raise StorageError("it leads to a version in doubt")
+            raise StorageError("the patch leads to a version whose bytes are in doubt")
         if needs_slot(source.layout):
-            raise StorageError("it has packed tensors")
+            raise StorageError("the model has packed tensors")
         layout = read_layout(self._store, of)
         tensor_regions(source.layout, layout)  # raises if there can be no delta
         partners = None if layout == source.layout else np.array(match_regions(source.layout, layout), np.int64)
@@ -76,15 +76,15 @@ class Staging:
         def add(read: Chunk) -> None:
             for batch in decode_chunk(read(), files if partners is None else Renumbered(files, partners)):
                 if batch.scanned:
-                    raise StorageError("it has several bands")
+                    raise StorageError("the patch has several bands")
                 if not log.append(batch):
-                    raise StorageError("it has more changes than there is room to log")
+                    raise StorageError("the patch has more changes than the change log can hold")
 
         try:
             with self._slots.hold(source) as files:
                 for_each(add, chunks, self._threads)
         except BaseException as error:
             log.close()
-            if isinstance(error, BaseMismatchError):  # the step may still succeed, in the standby slot
+            if isinstance(error, BaseMismatchError):  # the patch may still succeed, in the standby slot
                 self._slots.auditor.suspect(source, f"it does not fit the patch to version {version}", IN_WEIGHTS)
             raise

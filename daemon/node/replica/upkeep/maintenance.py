@@ -34,7 +34,7 @@ LEASE_CHECK_S: Final = 1.0
 RETENTION_S: Final = 30.0
 
 _RECORDS_PER_COMMIT: Final = 128
-"""Retention looks at every patch record, so it waits for one more commit for each so many of them."""
+"""Retention scans every patch record, so it skips one commit for each so many records."""
 
 
 class Maintenance:
@@ -76,7 +76,7 @@ class Maintenance:
         """Each second, expire leases, look for removed slots and chunks, and free space for postponed work."""
         while True:
             await asyncio.sleep(LEASE_CHECK_S)
-            with going_on("progress not measured"):
+            with going_on("could not measure a stream's progress"):
                 for replica in self._replicas.values():
                     replica.progress.read()
             async with self._maintaining_slots:
@@ -140,7 +140,7 @@ class Maintenance:
 
     @property
     def margin_bytes(self) -> int:
-        """What stays free in the home besides the result of `free`."""
+        """The bytes that stay free in the home in addition to the result of `free`."""
         return self._room.space.margin_bytes
 
     def ram_bytes(self) -> int:

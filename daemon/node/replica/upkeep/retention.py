@@ -1,8 +1,8 @@
 """Decide which patches stay on this host, and delete the chunks of the others.
 
-A host keeps the newest patches within its limits, and those that a planned chain or running work needs. The
-publisher also keeps complete chains to its retained versions, from a snapshot and from each registered base. Unless
-a number of versions is configured, older steps then fill the room that the home is sized for.
+A host keeps the newest patches within its limits, and those that a planned chain or running work needs. The publisher
+also keeps complete chains to its retained versions, from a snapshot and from each registered base. Unless a number of
+versions is configured, older incremental patches then fill the room that the home is sized for.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ SWEEP_S: Final = 600.0
 SWEEP_CHUNKS: Final = 256
 
 HOME_SHARE: Final = CHUNKS_SHARE - SLACK_SHARE
-"""Older steps stay while all chunks take this many model sizes at most."""
+"""Older incremental patches stay while all chunks take this many model sizes at most."""
 
 STEPS_SHARE: Final = 0.55
 """The limit for patches other than snapshots, so that a host still has room to download one."""
 
 _MAX_EXPIRED: Final = 8192
-"""A host that stays behind keeps so many headers for an older chain."""
+"""The most expired headers that a lagging host keeps in order to use an older chain."""
 
 _MEMORY_PER_CHUNK: Final = 1024
 """One chunk is retained for this many bytes of `storage.memory_limit`, which bounds the chunk tables."""
@@ -75,7 +75,7 @@ def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
 def _least_useful(
     patches: Iterable[Transition], stored_bytes: Callable[[Transition], int], size_bytes: float, spared_bytes: float
 ) -> list[Transition]:
-    """Return patches that free `size_bytes`, with the steps last, and never the newest `spared_bytes` of those."""
+    """Choose patches to delete to free `size_bytes`. Incremental ones go last, and the newest `spared_bytes` stay."""
     ranked = sorted(patches, key=lambda each: (each.kind is Route.STEP, each.order))
     while ranked and ranked[-1].kind is Route.STEP and size_of(ranked[-1]) <= spared_bytes:
         spared_bytes -= size_of(ranked.pop())
@@ -130,9 +130,9 @@ def surplus(
 
 
 def weak_shortcuts(known: Iterable[Transition], here: Sequence[Transition]) -> set[bytes]:
-    """Return the publish IDs of the cumulative patches that save less than half of their steps, which are `here`.
+    """Return the publish IDs of the cumulative patches that save less than half of the patches `here` they replace.
 
-    The home has no room for both, and only the steps help a host at any version.
+    The home has no room for both, and only the incremental patches help a host at any version.
     """
     steps, bases = {each.target: each for each in here if each.kind is Route.STEP}, registered_bases(known)
     weak = set()
@@ -153,7 +153,7 @@ def fitting(
     model_bytes: int,
     free_bytes: int,
 ) -> set[bytes]:
-    """Return the publish IDs of the first `wanted` patches that fit beside those `here` that are not `gone`."""
+    """Return the publish IDs of the first `wanted` patches that fit beside those in `here` but not in `gone`."""
     counted: set[bytes] = set()
 
     def added_bytes(patch: Transition) -> int:
@@ -191,7 +191,7 @@ def delete_chunks(
         try:
             doomed.update(chunk_names(store, transition))
         except (StorageError, SealError) as error:
-            _log.debug("chunks not listed", version=transition.version, reason=str(error))
+            _log.debug("could not list a patch's chunks", version=transition.version, reason=str(error))
     doomed |= metadata
     for transition in kept:
         if not doomed:
@@ -281,9 +281,9 @@ class Retention:
         return False
 
     def _without_trainers(self, stream: str, known: Sequence[Transition]) -> list[Holdings]:
-        """Return what outlasts the other trainer nodes of a sharded stream, among the connected nodes and among all.
+        """Return the holdings without a sharded stream's other trainer nodes, for connected nodes and for all nodes.
 
-        A host that is cut off may have the steps' only base.
+        A host that is cut off may have the only base of the incremental patches.
         """
         view, trainers = self._driver.view, {part.node for each in known if each.parts[1:] for part in each.parts}
         choices = (None, view.records.nodes) if trainers else ()
@@ -373,7 +373,7 @@ class Retention:
     ) -> None:
         if gone:
             stream, known = replica.stream, self._driver.view.records.routes(replica.stream)
-            # Verification, deltas and steps taken backwards need the metadata of the version that they start from.
+            # Verification, deltas and undoing patches need the metadata of the version that they start from.
             doomed = {each.attempt for each in gone}
             held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
             held |= {each.source for each in here if each.kind is Route.STEP and each.attempt not in doomed}
@@ -389,7 +389,7 @@ class Retention:
         return copied | {base.manifest} if base and not replica.slots.slots() else copied
 
     def _unfetched(self, stream: str, known: Sequence[Transition], gone: Sequence[Transition]) -> set[bytes]:
-        """Return the publish IDs of the patches that have only metadata here, and are no newer than a deleted step."""
+        """Return the publish IDs of metadata-only patches that are no newer than a deleted incremental patch."""
         if self._is_origin(known) or self._driver.view.uncounted(stream):  # peers count on an origin's metadata
             return set()
         view, last = self._driver.view, max((each.order for each in gone if each.kind is Route.STEP), default=(0, 0))
@@ -437,9 +437,9 @@ class Retention:
     ) -> None:
         """Delete the chunks from an earlier run that no patch names, left by a crash during a publish or download.
 
-        This waits until every stream is at its latest version or SWEEP_S has passed, unless `at_once` is set.
-        It always waits for missing records. The stored indexes say what stays, since the swarm may not have loaded
-        them. Of a stream that is not followed, the patches made here and the steps from `pending` stay.
+        This waits until every stream is at its latest version or SWEEP_S has passed, unless `at_once` is set. It always
+        waits for missing records. The stored indexes say what stays, since the swarm may not have loaded them. Of a
+        stream that is not followed, the patches made here and the patches from `pending` stay.
 
         Chunks that were made here may be the only copy, and a peer may bring their lost index back. They go only
         `at_once`, and then only after SWEEP_S, unless their stream's latest version is `in_slots`.
@@ -462,7 +462,7 @@ class Retention:
             except (ChunkMissingError, ChunkCorruptError):
                 return  # until its index has been fetched again, any chunk may be one of its own
             except SealError as error:
-                _log.debug("chunks not listed", version=step.version, reason=str(error))
+                _log.debug("could not list a patch's chunks", version=step.version, reason=str(error))
         count = 0
         while self._unclaimed:
             some = [self._unclaimed.pop() for _ in range(min(SWEEP_CHUNKS, len(self._unclaimed)))]

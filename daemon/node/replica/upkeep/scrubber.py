@@ -208,7 +208,7 @@ class Scrubber:
         except (SlotGoneError, SlotsBusyError, VerifyStoppedError) as error:
             return Checked(slot, blocks, len(bad), len(bad), str(error))  # replaced by a newer version, or being read
         except (StorageError, ProtocolError, OSError) as error:
-            _log.warning("check failed", stream=slot.stream, version=slot.version, reason=str(error))
+            _log.warning("slot check failed", stream=slot.stream, version=slot.version, reason=str(error))
             self._replica.failures.report(f"version {slot.version} could not be verified or repaired: {error}")
             return Checked(slot, blocks, len(bad), len(bad), str(error))
         finally:

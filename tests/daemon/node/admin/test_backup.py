@@ -114,7 +114,7 @@ def test_an_old_backup_in_a_secret_restores_once_and_never_starts_another_node(r
     assert identity.Identity.load(home).not_after > now
     assert not backup.ensure_restored(secret, home, {"node": {"advertise": ("localhost:1",)}})
     assert Config.load(home).node.addresses == ("localhost:1",)
-    with pytest.raises(HomeError, match="another node"):
+    with pytest.raises(HomeError, match="a different node"):
         backup.ensure_restored(secret, make_head(root / "other").home, {})
     secret.write_bytes(b"torn")
     assert "damaged" in backup.ensure_restored(secret, home, {})

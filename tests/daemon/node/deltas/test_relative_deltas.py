@@ -130,7 +130,7 @@ async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
                 await fleet.client.next_delta(STREAM, start, PATIENCE_S, end=start + 1, relative=True)
         monkeypatch.setattr(fleet.replica.steps, "_read_sums", lambda _: b"")
         for ask in (fleet.client.delta(STREAM, 2, relative=True), fleet.client.sums(STREAM)):
-            with pytest.raises(LoadInFullError, match="older head"):
+            with pytest.raises(LoadInFullError, match="older release"):
                 await ask
 
 

@@ -463,7 +463,7 @@ async def test_a_claim_that_failed_is_not_made_later(homes, monkeypatch):
     with monkeypatch.context() as patched:
         patched.setattr(Bucket, "swap", mock.AsyncMock(return_value=None))
         assert not await gets(fence, 2)
-    assert "keeps writing" in fence.problems()[0]
+    assert "keeps overwriting" in fence.problems()[0]
     await fence.confirm()
     assert not fence.problems()
     assert await gets(homes.fence(homes.restored()), 2)

@@ -87,12 +87,12 @@ async def test_a_token_publishes_no_other_stream_and_creates_only_so_many(root, 
         for node, own, stream, reason in [
             ("trainer", step["big"], "", "qwen.big, which is in use"),
             ("trainer", None, stream_of("big"), "qwen.big, which is in use"),
-            ("trainer", None, stream_of("new"), "is none of them"),
-            ("trainer", step["fp8"], stream_of("new"), "is none of them"),
-            ("trainer", step["bf16"], stream_of("new"), "is none of them"),
+            ("trainer", None, stream_of("new"), "names none of them"),
+            ("trainer", step["fp8"], stream_of("new"), "names none of them"),
+            ("trainer", step["bf16"], stream_of("new"), "names none of them"),
             ("trainer", step["fp8"], "llama.fp8", "token is for stream qwen"),
             ("trainer", step["int4"], "", "the limit for a publish token"),
-            ("other", step["fp8"], "", "is none of them"),
+            ("other", step["fp8"], "", "names none of them"),
             ("other", None, FP8, "is the format fp8 of qwen"),
         ]:
             with pytest.raises(LocalError, match=reason):

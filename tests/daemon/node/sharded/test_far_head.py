@@ -68,12 +68,12 @@ async def test_only_the_leader_of_a_running_publish_may_send_reports_and_only_so
             link.abort()
 
     leader, other = trainers
-    with pytest.raises(InvalidRequestError, match="leads no publish"):
+    with pytest.raises(InvalidRequestError, match="not leading a publish"):
         await send(leader, 100)
     with await begin(trainers) as ranks:
         await send(leader, 100)
         for node, size_bytes, why in (
-            (other, 100, "leads no publish"),
+            (other, 100, "not leading a publish"),
             (leader, 10, "the limit is 10"),
             (leader, m.MAX_MESSAGE_BYTES - 100, "too large"),
         ):

@@ -153,6 +153,6 @@ async def test_the_head_lists_only_a_nodes_own_chunks_and_signs_only_what_it_lis
             with pytest.raises(MessageError, match=r"has no part|twice or outside"):
                 name(node, first)
         name(fleet.member, own.first + own.count - 1)
-        with pytest.raises(InvalidRequestError, match="other chunks than it had named"):
+        with pytest.raises(InvalidRequestError, match="differ from those it had listed"):
             await asyncio.to_thread(ranks.commit)
     assert head.driver.swarm.gossip.head("s") is None
