@@ -255,8 +255,8 @@ def _check_moves(delta: Delta, moved: Mapping[str, int]) -> None:
     for name, signed in zip(delta, (delta.columns.end_sums - delta.columns.start_sums).tolist(), strict=True):
         if moved.get(name, signed) % 2**64 != signed:
             raise BadInputError(
-                f"tensor {name!r} does not hold version {delta.start}, or has had this delta applied already: load in "
-                "full"
+                f"tensor {name!r} does not hold version {delta.start}, or has had this delta applied already: "
+                "load in full"
             )
 
 

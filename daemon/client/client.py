@@ -1,4 +1,4 @@
-"""The typed client: what an engine, a trainer or a script asks its local daemon.
+"""The typed, blocking client through which an engine, a trainer or a script calls its local daemon.
 
     client = Client()
     version = client.wait("qwen", at_least=7)

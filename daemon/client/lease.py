@@ -74,9 +74,9 @@ class Hold:
 class Lease(Hold):
     """A hold on one version's directory, from entering the context to leaving it.
 
-    Leaving raises LeaseGoneError (or UnknownLeaseError after a restart of the daemon) when the hold was lost on
-    the way: the slot may have been withdrawn, so what was read from it must not be used. When the daemon cannot
-    be asked, NotRunningError says that much. An exception that is already under way is not replaced.
+    Leaving raises LeaseGoneError (or UnknownLeaseError after a restart of the daemon) when the hold was lost on the
+    way: the slot may have been withdrawn, so what was read from it must not be used. When the daemon cannot be asked,
+    leaving raises NotRunningError. An exception that is already under way is not replaced.
     """
 
     def __init__(

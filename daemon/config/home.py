@@ -86,7 +86,7 @@ class Home:
 
     @property
     def lock_file(self) -> Path:
-        """Held by the one process that may change the home."""
+        """The lock file, held by the one process that may change the home."""
         return self.root / "lock"
 
     def is_initialised(self) -> bool:

@@ -160,8 +160,8 @@ class Storage(Section, frozen=True):
     retain_versions: Annotated[
         Count,
         _doc(
-            "Versions per stream whose chunks are kept for others to fetch. Unless this key is set, older "
-            "incremental patches stay too, up to retain_bytes or else 0.55 times the model's size."
+            "Versions per stream whose chunks are kept for others to fetch. Unless this key is set, "
+            "older incremental patches stay too, up to retain_bytes or else 0.55 times the model's size."
         ),
     ] = _Unset.RETAIN_VERSIONS
     retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
@@ -208,8 +208,8 @@ class Storage(Section, frozen=True):
     max_delta_bytes: Annotated[
         Size,
         _doc(
-            "Size limit of a delta. A step whose delta is larger is loaded in full. With 0, several steps share a "
-            "delta up to 2% of the model or 10 GiB, and a larger step is handed out whole."
+            "Size limit of a delta. A step whose delta is larger is loaded in full. With 0, "
+            "several steps share a delta up to 2% of the model or 10 GiB, and a larger step is handed out whole."
         ),
     ] = Size(0)
     baseline: Annotated[
@@ -433,8 +433,8 @@ class Gateway(Section, frozen=True):
         int,
         msgspec.Meta(ge=1, le=100),
         _doc(
-            "Share of the engines that may restart for a new config, or do a long reload, at the same time; 100 lets "
-            "all do so at once."
+            "Share of the engines that may restart for a new config, or do a long reload, at the same time; "
+            "100 lets all do so at once."
         ),
     ] = 25
     stall_timeout_s: Annotated[

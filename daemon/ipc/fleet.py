@@ -89,7 +89,7 @@ class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
     failure: str = ""
     """Why it cannot get or load the version that it should serve, in more words than `problem` has room for."""
     format: str = ""
-    """The format that it serves or stores, if the stream has formats."""
+    """The format that the host serves or stores, if the stream has formats."""
     dropped: bool = False
     """The newest step was published without that format, so no barrier counts the host."""
 

@@ -41,7 +41,7 @@ class HostHold(msgspec.Struct, frozen=True, kw_only=True):
     reached: bool
     """Whether it serves that version or, after a release, has caught up."""
     reason: str = ""
-    """Why it does not yet."""
+    """Why `reached` is still false."""
     also_held: tuple[str, ...] = ()
     """The other streams in which the host is held."""
 

@@ -306,9 +306,9 @@ class HoldRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     version: _Number | None
     """Null releases the hold."""
     initial: _Number | None = None
-    """The hold with which the gateway was started. The node only remembers it."""
+    """The version at which the gateway was held when it started. The node only stores it."""
     inherit: str = ""
-    """Instead, take over the hold of this name as it is, unless its gateway still runs."""
+    """If set, take over the existing hold with this name instead, unless its gateway still runs."""
 
 
 class HoldInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -316,12 +316,12 @@ class HoldInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     version: int | None
-    """Null if the hold with which a gateway was started has been released."""
+    """The held version. Null after the release of a hold with which a gateway was started."""
     initial: int | None = None
     target: VersionInfo | None = None
     """The version, once it has arrived."""
     problem: str = ""
-    """Why it cannot be kept."""
+    """Why the version cannot be kept."""
 
 
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):

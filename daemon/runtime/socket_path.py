@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, cast
 
 MAX_PATH_BYTES: Final = 107
-"""What fits a sockaddr_un on Linux (108 with its final zero)."""
+"""The longest path that fits a sockaddr_un on Linux, which has 108 bytes with the final zero."""
 
 
 class SocketPath(os.PathLike[str]):

@@ -42,8 +42,8 @@ class Copies:
         share = Baseline(folder := self.inventory.home / "shares" / stream, folder)
         if is_undecided(self.gossip, stream, share):
             return (
-                f"this node holds a part of a publish to {stream} and has not heard how it ended; check on the head "
-                "whether that version exists"
+                f"this node holds a part of a publish to {stream} and has not heard how it ended; "
+                "check on the head whether that version exists"
             )
         attempts = share.pending.attempt, share.committed.attempt if share.committed.chunks else b""
         sealed = [(each.epoch, each.version) for each in self.gossip.manifests.values() if each.attempt in attempts]
@@ -66,7 +66,7 @@ class Copies:
         return ""
 
     async def unconfirmed(self, own: Identity, config: Node, known: Mapping[str, Order | None]) -> str:
-        """Run `only_here` for the streams in `known`, and ask running members wherever it finds a risk."""
+        """Return why deleting the streams in `known` could lose a version, or "". Asks running members for copies."""
         causes = {stream: cause for stream, order in known.items() if (cause := self.only_here(stream, order))}
         if not causes:
             return ""

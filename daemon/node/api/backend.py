@@ -104,7 +104,7 @@ class LifecycleBackend(Protocol):
 
 
 class LocalService(AdminBackend, EventBackend, Protocol):
-    """The node, as the local API sees it. Methods run on the event loop and return soon unless they are async.
+    """The interface through which the local API uses the node.
 
     All raise UnknownStreamError for a stream that the node does not follow. Storage errors may pass through:
     the API maps them too.
@@ -173,7 +173,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     def open_version(self, stream: str, version: int | None) -> AbstractAsyncContextManager[OpenVersion]:
-        """Hold a version open, the current one for None, as long as the context lasts. Raises UnknownVersionError."""
+        """Hold a version open while the context lasts. None means the current version. Raises UnknownVersionError."""
         ...
 
     async def next_delta(

@@ -70,7 +70,7 @@ Answer = msgspec.Struct | web.StreamResponse | None
 
 @dataclass(frozen=True)
 class Endpoint(Generic[Q, B]):
-    """One method on one path. `answer` is None where the handler answers with bytes of its own, or with nothing."""
+    """One HTTP method on one path. `answer` is None if the handler sends raw bytes or no body."""
 
     method: str
     path: str

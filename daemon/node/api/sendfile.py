@@ -34,7 +34,7 @@ A blocked sender wakes only when three quarters of the buffer are free. With the
 run out of data by then.
 """
 _PATIENCE_MS: Final = 20
-"""How long a thread itself waits for the reader: cheaper than a hop to the event loop while the reader keeps up."""
+"""How long a thread waits for the reader itself. With a fast reader, that is cheaper than using the event loop."""
 
 
 @dataclass(frozen=True)

@@ -81,7 +81,7 @@ IDLE_S: Final = 300.0
 
 
 class _StoppedError(StorageError):
-    """Nobody waits for the delta any more."""
+    """Ends the work on a delta for which no reader waits any more."""
 
 
 @dataclass(frozen=True)
@@ -655,8 +655,8 @@ class _Absolute(_Deltas):
                 return _End.of(name, manifest, route), None
         require_published(replica.stream, version, self._view.published(replica.stream))
         raise UnknownVersionError(
-            f"version {version} of {replica.stream} is not held here, and no stored patches lead to it from version "
-            f"{begin.version}",
+            f"version {version} of {replica.stream} is not held here, and no stored patches lead to it "
+            f"from version {begin.version}",
             remedy="wait until it is committed",
         )
 

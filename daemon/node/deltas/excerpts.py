@@ -78,8 +78,8 @@ async def _write(replica: Replica, manifest: bytes, names: frozenset[str]) -> IO
         room_bytes = await asyncio.to_thread(_room_bytes, replica, files)
         if size_bytes > _MAX_ROOM_SHARE * room_bytes:
             raise StorageFailedError(
-                f"{folder} has too little space for the tensors: they need {size_bytes} of its {room_bytes} free "
-                "bytes, and the rest is reserved for patches"
+                f"{folder} has too little space for the tensors: "
+                f"they need {size_bytes} of its {room_bytes} free bytes, and the rest is reserved for patches"
             )
         async with entered(_begun(folder, header)) as file:
 

@@ -78,7 +78,7 @@ class Fence:
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether the store is so slow or so long out of reach that a replacement may have gone unnoticed."""
+        """Whether the store has been unreachable or slow for so long that a replacement may have gone unnoticed."""
         return self._writes_mirror and time.monotonic() > self._checked_s + _DOUBT_S
 
     @property

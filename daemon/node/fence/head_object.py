@@ -38,7 +38,7 @@ class _Got(Protocol):
 
 
 class Store(Protocol):
-    """What the fence uses of `mirror.bucket.Bucket`."""
+    """The methods of `mirror.bucket.Bucket` that the fence uses."""
 
     url: str
     answers: int

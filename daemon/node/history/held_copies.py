@@ -34,7 +34,7 @@ LEASE_PREFIX: Final = "held-"
 _FOLDER: Final = ".held"
 _SUMS: Final = "sums.json"
 _FRESH_S: Final = 3600.0
-"""A copy whose files look untouched is hashed again for a reader after this long."""
+"""After this long, a copy is hashed again for a reader even if its files look untouched."""
 
 
 def fields_of(version: VersionId) -> dict[str, Any]:

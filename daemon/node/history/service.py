@@ -132,8 +132,8 @@ class History:
         if len({each.version for each in results}) > 1:
             numbers = ", ".join(f"{each.version} in {each.stream}" for each in results)
             raise PublishBusyError(
-                f"another publish ran between the rollbacks of two formats, so version {version} was republished as "
-                f"{numbers}",
+                "another publish ran between the rollbacks of two formats, "
+                f"so version {version} was republished as {numbers}",
                 remedy="stop the trainer, and roll back again",
             )
         first, *others = results

@@ -161,7 +161,7 @@ class Keeper:
     # -- the backup -----------------------------------------------------------------------------------------
 
     async def _summary(self) -> object:
-        """Return a value that changes when a new backup is due. A step does not change it."""
+        """Return a value that changes when a new backup is due. A new version does not change it."""
 
         def stored() -> object:
             paths = StateInventory(self._home.root, None).saved()

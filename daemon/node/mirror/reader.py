@@ -47,7 +47,7 @@ MAX_WAIT_S: Final = 60.0
 """Longest time between two tries at a mirror that fails."""
 
 FETCHES: Final = 8
-"""Chunks asked for at a time, until the round trip calls for more."""
+"""The initial number of concurrent chunk downloads. It grows if the round trip is long."""
 
 _MAX_HEARTBEAT_BYTES: Final = 4096
 

@@ -41,7 +41,7 @@ from .transfer import Transfer
 _log: Final = structlog.get_logger(__name__)
 
 SLICE_S: Final = 5.0
-"""A long upload gives way this often to new versions and to other streams."""
+"""A long upload yields this often to new versions and to other streams."""
 
 _LIST_EVERY_VERSION_UP_TO: Final = 5000  # chunks: five list requests
 _NO_VERSION: Final = (0, 0)

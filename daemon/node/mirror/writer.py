@@ -48,7 +48,7 @@ BEHIND_S: Final = 15.0
 """A version that the mirror lacks for this long is a problem."""
 
 STUCK_S: Final = 20.0
-"""After this long without a new chunk for the latest version, the fleet is taken not to have them."""
+"""After this long without a new chunk of the latest version, the fleet is assumed to lack its chunks."""
 
 _NO_STREAM: Final = ""
 """The placeholder stream name for the recovery work that precedes all streams."""
@@ -261,7 +261,7 @@ class Writer:
         return bool(self._out_of_reach(stream, place)) and not self._has_fresh_snapshot(stream, place)
 
     def _out_of_reach(self, stream: str, place: StreamMirror) -> bytes:
-        """Return the manifest of a version that the fleet has, and that only a snapshot can bring into the mirror."""
+        """For a stuck mirror, return the manifest of the fleet's newer version, which needs a snapshot, or else b""."""
         is_stuck = place.stuck_s >= STUCK_S and stream not in self._writes.errors
         recipe = self._driver.view.holdings(stream).newest() if is_stuck else None
         version = self._gossip.manifests.get(recipe.target) if recipe else None

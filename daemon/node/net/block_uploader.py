@@ -55,7 +55,7 @@ RunRead = Callable[[BlockingRead], Awaitable[Block | None]]
 
 
 async def copy_in_thread(read: BlockingRead) -> bytes | None:
-    """Run a read, and return the block as it is."""
+    """Run a read in a thread, and return the block unencrypted."""
     return await asyncio.to_thread(_copy, read, unfilled(BLOCK_BYTES))
 
 

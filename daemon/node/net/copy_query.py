@@ -45,7 +45,7 @@ async def sync_recipe(view: View, store: ChunkStore, recipe: Recipe | None) -> N
 
 
 class CopyQueries:
-    """Answers members, one question of each at a time."""
+    """Answers the members' queries, one for each member at a time."""
 
     def __init__(self, view: View, store: ChunkStore) -> None:
         self._view = view

@@ -191,7 +191,7 @@ class SwarmDriver:
         self.swarm.gossip.held_spans = held_spans
 
     def doubt_while(self, reason: Callable[[], str]) -> None:
-        """Set the callback that answers `view.unconfirmed`."""
+        """Set the callback that says why a restored head may lack versions; see `view.unconfirmed`."""
         self.swarm.unconfirmed = reason
 
     def seed_from_start(self, stream: str) -> None:
@@ -365,7 +365,7 @@ class SwarmDriver:
         self.swarm.downloader.planner.prefers_copy[stream] = prefers
 
     def settle(self, stream: str) -> None:
-        """Let a host without any version take an earlier one while the latest is not on offer."""
+        """Let a host without any version fetch an earlier one while no peer offers the latest."""
         self.swarm.downloader.planner.settle(stream)
 
     def replan(self, stream: str) -> None:

@@ -39,8 +39,8 @@ _MAX_PIECES: Final = 1 << 14
 """An answer ends after this many pieces, which bounds the memory that tiny ones take."""
 
 _AHEAD_S: Final = SILENCE_S / 3
-"""Further requests ask for no more than a peer has been sending in this time. Empty and small answers are quick on a
-slow link too, and the large ones after them would run out of time."""
+"""The requests in flight ask for at most what the peer has been sending in this time. A count would not do: small
+answers are quick even on a slow link, and the large ones after them would time out."""
 
 
 class BlockPart:

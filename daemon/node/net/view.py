@@ -119,7 +119,7 @@ class View:
         return frozenset(head.manifest for head in heads if head.stream == stream)
 
     def needed_chain(self, stream: str) -> tuple[Transition, ...]:
-        """Return the end of the bootstrap chain that no online host has reached. Hosts supply the rest."""
+        """Return a new host's patch chain, without the patches up to the last version that an online host has."""
         chain = bootstrap_chain(self.records.routes(stream), self.records.head_digest(stream) or b"")
         hosted = self.hosted_versions(stream)
         return chain[max((number for number, patch in enumerate(chain, 1) if patch.target in hosted), default=0) :]

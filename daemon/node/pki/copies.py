@@ -113,15 +113,15 @@ class Copies:
             yield f"{copied}, and this one serves; {_FIX_OTHER}; then restart this one"
         elif self._rivals:
             yield (
-                "peers hold a newer record for this node than its home does: the home was restored from a backup, or "
-                "the clock went back; the node must fetch its newer signed records from peers"
+                "peers hold a newer record for this node than its home does: the home was restored from a backup, "
+                "or the clock went back; the node must fetch its newer signed records from peers"
             )
 
     def _stand_by(self, rival: Rival) -> None:
         if not self.stands_by:
             _log.error(
-                "this daemon runs from a copy of another daemon's home, and gets no weights or requests while that "
-                "daemon runs",
+                "this daemon runs from a copy of another daemon's home, and gets no weights or requests while "
+                "that daemon runs",
                 remedy=_FIX_THIS,
             )
         self.is_copied, self._has_standby, self._record.behind = True, False, rival.serial

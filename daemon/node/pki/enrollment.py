@@ -97,7 +97,7 @@ class _TokenRefusedError(RefusedError):
 
 
 class _NotNowError(UnreachableError):
-    """An issuer answered, but cannot decide at present."""
+    """An issuer answered, but cannot decide on the enrollment now."""
 
     remedy = "see 'patchswarm status' on the head, and try again"
 
@@ -328,8 +328,8 @@ async def rejoin(token: Token, home: Home, locate: Locate | None = None) -> None
         node, is_router = config.node, not config.streams.follow
         if token.publish and not is_router and (right is None or right.stream != token.publish[0]):
             raise RefusedError(
-                f"{home.root} did not join as a publisher of stream {token.publish[0]}, so it cannot rejoin with this "
-                "publish token",
+                f"{home.root} did not join as a publisher of stream {token.publish[0]}, "
+                "so it cannot rejoin with this publish token",
                 remedy="use a token from 'patchswarm invite' without --publish, or another --home",
             )
         done = await _enroll_anywhere(token, given_addresses(home.keys), own.node_key, lambda _: None, node, locate)

@@ -112,8 +112,8 @@ class CertificateRenewal:
         issuing = self._own.issuing
         if issuing is not None and issuing.record and issuing.not_after - now < ca.NODE_VALIDITY:
             yield (
-                f"the issuing key expires on {issuing.not_after:%Y-%m-%d}, as do the certificates it issued: run "
-                "'patchswarm issuer --ca-dir DIR' on the head"
+                f"the issuing key expires on {issuing.not_after:%Y-%m-%d}, as do the certificates it issued: "
+                "run 'patchswarm issuer --ca-dir DIR' on the head"
             )
 
     @property

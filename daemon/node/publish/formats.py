@@ -41,7 +41,8 @@ class HeadFormats:
         own = next((name for name, each in members.items() if each == main), "")
         if given.is_further and (main == stream or not own):
             raise RefusedError(
-                f"stream {stream} cannot hold a further format of {main} yet: first publish {main} with formats"
+                f"stream {stream} cannot hold a further format of {main} yet: "
+                "first publish the main stream with formats"
             )
         if members.get(given.name, stream) != stream or (own not in {"", given.name} and not given.is_further):
             held = ", ".join(f"{name} in {each}" for name, each in members.items() if name)

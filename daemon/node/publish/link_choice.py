@@ -20,7 +20,7 @@ HOST_SCAN_S: Final = 0.076 / 2**30
 """CPU seconds per byte of the model that four bands add, because they classify every old weight."""
 
 LEAST_GAIN_S: Final = 0.005
-"""A smaller gain is lost in the noise, so a small model keeps the smaller patch."""
+"""The least time that one band must save. A small model gains less, and so keeps the smaller patch."""
 
 ABSENCE_S: Final = 3600
 """How long after its last record an offline host is expected back. One patch with several bands costs it a rebuild."""

@@ -45,8 +45,8 @@ _AS_SNAPSHOT: Final = (
     "the version was sent as a snapshot, because the head's disk lacks room for so large an incremental patch"
 )
 _NOT_WITHDRAWN: Final = (
-    "the signed version could not be deleted from the disk either, so it may appear if the daemon restarts before "
-    "the disk has room"
+    "the signed version could not be deleted from the disk either, "
+    "so it may appear if the daemon restarts before the disk has room"
 )
 
 
@@ -363,8 +363,8 @@ class Publisher:
         free = self._formats.first_free(stream, own)
         if asked is not None and asked < free:
             raise NotRisingError(
-                f"version {asked} of {stream} is not free in all of its formats: give {free} or higher, or omit the "
-                "number",
+                f"version {asked} of {stream} is not free in all of its formats: "
+                f"give {free} or higher, or omit the number",
                 max(free, self._next_version(stream, None)) - 1,
             )
         return max(self._next_version(stream, asked), free)
@@ -399,8 +399,8 @@ class Publisher:
             return newest + 1
         if (announced is not None or lost) and asked <= newest:
             raise NotRisingError(
-                f"version {asked} of {stream} is not above the latest, {newest}: give a higher number, or omit it to "
-                f"get {newest + 1}",
+                f"version {asked} of {stream} is not above the latest, {newest}: "
+                f"give a higher number, or omit it to get {newest + 1}",
                 newest,
             )
         return asked

@@ -184,7 +184,7 @@ class RestoreEvidence:
         return max(self._backup.peers - sum(self._issued_at(node) <= self._backup.made_at for node in others), 0)
 
     def _absent(self) -> dict[bytes, NodeRecord]:
-        """Return the nodes that may know more than the backup, and have not been heard, directly or through others."""
+        """Return the nodes that may know later versions than the backup, and whose state this head has not learned."""
         return {
             node: each
             for node, each in self._gossip.nodes.items()

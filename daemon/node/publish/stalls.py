@@ -46,7 +46,7 @@ class Holders(Generic[K]):
 
     @contextlib.contextmanager
     def holding(self, key: K, give_way: GiveWay) -> Iterator[None]:
-        """Hold a key that is free."""
+        """Register a running publish under a free key while the context lasts."""
         self._held[key] = give_way, asyncio.Event()
         try:
             yield

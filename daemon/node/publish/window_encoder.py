@@ -164,6 +164,6 @@ def _add(builder: ChunkBuilder, piece: _Piece, old: _Side | None, new: _Side) ->
         apply_chunk(trial.data, lambda _region, offset, size: result[offset - first :][:size])
     if not np.array_equal(result, after):
         raise StorageError(
-            f"{new.reading.layout.files[piece.placed.file].path}: a chunk does not decode to the bytes that were "
-            "encoded"
+            f"{new.reading.layout.files[piece.placed.file].path}: "
+            "a chunk does not decode to the bytes that were encoded"
         )

@@ -105,7 +105,7 @@ class BlockCopier:
         return {name for name in names if name in known and known[name].stream == self._stream} - self._orphans()
 
     def torn(self) -> set[bytes]:
-        """Return the latest version if only a part of its shares is left, and no host has it."""
+        """Return the latest version if one of its trainer nodes is offline and no host has it, or else nothing."""
         view = self._view
         patches = view.records.patches_to(self._stream, view.records.head_digest(self._stream) or b"")
         torn = {each.target for each in patches if not all(view.is_online(part.node) for part in each.parts[1:])}
@@ -264,7 +264,7 @@ class BlockCopier:
         self._blocks.request()
 
     async def _bring_forward(self, reading: Reading, trade: BlockTrade, runs: _Runs) -> None:
-        """Write the blocks that are still missing, then the outdated ones, until there is a next target."""
+        """Write the missing blocks, then update the outdated ones. Stops early if the target version changes."""
         copy, size = self._copy, self._reader.window_blocks
         while not self._next_target and ((blocks := copy.missing(size)) or any(runs.values())):
             copies = list[Copy]()

@@ -105,7 +105,10 @@ class ReadGate:
 
     @contextmanager
     def publishing(self, give_way: Callable[[], bool]) -> Iterator[None]:
-        """Have readers that wait for a publish call `give_way`, which ends it if its trainer is frozen."""
+        """Register a publish's `give_way`.
+
+        Waiting readers call it, and it ends the publish if the trainer is frozen.
+        """
         self._give_way = give_way
         try:
             yield

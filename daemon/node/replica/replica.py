@@ -352,7 +352,7 @@ class Replica:
             await self._driver.persist()
 
     async def give_way_to(self, route: Sequence[Transition], size_bytes: int) -> None:
-        """Sync a chain that needs no slot, and delete the outdated slot if the new one fits only in its place.
+        """Delete the outdated slot if a new one fits only in its place, after syncing the chain that replaces it.
 
         Hold the build lock.
         """

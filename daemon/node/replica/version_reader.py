@@ -106,7 +106,7 @@ class VersionReader:
         """The copy that a join fills."""
         self.patches = PatchSupply(slots.stream, driver, store, threads)
         self.poor: deque[Copy] = deque(maxlen=_TRIES)
-        """The site's last copies that were slow or gave nothing. Its other copies go first."""
+        """The copies at this site that were recently slow or supplied nothing. Other copies are tried first."""
 
     def limit_memory(self, size_bytes: int) -> None:
         """Shrink the windows so that a join needs about this much memory."""
@@ -131,8 +131,8 @@ class VersionReader:
         paths = self.paths_to(target)
         if source not in paths.costs:
             raise NotRetainedError(
-                f"neither this node nor its peers retain the incremental patches of {self._stream} that lead to this "
-                "version"
+                f"neither this node nor its peers retain the incremental patches of {self._stream} "
+                "that lead to this version"
             )
         path = paths.path(source)
         with self.patches.keeping(move.patch for move in path):

@@ -349,7 +349,10 @@ class FleetService:
         return self._arrivals.setdefault(key, Arrivals())
 
     def _is_refused(self, span: Span, hosts: list[HostState], target: Order) -> bool:
-        """Return whether all hosts have refused the latest version for a while. A barrier comes as many short polls."""
+        """Return whether all hosts have refused the latest version for a while.
+
+        The time spans calls, because a barrier arrives as many short polls.
+        """
         stream, latest = span.stream, span.latest
         before = self._refusals.pop(stream, None)
         if latest is None or not all_refuse(hosts, latest):
@@ -402,7 +405,7 @@ class FleetService:
             yield own, FleetSettings(own, declared, is_latest=bool(same))
 
     def _routers(self, stream: str) -> list[RouterState]:
-        """Return the routers that must reach a gateway: this node's, so that others cannot hold it up, or else all."""
+        """Return the routers that must reach a gateway: this node's own if it has any, or else all of the stream's."""
         routers = self._tree.routers(stream, self._driver.view.online(), time.monotonic())
         return [each for each in routers if each.node == self._driver.node] or routers
 

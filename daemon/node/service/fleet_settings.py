@@ -1,6 +1,6 @@
 """Judge the fleet's engine settings: against the declaration, against each other, and for a barrier.
 
-Invariant: only an engine's own gateway takes it out of service. What other hosts report can earn it a warning at most.
+Invariant: only an engine's own gateway takes it out of service. Other hosts' reports can only cause a warning.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def refusing(hosts: Iterable[HostState]) -> list[HostState]:
 
 
 def all_refuse(hosts: Sequence[HostState], target: Order) -> bool:
-    """Return whether every host refuses a version for good. One that has only just gone may yet return to serve it."""
+    """Return whether every host refuses a version. A host that has only just gone offline may yet serve it."""
     for each in hosts:
         is_rollout = each.report.gateways or each.report.role is Role.ROLLOUT
         if counts(each, "serving") or (is_rollout and each.age_s < _RETURN_S):

@@ -347,7 +347,7 @@ class StreamHolds:
         self._synced |= new
 
     async def _find(self, record: _Record, newest: tuple[int, int]) -> VersionId | None:
-        """Return the version that a hold's number means, or None if that is yet to come."""
+        """Return the version with a hold's number, or None if it has not arrived yet."""
         assert record.version is not None
         try:
             found, _ = await self._history.find(self._stream, record.version)

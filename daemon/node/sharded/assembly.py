@@ -277,8 +277,8 @@ class Assembly:
             part = reports[number].patches[0]
             if not part.index.startswith(new.entries, (new.first - part.first) * INDEX_ENTRY.size):
                 raise MessageError(
-                    f"node {short(self._nodes[number])} reported chunks that differ from those it had listed during "
-                    "the publish"
+                    f"node {short(self._nodes[number])} reported chunks that differ "
+                    "from those it had listed during the publish"
                 )
 
     def _describe(self, reports: Sequence[PartReport], job: int) -> tuple[Manifest, list[Transition]]:

@@ -19,7 +19,7 @@ def stranded_version(lasting: Holdings, node: bytes) -> int | None:
 
 
 def is_ahead_of_gossip(gossip: Records, stream: str, share: Baseline) -> bool:
-    """Return whether a part that is no longer pending may belong to a version that gossip has yet to bring."""
+    """Return whether the share's committed version is newer than any that gossip has brought."""
     head = gossip.head(stream)
     heard = max((head.epoch, head.version) if head else (0, 0), (gossip.deleted.get(stream, 0), 0))
     return share.committed.order > heard

@@ -134,7 +134,7 @@ class Part:
         return bool(self.grant.parent) and trusted_bytes < self._size_bytes
 
     async def show(self, buffers: Iterable[tuple[PlacedBatch, Bytes]]) -> None:
-        """Give `recovery` the new bytes of some batches."""
+        """Pass the ranks' current bytes of some batches to `recovery`."""
         await finish(asyncio.gather(*(self._run(partial(self.recovery.note_weights, *each)) for each in buffers)))
 
     def indexes_wanted(self) -> tuple[int, int]:

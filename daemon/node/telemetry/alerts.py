@@ -46,13 +46,13 @@ class Alerts:
         silent_s = time.monotonic() - self._since_s.setdefault(stream, time.monotonic())
         if age_s is not None and age_s > FROZEN_S:
             yield (
-                f"its publisher was last heard {age_s:.0f} s ago: it stopped, this node is cut off from it, or a "
-                "clock is wrong; this node may be serving an old version"
+                f"its publisher was last heard {age_s:.0f} s ago: it stopped, this node is cut off from it, "
+                "or a clock is wrong; this node may be serving an old version"
             )
         elif age_s is None and header is not None and silent_s > FROZEN_S:
             yield (
-                f"its publisher has not been heard for {silent_s:.0f} s, since this node began to follow it; this "
-                "node may be serving an old version"
+                f"its publisher has not been heard for {silent_s:.0f} s, since this node began to follow it; "
+                "this node may be serving an old version"
             )
         beacon = gossip.beacons.get(stream)
         if beacon is not None and age_s is not None and age_s <= FROZEN_S:

@@ -289,8 +289,8 @@ class RemoteHead:
                 silent_s += min(time.monotonic() - began_s, _LEAST_SILENT_S - 1)  # this process may have been frozen
         raise ConnectionLostError(
             f"the head is frozen or cut off: it gave no sign of life for {limit_s:g} s",
-            remedy="resume, restart or replace it; framework hooks, and a Publisher with retry_s, retry until it is "
-            "back",
+            remedy="resume, restart or replace it; "
+            "framework hooks, and a Publisher with retry_s, retry until it is back",
         )
 
     def _incarnation(self) -> bytes:

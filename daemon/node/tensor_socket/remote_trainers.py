@@ -160,8 +160,8 @@ class RemoteTrainers:
             case messages.Begin() if request.nodes[:1] == [node]:
                 if owner(stream, request.format) != enter.stream:
                     raise NotPublisherError(
-                        f"this node's token is for stream {enter.stream} and its formats, but this publish to "
-                        f"{stream} names none of them",
+                        f"this node's token is for stream {enter.stream} and its formats, "
+                        f"but this publish to {stream} names none of them",
                         remedy="publish with the stream's name and its formats",
                     )
                 await self._require_right(enter.stream, request.nodes)

@@ -36,7 +36,7 @@ class SharedMemory:
 class SpareMemory:
     """The memory of closed connections. Only the same client gets it again, since it may still have it mapped.
 
-    New memory displaces a spare one, so there is never more than was once in use at the same time.
+    New memory displaces a spare one, so the total never exceeds the peak that was in use.
     """
 
     def __init__(self, count: int) -> None:

@@ -47,7 +47,7 @@ class TunnelGroup:
         return self.first.protocol(gateway)
 
     def _choose(self, size_bytes: int) -> Tunnel:
-        """Keep small requests together, and away from large ones, unless their responses turn out to be large."""
+        """Choose a tunnel. Small requests use the first unless it carries bulk data, and large ones use the others."""
         ready = [each for each in self._tunnels if each.is_ready]
         if size_bytes >= BULK_BYTES:
             ready = [each for each in ready if each is not self.first]

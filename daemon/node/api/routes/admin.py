@@ -11,7 +11,7 @@ from ..router import Call, EndpointGroup, Nothing, endpoint
 
 
 class AdminBackend(Protocol):
-    """The node, as these endpoints see it."""
+    """The interface through which the admin endpoints use the node."""
 
     def node(self) -> NodeStatus:
         """The node itself, and what is wrong with it."""

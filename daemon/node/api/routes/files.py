@@ -169,7 +169,7 @@ class FileEndpoints(EndpointGroup):
             return await serve_span(request, self._sender, Span(file, 0, os.fstat(file).st_size), etag, {}, never)
 
     async def _index(self, opened: OpenVersion) -> Index:
-        """The version's index, made once; a few are kept."""
+        """Return the version's index. The most recent ones are cached."""
         manifest = opened.info.manifest
         if manifest not in self._indexes:
             index = await self._threads.do(opened.layout.derived, Index.of)

@@ -46,7 +46,7 @@ class BarrierQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FleetBackend(Protocol):
-    """What these endpoints need from the node."""
+    """The interface through which the fleet endpoints use the node."""
 
     async def status(self, stream: str) -> FleetStatus:
         """List a stream's hosts. Raises UnknownStreamError."""

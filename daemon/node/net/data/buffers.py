@@ -25,7 +25,7 @@ _LEAST_BYTES: Final = MAX_CHUNK_BYTES * 3 // 4
 
 
 class BufferPool:
-    """Keeps up to `most_bytes` of free buffers. One is free once no view of it is left, so nobody has to return it."""
+    """Keeps up to `most_bytes` of free buffers. A buffer is free once no view of it is left, without being returned."""
 
     def __init__(self, most_bytes: int) -> None:
         self._free: deque[mmap.mmap] = deque(maxlen=most_bytes // MAX_CHUNK_BYTES)

@@ -50,7 +50,7 @@ WITNESSES: Final = 2
 one node may be lying. One suffices if it is the only receiver on its path."""
 
 STANDS_ROUNDS: Final = 2.0
-"""Round trips within which the receiver would have reported a retransmission as unnecessary."""
+"""The round trips within which the receiver would have reported a retransmission as unnecessary."""
 
 IDLE_BYTES: Final = 1000
 """A connection that delivered no more than this carries only probes, too few to measure the queue on the path."""

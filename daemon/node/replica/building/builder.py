@@ -321,7 +321,7 @@ class VersionBuilder:
         return layout, held.enter_context(self._slots.hold(source)) if isinstance(source, Slot) else source
 
     def _is_rewritten(self, route: Sequence[Transition], source: Slot | ByteSource, layout: Layout) -> bool:
-        """Whether a chain's first pass, which leads to `layout`, fills new files from `source` as it goes.
+        """Whether a chain's first pass, which leads to `layout`, writes new files from `source` instead of in place.
 
         New files need no undo journal, and the old ones stay readable. A long pending chain gets them if they fit.
         A local base has to be copied anyway.

@@ -97,7 +97,7 @@ class Pass:
 
 
 class _Filler:
-    """Puts the regions of a lineage's snapshot where the last layout has them. Their IDs are their numbers."""
+    """Writes a snapshot's regions at their places in the pass's last layout. A region's ID is its number."""
 
     def __init__(self, source: SnapshotSource, buffer: WriteBuffer, dropped: Dropped) -> None:
         self._source, self._buffer, self._dropped = source, buffer, dropped

@@ -295,7 +295,7 @@ class Retention:
         return self._publisher or any(part.node == node for each in known for part in each.parts)
 
     def _vital(self, replica: Replica, head: bytes, known: Sequence[Transition]) -> set[bytes]:
-        """Return the publish IDs without which an origin could lose the latest version. A full disk spares them."""
+        """Return the publish IDs that an origin needs to keep the latest version. They stay even on a full disk."""
         driver, stream = self._driver, replica.stream
         complete, vital = {each.attempt for each in driver.view.complete(stream)}, set[bytes]()
         stored = [each for each in known if each.attempt in complete]
@@ -320,9 +320,10 @@ class Retention:
         return used | {step.attempt for step in replica.pending.to_mark()}
 
     def _dead_ends(self, stream: str, here: Sequence[Transition]) -> set[bytes]:
-        """Return the publish IDs of the begun patches ahead of this host whose other chunks nobody offers.
+        """Return the publish IDs of partly downloaded, newer patches whose remaining chunks no peer offers.
 
-        Without its chunks, such a patch would seem to be on offer again, and be planned in place of a whole chain.
+        If its chunks were deleted, such a patch would seem to be on offer again, and be planned instead of a complete
+        chain.
         """
         view = self._driver.view
         ahead = (each for each in here if view.is_behind(stream, each.order))

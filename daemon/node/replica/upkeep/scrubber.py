@@ -251,7 +251,7 @@ class Scrubber:
     async def _found(
         self, slot: Slot, bad: list[int], digests: bytes, at_hand: Mapping[int, bytes], *, repair: bool
     ) -> int:
-        """Act on what a check found; returns how many wrong blocks are left."""
+        """Withdraw and repair a slot as a check's result requires. Returns how many wrong blocks are left."""
         replica = self._replica
         if not bad:
             if slot.suspect or slot.withdrawn or not slot.proven or slot not in replica.slots.slots():
