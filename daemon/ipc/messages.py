@@ -91,7 +91,7 @@ class Welcome(Message, frozen=True):
 
 
 class Failed(Message, frozen=True):
-    """Ends the publish."""
+    """Reports an error in place of any answer, and ends the publish."""
 
     problem: Problem
 

@@ -64,7 +64,7 @@ class Copies:
         return BEAT_S if self._has_standby else REFRESH_S
 
     def hear(self, rival: Rival, *, is_newest: bool) -> None:
-        """React to a record of another incarnation. It is not the newest if that daemon has dialed this one."""
+        """React to another incarnation's record, which need not be its newest if that daemon has dialed this one."""
         record = self._record
         if record.behind is not None and rival.serial < record.behind:
             return  # a third copy that also stands by: the two would wait for each other for ever
