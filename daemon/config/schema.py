@@ -288,8 +288,8 @@ class Stream(Section, frozen=True):
     bands: Annotated[
         Annotated[int, msgspec.Meta(ge=1, le=16)] | Literal["auto"],
         _doc(
-            "On the head: 1 makes patches fastest to apply, 4 makes them about 30% smaller. 'auto' picks whichever "
-            "reaches the hosts sooner, and 1 while a host that rebuilds on demand follows."
+            "On the head: 1 makes patches fastest to apply, 4 makes them about 30% smaller. "
+            "'auto' picks whichever reaches the hosts sooner, and 1 while a host that rebuilds on demand follows."
         ),
     ] = "auto"
 
