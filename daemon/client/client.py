@@ -161,8 +161,8 @@ class Client:
     ) -> NextDelta | None:
         """Wait until the delta from `start` to `end`, or to any later version, is ready, and describe it.
 
-        A delta that a caller waits for in this way is ready before the daemon has written or hashed its files. Returns
-        None after `wait_s`, and raises as `delta` does.
+        If a caller waits for a step in this way, its delta is ready before the daemon has written or hashed the new
+        files. Returns None after `wait_s`, and raises as `delta` does.
         """
         try:
             with calls.relative_deltas():

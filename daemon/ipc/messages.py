@@ -136,7 +136,7 @@ class Await(Message, frozen=True):
 
 
 class Keep(Message, frozen=True):
-    """Waits up to `timeout_s` until a node with a publish token has copied a version's metadata from the head."""
+    """Waits up to `timeout_s` until a node with a publish token has a version's signed records and metadata."""
 
     manifest: Digest
     timeout_s: float

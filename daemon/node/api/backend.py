@@ -106,8 +106,8 @@ class LifecycleBackend(Protocol):
 class LocalService(AdminBackend, EventBackend, Protocol):
     """The interface through which the local API uses the node.
 
-    All raise UnknownStreamError for a stream that the node does not follow. Storage errors may pass through:
-    the API maps them too.
+    Methods run on the event loop, and return soon unless they are async. All raise UnknownStreamError for a stream that
+    the node does not follow. Storage errors may pass through: the API maps them too.
     """
 
     hosts: FleetBackend

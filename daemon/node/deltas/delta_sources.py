@@ -1,9 +1,9 @@
 """Check the bytes that an absolute delta takes from slots. The functions block.
 
 A slot was hashed when it was written, and a bit may have flipped since. That would put a wrong value into a delta, or
-make a changed element look unchanged. So whatever a delta has read is hashed afterwards, before any reader gets it. A
-slot that was just hashed for its commit is not hashed again. If the next build finds damage in it, the delta is put in
-doubt.
+make a changed element look unchanged. So whatever a delta has read is hashed afterwards, before any reader gets it.
+The exception is a delta of one logged patch whose end slot was just hashed: it relies on that hash. If the next build
+finds damage in that slot, the delta is put in doubt.
 """
 
 from __future__ import annotations

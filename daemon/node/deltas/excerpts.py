@@ -79,7 +79,7 @@ async def _write(replica: Replica, manifest: bytes, names: frozenset[str]) -> IO
         if size_bytes > _MAX_ROOM_SHARE * room_bytes:
             raise StorageFailedError(
                 f"{folder} has too little space for the tensors: "
-                f"they need {size_bytes} of its {room_bytes} free bytes, and the rest is reserved for patches"
+                f"they need {size_bytes} of its {room_bytes} free bytes, but half must stay free for patches"
             )
         async with entered(_begun(folder, header)) as file:
 

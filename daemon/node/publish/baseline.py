@@ -200,7 +200,10 @@ class BaselinePlacement:
         return size_bytes
 
     async def patch_limit(self) -> int | None:
-        """Return the largest patch size that leaves room to move the baseline from RAM to disk, if it fits now."""
+        """Return the largest patch size that leaves room to move the baseline from RAM to disk.
+
+        Returns None if the baseline is not in RAM, or already does not fit on the disk.
+        """
         current = self._replica.current()
         if current is None or not self._slots.folder.is_in_ram:
             return None

@@ -49,7 +49,7 @@ class PendingVersion:
 
 
 def steps_to_mark(routes: Iterable[Transition], held: Iterable[bytes], mark: Mark | None) -> tuple[Transition, ...]:
-    """Return the patches from one of the `held` manifests to the high-water mark, or none if there is no such chain."""
+    """Return the incremental patches from one of the `held` manifests to the high-water mark, or none without them."""
     steps = [each for each in routes if each.kind is Route.STEP and each.source]
     return (plan_route(set(held), mark.manifest, steps, size_of) if mark else None) or ()
 

@@ -131,8 +131,7 @@ class VersionReader:
         paths = self.paths_to(target)
         if source not in paths.costs:
             raise NotRetainedError(
-                f"neither this node nor its peers retain the incremental patches of {self._stream} "
-                "that lead to this version"
+                f"neither this node nor its peers retain the patches between the two versions of {self._stream}"
             )
         path = paths.path(source)
         with self.patches.keeping(move.patch for move in path):

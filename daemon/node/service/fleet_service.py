@@ -239,7 +239,7 @@ class FleetService:
         return TrafficReport(self._gateways.traffic, tunnels, round_trips_us[:MAX_ROUND_TRIPS])
 
     def _expects_gateway(self, stream: str) -> bool:
-        """Return whether this host should have a gateway for the stream, and not just another role."""
+        """Return whether this host should have a gateway for the stream, rather than doing another job."""
         if self._gateways.has_worker():
             return False
         if self.served.may_return(stream):
@@ -405,7 +405,10 @@ class FleetService:
             yield own, FleetSettings(own, declared, is_latest=bool(same))
 
     def _routers(self, stream: str) -> list[RouterState]:
-        """Return the routers that must reach a gateway: this node's own if it has any, or else all of the stream's."""
+        """Return the routers that must reach a gateway: this node's own if it has any, or else all of the stream's.
+
+        Other routers therefore cannot delay a barrier on a node that has its own.
+        """
         routers = self._tree.routers(stream, self._driver.view.online(), time.monotonic())
         return [each for each in routers if each.node == self._driver.node] or routers
 

@@ -290,7 +290,7 @@ class TrainerNode:
         if len(grant.nodes) == 1 and self._may_defer(stream):
             replica.rebuilds.defer()
         else:
-            replica.rebuilds.want_files("the trainer now runs on several nodes")
+            replica.rebuilds.want_files("the trainer runs on several nodes, or the configuration needs current files")
         part = Part(self._context, grant, layout, baseline, replica.reader)
         if self.upkeep:
             part.room = ShareRoom(self._driver, self.upkeep, grant, layout.layout.size, self.snapshots.get(stream))

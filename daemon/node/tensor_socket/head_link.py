@@ -49,7 +49,7 @@ _SUSPECT_MS: Final = 8000  # the first keepalive probe has had 3 s for its answe
 class Enter(messages.Message, frozen=True, omit_defaults=True):
     """The first message of a connection.
 
-    It names the stream and the job, and the head answers with the job's number.
+    It names the stream and the job, and the head answers with the job's number. The job's name may be empty.
     """
 
     stream: StreamName

@@ -120,7 +120,7 @@ class RemoteTrainers:
                 raise lost from None
 
     def _give_way(self, link: HeadLink, node: bytes) -> bool:
-        """Abort this node's publish if its trainer is frozen or offline, and return whether it was aborted."""
+        """Abort the publish that `node` leads if its trainer is frozen or offline, and return whether it did."""
         if is_frozen := link.is_trainer_frozen or not self._driver.view.is_online(node):
             _log.warning("ending a publish", reason="its trainer is frozen or cut off", node=short(node))
             link.abort()

@@ -67,7 +67,7 @@ class Admit(_Message, frozen=True):
 
 
 class Offer(_Message, frozen=True):
-    """Tells a worker to carry the connections of a gateway's port. It carries the listening socket."""
+    """Tells a worker to carry the connections of a gateway's port. The listening socket is attached."""
 
     gateway: str
 

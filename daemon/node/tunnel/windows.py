@@ -60,8 +60,8 @@ class Budget:
     def tunnel_window_bytes(self, requests: int, request_window_bytes: int) -> int:
         """Return how many bytes may be in flight in a tunnel. `request_window_bytes` is the confirmed request window.
 
-        The result is 0 while that window exceeds `window_bytes`, or while this node's waiting bytes exceed the limit
-        for one node.
+        The result is 0 while that window exceeds `window_bytes`, or while this budget holds more waiting bytes than
+        any one node may have.
         """
         if request_window_bytes > self.window_bytes or self.held_bytes > max(self.limit_bytes, _MOST_OF_ONE_NODE_BYTES):
             return 0

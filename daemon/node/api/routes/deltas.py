@@ -41,7 +41,7 @@ class DeltaQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def options(self) -> dict[str, bool]:
-        """The keyword arguments for the service. They suit a service without relative deltas unless one is wanted."""
+        """The keyword arguments for the service. They omit a false `relative`, which a service may not accept."""
         return {"relative": True} if self.relative else {}
 
     @property

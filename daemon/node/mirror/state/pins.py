@@ -162,7 +162,10 @@ class PinMirror:
         return sum(map(len, listed.values()))
 
     async def _adopt(self, bucket: Bucket, listed: Mapping[str, Mapping[str, int]]) -> list[str]:
-        """List the mirror's pins that a lost state has left unlisted. Return a problem for each one without a key."""
+        """Add the mirror's unlisted pins to the list, as after the loss of the state.
+
+        Returns a problem for each one whose key cannot be read.
+        """
         strays = []
         for prefix in sorted(listed.keys() - {*map(prefix_of, self._keys.values()), *self._list.dropped}):
             try:

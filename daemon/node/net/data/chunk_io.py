@@ -26,7 +26,7 @@ _log: Final = structlog.get_logger(__name__)
 
 _TIMER_SLACK_S: Final = 0.001
 _HUNG_S: Final = 3.0
-"""The disk counts as hung after this long. A relay's chunks are reassigned to the next relay by then anyway."""
+"""The disk counts as hung once it has stored nothing for this long. By then, a relay loses its chunks anyway."""
 
 _THREADS: Final = usable_threads(4)
 """More threads than cores would only contend for the GIL."""

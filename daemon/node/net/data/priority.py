@@ -40,7 +40,10 @@ RUN_S: Final = 0.1
 """How long block uploads run between two pauses, so that they take a tenth of a long step's time."""
 
 CREDIT_S: Final = 30.0
-"""Joining hosts can be paused or throttled for up to this long in a row. After that, they run freely half the time."""
+"""The most by which the time that joining hosts are paused or throttled may exceed the time that they run freely.
+
+After that, they run freely half the time.
+"""
 
 FREE_S: Final = 2.0
 """The length of each period in which joining hosts run freely, once CREDIT_S is used up."""

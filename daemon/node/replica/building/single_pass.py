@@ -92,7 +92,7 @@ class Pass:
 
     @property
     def is_traced(self) -> bool:
-        """Whether the lineage has every layout, as `SinglePass` requires. A single patch may lack them."""
+        """Whether the lineage has every layout, as `SinglePass` requires. A lone patch's lineage may lack some."""
         return len(self.lineage.layouts) > len(self.patches)
 
 

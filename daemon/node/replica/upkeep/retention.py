@@ -75,7 +75,10 @@ def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
 def _least_useful(
     patches: Iterable[Transition], stored_bytes: Callable[[Transition], int], size_bytes: float, spared_bytes: float
 ) -> list[Transition]:
-    """Choose patches to delete to free `size_bytes`. Incremental ones go last, and the newest `spared_bytes` stay."""
+    """Choose patches to delete to free `size_bytes`.
+
+    Incremental patches go last, and the newest of them stay, up to `spared_bytes`.
+    """
     ranked = sorted(patches, key=lambda each: (each.kind is Route.STEP, each.order))
     while ranked and ranked[-1].kind is Route.STEP and size_of(ranked[-1]) <= spared_bytes:
         spared_bytes -= size_of(ranked.pop())
@@ -130,9 +133,10 @@ def surplus(
 
 
 def weak_shortcuts(known: Iterable[Transition], here: Sequence[Transition]) -> set[bytes]:
-    """Return the publish IDs of the cumulative patches that save less than half of the patches `here` they replace.
+    """Return the publish IDs of the cumulative patches that save less than half of the bytes that they replace.
 
-    The home has no room for both, and only the incremental patches help a host at any version.
+    Each is compared with the incremental patches in `here`. The home has no room for both, and only the incremental
+    patches help a host at any version.
     """
     steps, bases = {each.target: each for each in here if each.kind is Route.STEP}, registered_bases(known)
     weak = set()

@@ -161,7 +161,7 @@ async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_er
         yield
 
     monkeypatch.setattr(delta_cache, "compose_legs", not_fitting)
-    with pytest.raises(errors.LoadInFullError, match=r"version 3 .*not fit"):
+    with pytest.raises(errors.LoadInFullError, match=r"version 3 cannot be applied"):
         await read(member, 2, 3)
     monkeypatch.setattr(member.node.replicas[STREAM], "current", lambda: None)
     with pytest.raises(UnknownVersionError, match=r"no version.*served"):
