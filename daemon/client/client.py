@@ -1,4 +1,4 @@
-"""The typed client: what an engine, a trainer or a script asks its local daemon.
+"""The typed, blocking client through which an engine, a trainer or a script calls its local daemon.
 
     client = Client()
     version = client.wait("qwen", at_least=7)
@@ -161,8 +161,8 @@ class Client:
     ) -> NextDelta | None:
         """Wait until the delta from `start` to `end`, or to any later version, is ready, and describe it.
 
-        A step that somebody waits for in this way is ready before the daemon has written or hashed its files. Returns
-        None after `wait_s`, and raises as `delta` does.
+        If a caller waits for a step in this way, its delta is ready before the daemon has written or hashed the new
+        files. Returns None after `wait_s`, and raises as `delta` does.
         """
         try:
             with calls.relative_deltas():
@@ -182,11 +182,11 @@ class Client:
     ) -> Delta:
         """Return the `Delta` from version `start`, which this node must hold, to `end` (None: the current version).
 
-        A recent `start` needs no lease, because the daemon logs its last steps. With `wait_s`, this first waits as
-        `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host share the
-        delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta leads there.
-        That includes a `start` that is in doubt, unless `after_doubts` has the stream's `doubts` from before
-        the caller loaded it.
+        A recent `start` needs no lease, because the daemon logs the changes of its last steps. With `wait_s`, this
+        first waits as `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host
+        share the delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta
+        leads there. That includes a `start` that is in doubt, unless `after_doubts` has the stream's `doubts` from
+        before the caller loaded it.
 
         A `relative` delta has steps instead of values. The daemon makes it from the stored patches, without files.
         """

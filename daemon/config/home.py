@@ -54,7 +54,7 @@ class Home:
 
     @classmethod
     def at(cls, path: str | os.PathLike[str]) -> Home:
-        """The home at `path`, which need not exist. Raises HomeError for the `~` of a user that does not."""
+        """Return the home at `path`, which need not exist. Raises HomeError for `~NAME` with an unknown user."""
         try:
             expanded = Path(path).expanduser()
         except RuntimeError:
@@ -88,7 +88,7 @@ class Home:
 
     @property
     def lock_file(self) -> Path:
-        """Held by the one process that may change the home."""
+        """The lock file, held by the one process that may change the home."""
         return self.root / "lock"
 
     def is_initialised(self) -> bool:
@@ -190,7 +190,10 @@ class Home:
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
-        """Lock the home, also against cleaners. Raises InUseError naming the holder. Any exit releases the lock."""
+        """Lock the home, also against file cleaners.
+
+        Raises InUseError naming the holder. Any exit releases the lock.
+        """
 
         def unusable(error: OSError) -> HomeError:
             return HomeError(f"{self.lock_file}: cannot open and lock it: {reason(error)}")

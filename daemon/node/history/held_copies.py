@@ -34,7 +34,7 @@ LEASE_PREFIX: Final = "held-"
 _FOLDER: Final = ".held"
 _SUMS: Final = "sums.json"
 _FRESH_S: Final = 3600.0
-"""A copy whose files look untouched is hashed again for a reader after this long."""
+"""After this long, a copy is hashed again for a reader even if its files look untouched."""
 
 
 def fields_of(version: VersionId) -> dict[str, Any]:
@@ -136,7 +136,7 @@ class HeldCopies:
             return None
 
     def lease(self, version: VersionId, ttl_s: float) -> LeaseInfo:
-        """Lease a copy. The ID names its directory, so the lease outlives the daemon but not a replacement."""
+        """Lease a copy. The lease ID names the copy's directory, so it survives a restart but not a new copy."""
         return self.renew(self._prefix(version) + secrets.token_hex(8), ttl_s)
 
     def renew(self, lease: str, ttl_s: float) -> LeaseInfo:

@@ -48,7 +48,7 @@ BEHIND_S: Final = 15.0
 """A version that the mirror lacks for this long is a problem."""
 
 STUCK_S: Final = 20.0
-"""After this long without a new chunk for the latest version, the fleet is taken not to have them."""
+"""After this long without a new chunk of the latest version, the fleet is assumed to lack its chunks."""
 
 _NO_STREAM: Final = ""
 """The placeholder stream name for the recovery work that precedes all streams."""
@@ -173,7 +173,7 @@ class Writer:
     def _why_behind(self, stream: str) -> str:
         place, (order, since_s) = self._places.get(stream), self._awaited[stream]
         if place and place.lost:
-            return f"{place.lost} of its objects vanished from the mirror and have not been uploaded again yet"
+            return f"{place.lost} of the stream's objects vanished from the mirror and have not been uploaded again yet"
         if time.monotonic() - since_s < BEHIND_S or (place and place.newest >= order):
             return ""
         if self._driver.renewal.is_copied:
@@ -231,11 +231,11 @@ class Writer:
         self.has_recovered, self._recovered_s = True, time.monotonic()
 
     def _is_open(self, record: MirrorRecord) -> bool:
-        """Whether the record's place has been read. A stream that was deleted and made again has a new one."""
+        """Whether the record's mirror location has been read. A stream that was deleted and recreated has a new one."""
         return record.stream in self._places and self._places[record.stream].record.place == record.place
 
     async def _place(self, stream: str) -> StreamMirror | None:
-        """Return the stream's place after reading it once, or None if this node no longer publishes the stream."""
+        """Return the stream's `StreamMirror`, opening it once, or None if this node no longer publishes the stream."""
         record = self._gossip.mirrors.get(stream)
         record = record or await current_record(self._context, self._key, stream, self._bucket.url)
         if not self._is_open(record):
@@ -261,14 +261,14 @@ class Writer:
         return bool(self._out_of_reach(stream, place)) and not self._has_fresh_snapshot(stream, place)
 
     def _out_of_reach(self, stream: str, place: StreamMirror) -> bytes:
-        """Return the manifest of a version that the fleet has, and that only a snapshot can bring into the mirror."""
+        """For a stuck mirror, return the manifest of the fleet's newer version, which needs a snapshot, or else b""."""
         is_stuck = place.stuck_s >= STUCK_S and stream not in self._writes.errors
         recipe = self._driver.view.holdings(stream).newest() if is_stuck else None
         version = self._gossip.manifests.get(recipe.target) if recipe else None
         return recipe.target if recipe and version and (version.epoch, version.version) > place.newest else b""
 
     def _has_fresh_snapshot(self, stream: str, place: StreamMirror) -> bool:
-        """Whether the nodes that made the missing chunks are still connected, so that new ones would fare no better."""
+        """Whether the nodes that made the missing chunks are still connected, so that a new snapshot would not help."""
         chain = bootstrap_chain(self._gossip.routes(stream), self._gossip.head_digest(stream) or b"")
         missing = [each for each in chain if each.attempt not in place.contents.whole]
         makers = {part.node for each in missing for part in each.parts if part.count}

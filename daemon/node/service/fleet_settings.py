@@ -1,6 +1,6 @@
 """Judge the fleet's engine settings: against the declaration, against each other, and for a barrier.
 
-Invariant: only an engine's own gateway takes it out of service. What other hosts report can earn it a warning at most.
+Invariant: only an engine's own gateway takes it out of service. Other hosts' reports can only cause a warning.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ...ipc.fleet import FleetHost, printable
 REFUSED_S: Final = 10.0
 """How long all hosts must refuse a version before a barrier gives up."""
 _RETURN_S: Final = 600.0
-"""For so long after its last contact, an offline host is expected back."""
+"""For this long after its last contact, an offline host is expected back."""
 _LINES: Final = 5
 _NAMED: Final = 3
 _OLDER: Final = "its gateway or daemon does not report engine settings, as in 0.4.0 and older"
@@ -44,7 +44,7 @@ class FleetSettings:
         self._differences = {data: self._difference(ActualSettings.decode(data)) for data in kinds}
 
     def _difference(self, actual: ActualSettings) -> str:
-        """Name the flags in which an engine is not in the majority. In a tie, nobody is."""
+        """Name the flags in which an engine differs from the majority. A tie counts as a difference for both sides."""
         found = []
         for name, votes in self._disputed.items():
             if (own := actual.values.get(name)) is not None:
@@ -90,7 +90,7 @@ def refusing(hosts: Iterable[HostState]) -> list[HostState]:
 
 
 def all_refuse(hosts: Sequence[HostState], target: Order) -> bool:
-    """Return whether every host refuses a version for good. One that has only just gone may yet return to serve it."""
+    """Return whether every host refuses a version. A host that has only just gone offline may yet serve it."""
     for each in hosts:
         is_rollout = each.report.gateways or each.report.role is Role.ROLLOUT
         if counts(each, "serving") or (is_rollout and each.age_s < _RETURN_S):

@@ -51,7 +51,7 @@ class TensorQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class Index:
-    """A layout, by name."""
+    """A layout's files and tensors, indexed by name."""
 
     files: dict[str, int]
     """Size in bytes by path."""
@@ -169,7 +169,7 @@ class FileEndpoints(EndpointGroup):
             return await serve_span(request, self._sender, Span(file, 0, os.fstat(file).st_size), etag, {}, never)
 
     async def _index(self, opened: OpenVersion) -> Index:
-        """The version's index, made once; a few are kept."""
+        """Return the version's index. The most recent ones are cached."""
         manifest = opened.info.manifest
         if manifest not in self._indexes:
             index = await self._threads.do(opened.layout.derived, Index.of)

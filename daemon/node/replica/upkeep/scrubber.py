@@ -208,7 +208,7 @@ class Scrubber:
         except (SlotGoneError, SlotsBusyError, VerifyStoppedError) as error:
             return Checked(slot, blocks, len(bad), len(bad), str(error))  # replaced by a newer version, or being read
         except (StorageError, ProtocolError, OSError) as error:
-            _log.warning("check failed", stream=slot.stream, version=slot.version, reason=str(error))
+            _log.warning("slot check failed", stream=slot.stream, version=slot.version, reason=str(error))
             self._replica.failures.report(f"version {slot.version} could not be verified or repaired: {error}")
             return Checked(slot, blocks, len(bad), len(bad), str(error))
         finally:
@@ -251,7 +251,7 @@ class Scrubber:
     async def _found(
         self, slot: Slot, bad: list[int], digests: bytes, at_hand: Mapping[int, bytes], *, repair: bool
     ) -> int:
-        """Act on what a check found; returns how many wrong blocks are left."""
+        """Withdraw and repair a slot as a check's result requires. Returns how many wrong blocks are left."""
         replica = self._replica
         if not bad:
             if slot.suspect or slot.withdrawn or not slot.proven or slot not in replica.slots.slots():
