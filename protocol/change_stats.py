@@ -1,8 +1,8 @@
 """Measure update sparsity: which elements of a tensor changed, by how much, and the entropy bound of a patch.
 
-The bound is an empirical entropy: for each tensor and each exponent of the old value (integers: each old value) the
-bits that say which elements changed, and for each exponent the bits that say the step in ULP order. No table, header
-or checksum is counted. Memory depends on the element kinds only, never on the size of what is looked at.
+The bound is the sum of two empirical entropies. One is that of the changed positions, given the tensor and the old
+value's exponent (for integers, the old value itself). The other is that of the steps in ULP order, given the exponent.
+No table, header or checksum is counted. Memory depends on the element kinds only, never on the size of the tensors.
 """
 
 from __future__ import annotations
@@ -57,15 +57,16 @@ def _context(kind: Kind) -> _Context:
 
 
 def exponent_of(kind: Kind, context: int) -> int | None:
-    """The power of two that values of a context begin with; None for kinds without an exponent.
+    """Return the binary exponent of the values in a context, or None for a kind without an exponent.
 
-    The lowest also holds zeros and subnormal values, the highest, where the format has them, infinities and NaNs.
+    The lowest context also holds zeros and subnormal values. The highest also holds infinities and NaNs, if the format
+    has them.
     """
     return context - _BIAS[kind] if kind in _BIAS else None
 
 
 class Counts:
-    """What changed in one tensor, seen piece by piece, in any order.
+    """Counts the changes in one tensor, whose ranges may be added in any order.
 
     `present` and `changed` are (contexts,) int64: elements, and changed elements, by context of the old value; `steps`
     (contexts, 41) int64 counts changed elements by step, clipped to ±20; `distances` (64,) int64 by size of the step.
@@ -80,9 +81,11 @@ class Counts:
         self.distances = np.zeros(DISTANCES, np.int64)
 
     def see(self, old: NDArray[np.uint8], new: NDArray[np.uint8]) -> None:
-        """Add a range of the tensor: bytes of whole elements, equally many, contiguous."""
+        """Add a range of the tensor. `old` and `new` are contiguous bytes with equally many whole elements."""
         if old.size != new.size or old.size * 8 % max(8, BITS[self.kind]):
-            raise ValueError(f"{old.size} and {new.size} bytes are no range of {self.kind.name} elements")
+            raise ValueError(
+                f"ranges of {old.size} and {new.size} bytes must hold equally many {self.kind.name} elements"
+            )
         order, context = order_of(self.kind), _context(self.kind)
         if BITS[self.kind] == 4:
             old, new = unpack_nibbles(old), unpack_nibbles(new)
@@ -93,14 +96,14 @@ class Counts:
 
 
 class Tally:
-    """The counts of many tensors of one kind, taken together in `whole`, and the bound that they add up to."""
+    """Sums the counts of many tensors of one kind in `whole`, and adds up their entropy bounds."""
 
     def __init__(self, kind: Kind) -> None:
         self.whole = Counts(kind)
         self._mask_bits = 0.0
 
     def add(self, tensor: Counts) -> None:
-        """Add a tensor that was seen to its end."""
+        """Add the counts of a complete tensor."""
         self._mask_bits += _mask_bits(tensor.present, tensor.changed)
         self.whole.present += tensor.present
         self.whole.changed += tensor.changed
@@ -109,12 +112,12 @@ class Tally:
 
     @property
     def bound_bytes(self) -> float:
-        """Bytes to say which elements changed, given tensor and old exponent, and their steps, given the exponent."""
+        """Return the entropy bound in bytes: positions given tensor and exponent, plus steps given the exponent."""
         return (self._mask_bits + _step_bits(self.whole.steps)) / 8
 
 
 def bound_bytes(kind: Kind, tensors: Iterable[tuple[NDArray[np.uint8], NDArray[np.uint8]]]) -> tuple[float, int]:
-    """Bytes of the bound, and the number of changed elements, of (old, new) bytes of tensors of one kind."""
+    """Return the entropy bound in bytes and the number of changed elements, for (old, new) tensors of one kind."""
     tally = Tally(kind)
     for old, new in tensors:
         counts = Counts(kind)
@@ -137,7 +140,7 @@ def _step_bits(steps: NDArray[np.int64]) -> float:
 
 @helper
 def _place(value: Any, lift: Any, flip: Any) -> Any:
-    """An element's place in ULP order, in the uppermost bits of 64."""
+    """Return an element's position in ULP order, in the top bits of a 64-bit word."""
     place = np.uint64(value) << np.uint64(lift)
     if place >> np.uint64(63):
         place ^= np.uint64(flip) << np.uint64(lift)
@@ -146,7 +149,7 @@ def _place(value: Any, lift: Any, flip: Any) -> Any:
 
 @helper
 def _class_of(step: Any) -> Any:
-    """The class of a step's size."""
+    """Return the class of a step's size, as `DISTANCES` defines it."""
     size = np.uint64(step) if step >= 0 else np.uint64(0) - np.uint64(step)
     found = 0
     while (np.uint64(1) << np.uint64(found)) < size:
@@ -160,7 +163,8 @@ def count_changes(
 ) -> None:
     """Add the elements of `old`, and those of them that differ in `new`, to the counts of a tensor.
 
-    `flip` as in `codec.format.ulp.Order`; `bits` are those of an element; `shift` leads to its context.
+    `flip` is as in `codec.format.ulp.Order`. An element has `bits` bits, and a right shift by `shift` gives its
+    context.
     """
     lift = 64 - 8 * old.itemsize
     last = np.uint64(present.size - 1)

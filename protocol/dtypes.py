@@ -77,7 +77,7 @@ class Dtype(NamedTuple):
     kind: Kind
     """BYTES for a dtype without an order of its own, whose patches are still exact, only larger."""
     numpy: str
-    """What numpy lacks is read as unsigned integers of the same width."""
+    """The NumPy dtype. A dtype that NumPy lacks is read as unsigned integers of the same width."""
     torch: str
     torch_storage: str = ""
     """The storage class in a file from `torch.save`. Newer dtypes use an untyped storage."""

@@ -37,7 +37,7 @@ class Span(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknow
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One tensor in a header. No valid entry has a default; they let the metadata decode as an entry."""
+    """One tensor in a header. The defaults are invalid for a tensor, and only let the metadata decode as an entry."""
 
     dtype: str = "\0"
     shape: tuple[_Count, ...] = (-1,)

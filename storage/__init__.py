@@ -1,1 +1,1 @@
-"""Files, SQLite, slots and rebuild: synchronous; the daemon calls it in threads."""
+"""The storage layer: files, SQLite, slots and rebuilds. It is synchronous, and the daemon calls it in threads."""

@@ -49,7 +49,7 @@ class Activity:
             self._jobs.remove(clock)
 
     def is_asleep(self) -> bool:
-        """Return whether some jobs have lasted since the previous call, and none of them has run meanwhile."""
+        """Return whether some jobs have been active since the previous call without using any CPU time."""
         before, self._used_s = self._used_s, {}
         for clock in self._jobs.copy():
             with contextlib.suppress(OSError):  # its thread has just ended
@@ -63,7 +63,7 @@ _TRACKED: Final[ContextVar[Activity | None]] = ContextVar("activity", default=No
 
 @contextlib.contextmanager
 def expected_wait() -> Iterator[None]:
-    """Count a wait as running, because it has an end, or another check judges the work that it waits for."""
+    """Count a wait as progress, because it has a time limit or another check watches the work that it waits for."""
     waits = activity.waits if (activity := _TRACKED.get()) else set()
     waits.add(wait := object())
     try:

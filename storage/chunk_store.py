@@ -1,4 +1,4 @@
-"""Store sealed chunks as files named by their BLAKE3, in 256 subdirectories.
+"""Store encrypted chunks as files named by their BLAKE3, in 256 subdirectories.
 
 A chunk is written to a temporary file and renamed, so only a power loss can leave a partial one. Chunks found at
 start-up are therefore hashed before their first use, and any chunk is hashed again when its last check is TRUST_S old.
@@ -57,7 +57,7 @@ AT_HAND_BYTES: Final = 256 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class ChunkFile:
-    """The sealed bytes of a chunk as an open file, to be sent from there, and then closed."""
+    """An open file with a chunk's encrypted bytes. The caller sends from it, and then closes it."""
 
     descriptor: int
     size: int
@@ -65,11 +65,14 @@ class ChunkFile:
 
 
 class ChunkStore:
-    """Sealed chunks under `root`. Thread-safe. Opening it removes what a crash left half-written."""
+    """Encrypted chunks under `root`. Thread-safe. Opening it removes what a crash left half-written."""
 
     def __init__(self, root: Path, files: Files | None = None) -> None:
         self.may_be_torn = True
-        """False on a head, which syncs a chunk before it counts. Hashing its snapshot would hold up a publish."""
+        """Whether chunks found at start-up are hashed before a sync.
+
+        False on a head, which has synced its chunks already.
+        """
         self._root = root
         self._place = str(root)
         self._files = files or Files()
@@ -111,7 +114,7 @@ class ChunkStore:
 
     @property
     def root(self) -> Path:
-        """The folder that they are in."""
+        """The folder that holds the chunks."""
         return self._root
 
     def add(self, sealed: bytes | memoryview) -> bytes:
@@ -121,11 +124,10 @@ class ChunkStore:
         return name
 
     def put(self, name: bytes, sealed: bytes | bytearray | memoryview, *, sync: bool = False) -> None:
-        """Keep a sealed chunk. No effect when it is there (but `sync` is still honoured).
+        """Store an encrypted chunk. If it is already stored, only `sync` has an effect.
 
-        With `sync` the chunk survives a crash of the machine before this returns: the head's chunks are
-        durable before anything signed names them. Raises ChunkCorruptError when the bytes are not the ones
-        that `name` names, NoSpaceError.
+        With `sync`, the chunk is durable when this returns. The head needs that before it signs a record that names the
+        chunk. Raises ChunkCorruptError if the bytes do not hash to `name`, and NoSpaceError.
         """
         if digest(sealed) != name:
             raise ChunkCorruptError(f"{len(sealed)} bytes offered as chunk {short(name)} do not match its hash")
@@ -180,7 +182,10 @@ class ChunkStore:
         write_file(self._files, self._path(name), sealed, sync=sync, temporary=temporary)
 
     def get(self, name: bytes) -> bytes:
-        """A chunk's sealed bytes. Raises ChunkMissingError; ChunkCorruptError, and forgets it, when it is torn."""
+        """Return a chunk's encrypted bytes.
+
+        Raises ChunkMissingError, or ChunkCorruptError after removing a damaged chunk.
+        """
         path = self._path(name)
         with self._lock:  # before the read, since a good file may replace a torn one meanwhile
             trusted, hashed_s = self._is_trusted(name), self._hashed_s.get(name)
@@ -213,7 +218,7 @@ class ChunkStore:
         return data
 
     def is_at_hand(self, name: bytes) -> bool:
-        """Whether a chunk was written or read so lately that `open`, and reading the file, wait for no disk."""
+        """Whether a chunk was used so recently that it is in the page cache, so that reading it waits for no disk."""
         with self._lock:
             return name in self._at_hand and self._is_trusted(name)
 
@@ -221,7 +226,7 @@ class ChunkStore:
         return time.monotonic() < self._hashed_s.get(name, -math.inf) + TRUST_S
 
     def open(self, name: bytes) -> ChunkFile:
-        """A chunk's file, verified as by `get`, to be sent from. Raises as `get` does, and OSError."""
+        """Open a chunk's file for sending, verified as by `get`. Raises as `get` does, and OSError."""
         if not self.is_at_hand(name):
             self.get(name)
         size = self._begin_reading(name)
@@ -244,7 +249,7 @@ class ChunkStore:
         return ChunkFile(descriptor, size, close)
 
     def check(self, name: bytes) -> bool:
-        """Hash a chunk again, whatever is known of it: False, and it is removed, when it is damaged or missing."""
+        """Hash a chunk even if it was verified recently. If it is damaged or missing, remove it and return False."""
         with self._lock:
             self._hashed_s.pop(name, None)
         try:
@@ -259,7 +264,7 @@ class ChunkStore:
             return name in self._sizes
 
     def size(self, name: bytes) -> int:
-        """Sealed bytes of a chunk. Raises ChunkMissingError."""
+        """Return a chunk's encrypted size in bytes. Raises ChunkMissingError."""
         with self._lock:
             return self._size(name)
 
@@ -319,7 +324,7 @@ class ChunkStore:
 
     @property
     def total_bytes(self) -> int:
-        """Sealed bytes of all chunks here."""
+        """The total encrypted size of the stored chunks."""
         with self._lock:
             return self._total_bytes
 
@@ -374,7 +379,7 @@ class ChunkStore:
 
     def _begin_reading(self, name: bytes) -> int:
         """Protect a chunk's file from reuse, and return its size. Raises ChunkMissingError."""
-        with self._lock:  # one step: whoever removes it comes before or after
+        with self._lock:  # atomic: a removal comes either before or after
             size = self._size(name)
             self._being_read[name] += 1
         return size

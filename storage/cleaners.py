@@ -21,7 +21,7 @@ from typing import Final
 _TEMPORARY: Final = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 -- nothing is created there
 _RENEW_S: Final = 4 * 3600.0
 _LOCK_S: Final = 2.0
-"""The longest wait for a cleaner that is inside the folder, and so has its lock."""
+"""The longest wait for the folder's lock while a cleaner holds it."""
 _SLOT_STATE: Final = ".patchswarm-slot"
 _AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _UTIME_NOW, _UTIME_OMIT = -100, 0x100, (1 << 30) - 1, (1 << 30) - 2
 

@@ -12,7 +12,7 @@ class NotACheckpointError(StorageError):
 
 
 class SourceChangedError(StorageError):
-    """A foreign file changed while it was being read: the trainer is still writing it."""
+    """A file outside the slots changed while it was being read, usually because the trainer is still writing it."""
 
 
 class FolderStuckError(StorageError):
@@ -20,11 +20,11 @@ class FolderStuckError(StorageError):
 
 
 class BaseDiffersError(StorageError):
-    """A local base checkpoint does not hold the bytes it is said to hold."""
+    """A local base checkpoint differs from the version that it should hold."""
 
 
 class BaseUnreadableError(BaseDiffersError):
-    """A file of a base cannot be looked at, which says nothing about its bytes."""
+    """A file of a base checkpoint cannot be read. Its bytes may still be right."""
 
 
 class ChunkMissingError(StorageError):
@@ -32,7 +32,7 @@ class ChunkMissingError(StorageError):
 
 
 class ChunkCorruptError(StorageError):
-    """Bytes that do not hash to the name of the chunk they claim to be."""
+    """A chunk's bytes do not hash to its name."""
 
 
 class SlotsBusyError(StorageError):
@@ -40,15 +40,15 @@ class SlotsBusyError(StorageError):
 
 
 class SlotStateError(StorageError):
-    """A slot's state file is torn, foreign or of a format this version does not read."""
+    """A slot's state file is torn, is not a state file, or has a format that this release cannot read."""
 
 
 class SlotGoneError(StorageError):
-    """The version is not materialised here (any more)."""
+    """The version has no files on this node, or no longer has them."""
 
 
 class SlotDamagedError(SlotGoneError):
-    """A file of the slot is missing or has another size: none of it can be used."""
+    """A file of the slot is missing or has the wrong size, so the slot cannot be used."""
 
 
 class SlotUnhashedError(SlotGoneError):
@@ -56,15 +56,15 @@ class SlotUnhashedError(SlotGoneError):
 
 
 class VerifyStoppedError(StorageError):
-    """A verification was told to stop before its end: it proved nothing."""
+    """A verification was stopped early, so it has no result."""
 
 
 class ProofFailedError(StorageError):
-    """What was rebuilt differs from its version's digest table."""
+    """The rebuilt files differ from their version's digest table."""
 
 
 class NotNewerError(StorageError):
-    """A commit would take the stream backwards."""
+    """A commit was refused because its version is not newer than the committed version."""
 
 
 class LoadInFullError(StorageError):
@@ -76,15 +76,15 @@ class NotRetainedError(StorageError):
 
 
 class NotComparableError(StorageError):
-    """Two checkpoints whose tensors are not the same ones in the same dtypes."""
+    """Two checkpoints cannot be compared, because their tensors or dtypes differ."""
 
 
 class UnknownLeaseError(StorageError):
-    """No such lease was ever given."""
+    """No lease with this ID is known."""
 
 
 class LeaseGoneError(StorageError):
-    """The lease ran out or was voided; its slot is retired."""
+    """The lease expired or was voided, and its slot is retired."""
 
 
 class LeaseVoidedError(LeaseGoneError):
@@ -92,11 +92,11 @@ class LeaseVoidedError(LeaseGoneError):
 
 
 class NoSpaceError(StorageError):
-    """The file system has no room for what is about to be written."""
+    """The file system has no room for the data that is about to be written."""
 
 
 class CatalogError(StorageError):
-    """The catalog cannot be opened, read or written. `later_format`: it is whole, but not for this version."""
+    """The catalog cannot be opened, read or written. With `later_format`, it is intact but from a later release."""
 
     later_format = False
 

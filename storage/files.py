@@ -40,10 +40,13 @@ class Entry(NamedTuple):
 
 
 class Files:
-    """Primitives. Nothing here retries, loops or hides an error."""
+    """Thin wrappers of system calls. No method retries, loops or hides an error."""
 
     lends_descriptors = True
-    """Whether a descriptor may be read past these methods, as the kernels do. If not, a failed read may end later."""
+    """Whether kernels may read a descriptor directly.
+
+    If not, a read that has failed may still write to its buffer later.
+    """
 
     def open_read(self, path: AnyPath) -> int:
         """A descriptor for reading."""
@@ -58,19 +61,22 @@ class Files:
         os.close(fd)
 
     def pread_into(self, fd: int, out: memoryview, offset: int) -> int:
-        """Read into `out` from `offset`; the number of bytes read, possibly fewer."""
+        """Read into `out` from `offset`, and return the number of bytes read, which may be fewer."""
         return os.preadv(fd, [out[:_IOV_BYTES]], offset)
 
     def pread(self, fd: int, size: int, offset: int) -> bytes:
-        """Up to `size` bytes from `offset`, in memory that nothing else has touched: no zeroing, no copy."""
+        """Return up to `size` bytes from `offset`, in a new buffer that is neither zeroed nor copied."""
         return os.pread(fd, size, offset)
 
     def pwrite(self, fd: int, data: memoryview, offset: int) -> int:
-        """Write `data` at `offset`; the number of bytes written, possibly fewer."""
+        """Write `data` at `offset`, and return the number of bytes written, which may be fewer."""
         return os.pwrite(fd, data[:_IOV_BYTES], offset)
 
     def copy(self, fd: int, offset: int, source: int, source_offset: int, size: int) -> int:
-        """Copy between two files within the kernel; the number of bytes copied, possibly fewer. Moves `fd`."""
+        """Copy between two files within the kernel, and return the bytes copied, which may be fewer.
+
+        Moves `fd`'s offset.
+        """
         os.lseek(fd, offset, os.SEEK_SET)
         return os.sendfile(fd, source, source_offset, min(size, _IOV_BYTES))
 
@@ -111,7 +117,7 @@ class Files:
         os.rmdir(path)
 
     def entries(self, path: Path) -> list[Entry]:
-        """What a folder holds, sorted by name."""
+        """Return a folder's entries, sorted by name."""
         with os.scandir(path) as found:
             return sorted(
                 Entry(each.name, each.is_dir(follow_symlinks=False), each.is_file(follow_symlinks=False))
@@ -168,7 +174,7 @@ class Files:
         database.commit()
 
     def boot_id(self) -> bytes:
-        """16 bytes that are the same until the machine boots again."""
+        """Return the kernel's 16-byte boot ID, which changes at every boot."""
         return bytes.fromhex(_BOOT_ID.read_text().strip().replace("-", ""))
 
 
@@ -201,7 +207,7 @@ def read_file(files: Files, path: AnyPath, *, limit: int) -> bytes:
 
 
 def read_at(files: Files, fd: int, out: memoryview, offset: int) -> int:
-    """Fill `out` from `offset`; fewer bytes only where the file ends."""
+    """Fill `out` from `offset`, and return the number of bytes read. It is smaller only at the end of the file."""
     done = 0
     while done < len(out):
         got = files.pread_into(fd, out[done:], offset + done)
@@ -221,10 +227,10 @@ def write_at(files: Files, fd: int, data: memoryview, offset: int) -> None:
 def write_file(
     files: Files, path: AnyPath, data: bytes | bytearray | memoryview, *, sync: bool, temporary: AnyPath | None = None
 ) -> None:
-    """Put `data` under `path` so that a reader finds the old contents, or all of the new ones.
+    """Replace the file at `path` atomically, so that a reader finds either the old contents or all of `data`.
 
-    With `sync`, the contents are on the device before the name is, and the name is before this returns.
-    A failure leaves no temporary file behind unless the process dies.
+    With `sync`, the contents are made durable before the rename, and the rename before this returns. A failure leaves
+    no temporary file behind unless the process dies.
     """
     write_pieces(files, path, [data], sync=sync, temporary=temporary)
 
@@ -237,7 +243,7 @@ def write_pieces(
     sync: bool,
     temporary: AnyPath | None = None,
 ) -> int:
-    """Do as `write_file` with the joined `pieces`, one at a time, and return the file's size."""
+    """Like `write_file` for the concatenated `pieces`, which are written one at a time. Returns the file's size."""
     temporary, size = temporary or f"{path}.new", 0
     with named(path):
         try:

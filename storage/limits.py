@@ -19,7 +19,7 @@ STACK_BYTES: Final = 8 << 20
 _WORKER_BYTES: Final = 128 << 20
 """A worker's address space besides its stack: 64 MiB for its malloc arena, and as much for its buffers."""
 _SHARE: Final = 4
-"""One pool takes this fraction of what a limit leaves. The rest is for other pools and for mapped checkpoints."""
+"""The fraction of a limit's headroom that one pool may take. The rest is for other pools and mapped checkpoints."""
 _AMPLE_TASKS: Final = 2048
 
 
@@ -43,7 +43,7 @@ def soft_limit(kind: int) -> int | None:
 
 
 def exhaustion(error: BaseException) -> str:
-    """Describe a failure for want of memory or threads, with the limits in force. Return "" for any other error."""
+    """Describe an error caused by a lack of memory or threads, with the limits in force. Return "" for any other."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     no_thread = isinstance(error, RuntimeError) and "can't start new thread" in str(error)

@@ -21,7 +21,7 @@ LIMIT: Final = 64 * 1024 * 1024
 
 
 def framed(body: bytes) -> bytes:
-    """One entry."""
+    """Return `body` as one entry, with its length and checksum."""
     return _HEADER.pack(len(body), _check(body)) + body
 
 

@@ -17,7 +17,7 @@ def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> N
     """Call `work` on every item, in up to `threads` threads including the caller's.
 
     Items are drawn lazily. After a failure no more are drawn, and it is raised once all threads have stopped.
-    An error that was only caused by another thread's gives way to that.
+    If one thread's error only follows from another's, the original error is raised.
     """
     source, lock, failed = iter(items), threading.Lock(), threading.Event()
 
@@ -49,7 +49,7 @@ def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> N
 
 
 def in_threads(work: Callable[[T], R], items: Sequence[T], threads: int) -> list[R]:
-    """Do what `for_each` does, and return the results in the order of the items."""
+    """Like `for_each`, but return the results in the order of the items."""
     results: dict[int, R] = {}
     for_each(lambda number: results.setdefault(number, work(items[number])), range(len(items)), threads)
     return [results[number] for number in range(len(items))]

@@ -29,7 +29,7 @@ MIN_BYTES: Final = 64 << 20
 """A smaller folder is cheap to rewrite on any disk."""
 
 SPARE: Final = 4
-"""A folder moves to RAM if it fits the free memory so many times. It moves back if it does not fit twice more."""
+"""A folder moves to RAM if the free memory is this many times its size. It moves back below twice its size."""
 
 _PREFIX: Final = "patchswarm-ram-"
 _OWNER: Final = "owner"
@@ -72,7 +72,7 @@ class RamFolder:
         return 0
 
     def belongs_in_ram(self, size_bytes: int, held_bytes: int) -> bool:
-        """Return where a folder should be that holds `held_bytes` and is about to hold `size_bytes`."""
+        """Return whether a folder that holds `held_bytes`, and is about to hold `size_bytes`, should be in RAM."""
         return self.lacking_bytes(size_bytes, held_bytes) <= 0
 
     def lacking_bytes(self, size_bytes: int, held_bytes: int) -> float:
@@ -125,7 +125,9 @@ class RamFolder:
         """Raise NoSpaceError unless the disk has room for the folder, and a little more."""
         size_bytes = self.size_bytes()
         if (free_bytes := Files().free_bytes(self.path.parent)) < size_bytes * 1.01:
-            raise NoSpaceError(f"{self.path.parent} has {free_bytes} bytes free, too few for {size_bytes} from RAM")
+            raise NoSpaceError(
+                f"{self.path.parent} has {free_bytes} bytes free, too few to move {size_bytes} bytes there from RAM"
+            )
 
     def free(self) -> None:
         """Delete the folder if it is in RAM."""

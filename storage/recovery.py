@@ -28,7 +28,7 @@ from .slots.leases import LeaseState
 
 @dataclass(frozen=True, slots=True)
 class Rebuilt:
-    """What became of a damaged or lost catalog."""
+    """The result of rebuilding a damaged or lost catalog."""
 
     reason: str
     kept_as: Path | None
@@ -41,12 +41,12 @@ class Rebuilt:
 
 
 def open_catalog(path: Path, slot_dir: Path, files: Files | None = None) -> tuple[Catalog, Rebuilt | None]:
-    """The catalog at `path`; a damaged one is rebuilt and set aside, and so is one that is gone from beside its log.
+    """Open the catalog at `path`. Rebuild it if it is damaged, or if it is missing although its signed log exists.
 
-    Raises CatalogError for one of a later format.
+    A damaged file is kept under another name. Raises CatalogError for a catalog of a later format.
 
-    The new one is filled under another name and takes its place only when it is complete, so a crash on the way
-    starts over or finishes, and never leaves marks behind.
+    The new catalog is filled under a temporary name and renamed when it is complete, so a crash during the rebuild
+    loses no high-water mark.
     """
     files = files or Files()
     made = path.with_name(path.name + ".rebuilt")
@@ -173,7 +173,7 @@ def _marks(damaged: Path, states: Sequence[SlotState]) -> dict[str, Mark]:
 
 
 def _restore_leases(catalog: Catalog, damaged: Path) -> bool:
-    """Whether all leases could be read."""
+    """Copy the old catalog's leases, and return whether all could be read."""
     try:
         with closing(_open_damaged(damaged)) as database:
             rows = database.execute("SELECT * FROM leases").fetchall()

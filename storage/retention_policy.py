@@ -14,7 +14,7 @@ from .errors import StorageError
 
 @dataclass(frozen=True, slots=True)
 class RetentionLimits:
-    """How much is kept. None: no limit of that kind."""
+    """The limits on what is retained. None means no limit of that kind."""
 
     count: int | None = None
     size_bytes: int | None = None
@@ -28,7 +28,7 @@ class RetentionLimits:
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """One thing that is kept, e.g. a transition with its chunks. `made_at` in Unix seconds."""
+    """One retained entry, such as a patch with its chunks. `made_at` is in Unix seconds."""
 
     key: bytes
     order: tuple[int, int]
@@ -53,9 +53,9 @@ def surplus(kept: Iterable[Kept], limits: RetentionLimits, pinned: Collection[by
 
 
 def sweep(store: ChunkStore, wanted: Callable[[bytes], bool]) -> int:
-    """Remove every chunk that is not wanted, e.g. after a crash between two deletions: bytes freed.
+    """Remove every chunk that is not wanted, as after a crash between two deletions, and return the bytes freed.
 
-    Interrupted anywhere, it has removed only what nobody wants.
+    It is safe to interrupt at any point.
     """
     freed = 0
     for name in store.names():

@@ -19,7 +19,10 @@ class ChunkScrub:
 
 
 def scrub_chunks(store: ChunkStore, pace: Callable[[int], bool], report: ChunkScrub) -> None:
-    """Hash every chunk. `pace(size_bytes)` waits as long as the rate asks after each; False ends the scrub."""
+    """Hash every chunk.
+
+    `pace(size_bytes)` is called after each to limit the rate, and ends the scrub by returning False.
+    """
     for name in store.names():
         try:
             size = store.size(name)

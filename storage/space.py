@@ -15,13 +15,13 @@ JOURNAL_SHARE: Final = 0.1
 """The room beside a copy that is updated in place, in model sizes, for its undo journal and for deltas."""
 
 CHUNKS_SHARE: Final = 1.25
-"""The room for a snapshot, which may be as large as the model, and the steps after it."""
+"""The room for a snapshot, which may be as large as the model, and for the incremental patches after it."""
 
 DISK_SHARE: Final = 1 + JOURNAL_SHARE + CHUNKS_SHARE
-"""What one stream needs on the disk of a home."""
+"""The disk space that one stream needs in a home, in model sizes."""
 
 SLACK_SHARE: Final = 0.05
-"""The least room for steps that makes a snapshot worth keeping."""
+"""The least room for incremental patches that makes a snapshot worth keeping, in model sizes."""
 
 
 class Reservation:
@@ -41,7 +41,7 @@ class Reservation:
         self._space.give_back(self._device, spent)
 
     def close(self) -> None:
-        """Give back the rest. No effect the second time."""
+        """Release the rest of the reservation. A second call does nothing."""
         self.spend(sys.maxsize)
 
     def __enter__(self) -> Self:
@@ -109,7 +109,7 @@ class SetAside:
             self._reservation = self._space.reserve(self._folder, size_bytes, self._what)
 
     def give_back(self) -> None:
-        """Set nothing aside any more."""
+        """Release the reservation."""
         reservation, self._reservation = self._reservation, None
         if reservation is not None:
             reservation.close()

@@ -35,7 +35,7 @@ def size_of(folder: Path) -> int:
 
 
 def remove_dead(root: Path) -> None:
-    """Remove the directories of this user's dead processes, of all streams, unless a trainer is making one."""
+    """Remove the staging directories of this user's dead processes, unless a trainer holds the root's lock."""
     with contextlib.suppress(OSError):
         if any(root.glob(pattern := f"*{SUFFIXES[0]}")):  # the root may have the user's own directories too
             with locked(root, fcntl.LOCK_NB) as owner:
@@ -64,7 +64,9 @@ def remove_ended_jobs(folder: Path, stream: str) -> None:
 
 
 def _has_ended(folder: Path, attempts: set[str]) -> bool:
-    """Return whether the job of a ranks' folder is over, while `attempts` run. Raises OSError if a lock is held.
+    """Return whether the job that staged `folder` is over, given the running `attempts`.
+
+    Raises OSError for a held lock.
 
     A file system may not show the locks of other machines. So their ranks count as ended only with those of this
     machine, on which the job would commit, and only once another attempt has begun.
@@ -120,7 +122,8 @@ def remove_unheld(root: Path, pattern: str, owner: int) -> None:
 def locked(root: Path, flags: int = 0) -> Iterator[int]:
     """Take this user's lock on `root`, and yield the owner that the file system gives this user's files.
 
-    The holder may be frozen. So after a while this goes on without the lock, and yields an owner that no file has.
+    The lock's holder may be frozen. After a timeout this therefore continues without the lock, and yields an owner that
+    no file has.
     """
     root.mkdir(parents=True, exist_ok=True)
     name = f".{LOCK}" if root.stat().st_uid == os.geteuid() else f".{LOCK}-{os.geteuid()}"

@@ -27,7 +27,7 @@ from .parallel import for_each
 
 DIGEST_BYTES: Final = 32
 _RUNS_PER_THREAD: Final = 8
-"""Runs per thread for a large model. Each costs time under the GIL, but several let the threads end together."""
+"""Runs per thread for a large model. Each run costs time under the GIL, but several balance the threads' load."""
 
 RUN_BLOCKS: Final = 16
 """The most blocks that one thread hashes in one call."""
@@ -49,7 +49,7 @@ BlockHash = Callable[[_Bytes], bytes]
 
 
 class ByteSource(Protocol):
-    """Where a version's bytes can be read: one of our slots, or a foreign checkpoint."""
+    """A source of a version's bytes: a slot, or a checkpoint outside the slots."""
 
     @property
     def layout(self) -> Layout:
@@ -154,7 +154,7 @@ def bad_blocks(source: ByteSource, layout: Layout, digests: bytes, threads: int)
 
 
 def checked_blocks(layout: Layout, digests: bytes) -> list[Block]:
-    """All blocks of a layout. Raises StorageError for a digest table of another length."""
+    """Return all blocks of a layout. Raises StorageError if the digest table does not have one entry for each."""
     blocks = list(layout.blocks())
     _check_length(digests, len(blocks))
     return blocks
@@ -186,7 +186,7 @@ def right_blocks(blocks: Mapping[int, memoryview], digests: bytes) -> dict[int, 
 
 
 def good_block(name: bytes, number: int, sources: Iterable[Callable[[int], bytes | None]]) -> bytes | None:
-    """Block `number` from the first source whose bytes hash to `name`, or None."""
+    """Return block `number` from the first source in which it hashes to `name`, or None."""
     for source in sources:
         data = source(number)
         if data is not None and digest(data) == name:

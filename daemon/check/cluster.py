@@ -84,7 +84,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def host(self, arguments: Sequence[str], keys: Sequence[str], timeout_s: float) -> AsyncIterator[Host]:
-        """Run `serve` with these last arguments, and yield once it serves the latest version. Raises DaemonError."""
+        """Run `serve` with these extra arguments, and yield once it serves the latest version. Raises DaemonError."""
         headers = {"Authorization": f"Bearer {keys[0]}"} if keys else {}
         with engine.reserve_port(0) as port:
             options = {

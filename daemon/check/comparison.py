@@ -1,4 +1,4 @@
-"""Compare an updated engine with fresh starts on the same weights, allowing for what does not repeat by itself."""
+"""Compare an updated engine with fresh starts on the same weights, allowing for run-to-run noise."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _MAX_NAMED: Final = 20
 
 @dataclass(frozen=True)
 class Observation:
-    """What one engine computes and holds at one version."""
+    """The outputs and the tensor checksums of one engine at one version."""
 
     rounds: Sequence[Sequence[Generation]]
-    """Repetitions of the same requests, `REPEATS` on one replica after another."""
+    """Repetitions of the same requests: `REPEATS` rounds on each replica in turn."""
     checksums: Mapping[str, tuple[str, ...]]
     """The ranks' checksums by tensor. The entry is empty for a tensor that requests change."""
 
@@ -55,18 +55,20 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
         return self.effect > _CLEAR * self.noise
 
     def shows_one_of(self, layers: int) -> bool:
-        """Return whether one layer that kept its old weights would stand out. The layers' effects add in squares."""
+        """Return whether one stale layer of `layers` would exceed the tolerance. Layers' effects add in squares."""
         return self.effect > self.tolerance * math.sqrt(layers)
 
     @property
     def problem(self) -> str:
-        """What is wrong, or ""."""
+        """A description of the mismatch, or "" if there is none."""
         if self.differing:
             return (
                 f"the engine differs from a fresh start in {self.differing} of its tensors, such as {self.examples[0]}"
             )
         if self.distance > self.tolerance:
-            return f"logprobs differ from a fresh start's by {self.distance:.2g}, where {self.tolerance:.2g} is allowed"
+            return (
+                f"logprobs differ from a fresh start's by {self.distance:.2g}, but only {self.tolerance:.2g} is allowed"
+            )
         return ""
 
 
@@ -105,7 +107,7 @@ def first_deviation(first: Generation, later: Sequence[Generation]) -> float:
 
 
 def _distances(observed: Observation, others: Sequence[Observation]) -> list[float]:
-    """Return how far each round is from the nearest one of the others."""
+    """Return the distance from each round of `observed` to the nearest round of `others`."""
     return [min(_distance(own, other) for each in others for other in each.rounds) for own in observed.rounds]
 
 

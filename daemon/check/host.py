@@ -36,12 +36,12 @@ _PROMPTS: Final = (
 )
 _TOKENS: Final = 12
 _SEEDED: Final = {"temperature": 1, "top_k": 20, "seed": 0}
-"""Repeatable sampling for vLLM with --return-sampling-mask, which refuses greedy requests."""
+"""Seeded sampling parameters for vLLM with --return-sampling-mask, which refuses greedy requests."""
 _CLIENTS: Final = 3
 _FAILURE_S: Final = 5.0
-"""How long a failed update is watched. The gateway repeats one that had a passing cause after a second."""
+"""How long to keep watching a failed update. The gateway retries after a second if the cause was transient."""
 _LIMIT_STARTS: Final = 4
-"""A version's time limit, in multiples of --start-timeout. Its files come first, and a load may take three."""
+"""A version's time limit, in multiples of --start-timeout: one for its files, and up to three for the load."""
 _TAIL_BYTES: Final = 1 << 18
 
 
@@ -72,7 +72,7 @@ class Host:
         self._sampling = {"temperature": 0}
         self.status = Status(ready=False, reasons=[], engine="")
         self.answered = 0
-        """How many requests of `traffic` have ended well."""
+        """How many requests of `traffic` have succeeded."""
 
     async def started(self, version: int) -> None:
         """Wait until the engine has started and answers the check's kind of request. Raises NoVerdictError."""
@@ -111,7 +111,7 @@ class Host:
         raise CheckFailedError(last_error(self._log))
 
     async def look(self) -> None:
-        """Bring `status` up to date."""
+        """Fetch the gateway's status into `status`."""
         self.status = msgspec.convert(await self._ask("GET", "/patchswarm/status"), Status)
 
     async def traffic(self) -> NoReturn:
@@ -142,7 +142,7 @@ class Host:
         return Observation(rounds, {name: value if before.get(name) == value else () for name, value in after.items()})
 
     async def first_deviation(self) -> float:
-        """Repeat one request on each replica, and return how far a first answer stands out from the others."""
+        """Repeat one request on each replica, and return how far a first response deviates from the later ones."""
         self._show("generating")
         found = []
         for route in self._routes():
@@ -181,7 +181,9 @@ class Host:
         except (LookupError, TypeError, ValueError):
             raise CheckFailedError("the engine answered a request without its logprobs") from None
         if label < version:
-            raise CheckFailedError(f"an answer names version {label} after the update to version {version}")
+            raise CheckFailedError(
+                f"a response is labelled version {label}, although the engine was updated to version {version}"
+            )
         if not (generation and all(math.isfinite(logprob) for _, logprob in generation)):
             raise CheckFailedError(f"version {label} gave no tokens, or logprobs that are not finite")
         return generation

@@ -37,7 +37,7 @@ _QUIET_S: Final = 20.0
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What to check. `arguments` are the last ones of `serve`, from which it makes `command`."""
+    """The settings of a check. `arguments` are the trailing arguments of `serve`, from which it builds `command`."""
 
     model: Path | Repository
     command: EngineCommand
@@ -48,7 +48,7 @@ class Settings:
 
 
 class _Progress:
-    """Says when a stage begins, and what a long one is doing."""
+    """Prints the start of each stage, and the progress of long stages."""
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self.say, self._detail = say, ""
@@ -75,7 +75,9 @@ def run(settings: Settings, say: Callable[[str], None]) -> tuple[Report, Exit]:
     import uvloop
 
     if isinstance(settings.model, Path) and settings.work_dir.resolve().is_relative_to(settings.model.resolve()):
-        raise BadInputError(f"--work-dir {settings.work_dir} is in the model's folder", remedy="choose another")
+        raise BadInputError(
+            f"--work-dir {settings.work_dir} is in the model's folder", remedy="choose a folder outside it"
+        )
     with workspace.temporary_folder(settings.work_dir) as folder:
         try:
             return uvloop.run(_check(settings, folder, _Progress(say)))

@@ -26,7 +26,7 @@ _REPEATABLE: Final = {"vllm": "VLLM_BATCH_INVARIANT=1", "sglang": "--enable-dete
 
 @dataclass(frozen=True)
 class Procedure:
-    """One check. `arguments` are the last ones of `serve`, and `begin` gets the name of each stage."""
+    """One check. `arguments` are the trailing arguments of `serve`, and `begin` is called with each stage's name."""
 
     cluster: Cluster
     arguments: Sequence[str]
@@ -65,12 +65,12 @@ class Procedure:
                     if starts is originals and problem():
                         await self._reload(host, len(report.steps))
             except NoVerdictError as error:
-                raise NoVerdictError(f"{text}; a start to confirm that failed: {error}") from None
+                raise NoVerdictError(f"{text}; a further start to confirm the difference failed: {error}") from None
         if text := problem():
             raise CheckFailedError(text)
         if not (report.after_steps and report.after_steps.is_conclusive):
             raise NoVerdictError(
-                "nothing differs, but the steps changed the logprobs little more than they vary by themselves",
+                "no difference was found, but the steps changed the logprobs too little to stand out from noise",
                 remedy=f"check again with {_REPEATABLE[report.engine]}",
             )
         layers = report.model.get("num_hidden_layers")
@@ -111,7 +111,9 @@ class Procedure:
             await self._step(host, "under traffic")
 
     async def _take_idle_step(self, host: Host) -> None:
-        """Find weights that the engine fetches ahead. Their old copy serves one forward pass, which traffic would hide.
+        """Detect weights that the engine prefetches.
+
+        Their stale copy serves one forward pass, which traffic would hide.
 
         A kernel may round differently now and then, so only a deviation after each of several steps counts.
         """
@@ -121,7 +123,7 @@ class Procedure:
                 return
         raise CheckFailedError(
             f"the logprobs of the first answer after each step differ from later ones by {deviation:.2g}, "
-            "as when the engine has fetched weights ahead"
+            "which suggests that the engine prefetches weights"
         )
 
     async def _step(self, host: Host, how: str) -> None:

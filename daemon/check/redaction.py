@@ -13,7 +13,7 @@ _SECRET_NAME: Final = re.compile(
 )
 _PLACE_NAME: Final = re.compile(r"(dir|path|file|addr|address|host|name|model)$")
 _SECRET_OPTIONS: Final = ("--api-key", "--hf-token", "--ssl-keyfile-password")
-"""The engines accept abbreviations, which `_SECRET_NAME` would miss."""
+"""Prefixes of secret options. The engines accept abbreviations, which `_SECRET_NAME` would miss."""
 _PLAIN: Final = re.compile(r"[\w.,+-]{0,31}", re.ASCII)
 _URL: Final = re.compile(r"\b[a-z][a-z0-9+]*://(?!127\.0\.0\.1\b)[^\s'\"]+")
 _PATH: Final = re.compile(r"(?<![\w.)/])(?!/v1/|/patchswarm/)(/[^\s/'\"]+){2,}")
@@ -22,7 +22,7 @@ _MIN_SECRET: Final = 4
 
 
 class Redaction:
-    """Knows the secrets in an engine's arguments and environment."""
+    """Finds the secrets in an engine's arguments and environment, and removes them from reports."""
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], known: Iterable[str]) -> None:
         """`known` are other keys and paths to hide."""

@@ -1,4 +1,4 @@
-"""Hold the findings of a check, and put them into words."""
+"""Hold the findings of a check, and format them as text."""
 
 from __future__ import annotations
 

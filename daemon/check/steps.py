@@ -57,7 +57,7 @@ class Steps:
         out[:] = data[offset - low :][: len(out)].data
 
     def _apply(self, change: _Change, data: NDArray[np.uint8], first: int, size: int) -> None:
-        """Change the elements from `first` on of a tensor that has `size` elements."""
+        """Apply the steps to part of a tensor of `size` elements. The part begins at element `first`."""
         elements = data.view(f"<u{change.width}")
         unsigned = elements.dtype.type
         for step in range(self._count):

@@ -1,4 +1,4 @@
-"""Keep the temporary folder of a check, and show the user's model in it without copying or changing it."""
+"""Manage the temporary folder of a check, and link the user's model into it without copying or changing it."""
 
 from __future__ import annotations
 

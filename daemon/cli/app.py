@@ -41,7 +41,7 @@ from .weights.write_deltas import write_deltas
 
 
 class _Commands(sections.Group):
-    """Turns what commands raise into one line on standard error and an exit code of the table."""
+    """Turns a command's exception into one line on standard error and an exit code."""
 
     def invoke(self, ctx: click.Context) -> Any:
         if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
@@ -63,7 +63,7 @@ class _Commands(sections.Group):
 
 
 def _explain(error: BaseException) -> tuple[str, Exit]:
-    """The line and the exit code for an error."""
+    """Return the message and the exit code for an error."""
     while isinstance(error, BaseExceptionGroup):
         known = error.subgroup(DaemonError) or error
         error = known.exceptions[0]
@@ -76,7 +76,7 @@ def _explain(error: BaseException) -> tuple[str, Exit]:
         return f"{line!a} is not valid UTF-8; choose another name", Exit.BAD_INPUT
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {reason(error)}" if error.filename else reason(error), Exit.UNEXPECTED
-    return f"unexpected {type(error).__name__}: {error}; PATCHSWARM_DEBUG=1 shows where", Exit.UNEXPECTED
+    return f"unexpected {type(error).__name__}: {error}; PATCHSWARM_DEBUG=1 shows the traceback", Exit.UNEXPECTED
 
 
 @click.group(

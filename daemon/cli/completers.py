@@ -30,12 +30,12 @@ Offer = list[CompletionItem]
 
 
 def streams(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
-    """Streams that the node follows."""
+    """Complete the streams that the node follows."""
     return _asked(ctx, begun, lambda client: ((s.stream, s.state.value) for s in client.streams()))
 
 
 def versions(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
-    """Versions of the line's stream that are held, newest first, with their labels."""
+    """Complete the versions that the node holds of the given stream, newest first, with their labels."""
     stream = ctx.params.get("stream")
     if not stream:
         return []
@@ -61,12 +61,12 @@ def labels(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer
 
 
 def nodes(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
-    """Ids of the other nodes, with their sites."""
+    """Complete the IDs of the other nodes, with their sites."""
     return _asked(ctx, begun.lower(), lambda client: ((p.node, printable(p.site)) for p in client.peers()))
 
 
 def invites(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
-    """Ids of the home's invites; no daemon is needed."""
+    """Complete the IDs of the home's invites. This needs no daemon."""
 
     def held() -> Iterable[tuple[str, str]]:
         from ..node.pki.invites import listing

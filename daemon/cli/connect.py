@@ -47,7 +47,7 @@ def socket_of(home: Home, socket: Path | None) -> Path:
 
 
 def cause_of(error: DaemonError, ctx: click.Context) -> DaemonError:
-    """Return `error`, unless the command's daemon is gone because that head was replaced."""
+    """Return an error that says this head was replaced if that is why its daemon is gone, and otherwise `error`."""
     if error.exit is Exit.NOT_RUNNING and _ASKED_HOME in ctx.meta:
         from ..node.pki.term import ReplacedError, refuse_if_replaced
 

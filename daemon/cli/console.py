@@ -33,7 +33,7 @@ def print_result(value: Any, text: str, *, as_json: bool) -> None:
 
 
 def print_json(value: Any) -> None:
-    """One JSON document to standard output: indented on a terminal, one line elsewhere."""
+    """Print one JSON document to standard output: indented on a terminal, and as one line elsewhere."""
     import msgspec
 
     data = msgspec.json.encode(value)
@@ -84,7 +84,7 @@ def progress(*, quiet: bool) -> Iterator[ShowProgress]:
 
 @contextlib.contextmanager
 def steps(*, quiet: bool) -> Iterator[Callable[[str], None]]:
-    """Shows what is being done now, where there is nothing to measure, on standard error when it is a terminal."""
+    """Show the current activity on standard error if that is a terminal. Use it if progress is not measurable."""
     if not is_watched(quiet=quiet):
         yield lambda _step: None
         return
@@ -123,7 +123,7 @@ def _bars() -> Iterator[ShowProgress]:
     from ..config.units import format_size
 
     class Rate(bars.ProgressColumn):
-        """Bytes per second, in the units of everything else here."""
+        """A progress bar column that shows bytes per second, in the same units as the other output."""
 
         def render(self, task: bars.Task) -> Text:
             return Text("" if task.speed is None else f"{format_size(task.speed)}/s", style="progress.data.speed")

@@ -87,7 +87,7 @@ def _is_deprecated(path: str) -> bool:
 
 
 def _warn(old: str, new: str) -> None:
-    """Warn at the nearest line outside the import system, which no fixed `stacklevel` finds."""
+    """Warn at the nearest caller outside the import system. A fixed `stacklevel` cannot find that caller."""
     frame = sys._getframe()  # noqa: SLF001
     while frame.f_back and frame.f_globals.get("__name__") in _IMPORT_SYSTEM:
         frame = frame.f_back

@@ -185,7 +185,7 @@ def compose(first: RegionEvents, second: RegionEvents) -> RegionEvents:
 
 
 def merge(transitions: list[list[RegionEvents]]) -> list[RegionEvents]:
-    """Compose whole consecutive transitions, each a list as `chunk_events` gives it, or several such joined."""
+    """Compose whole consecutive patches, each a list as `chunk_events` gives it, or several such joined."""
     merged: dict[tuple[int, Kind], RegionEvents] = {}
     for transition in transitions:
         here: dict[tuple[int, Kind], list[RegionEvents]] = {}

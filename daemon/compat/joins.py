@@ -20,7 +20,7 @@ _FETCHED_BLOCKS: Final = 16
 
 
 class PartialCopyMembers:
-    """Lent to `PartialCopy`."""
+    """Released members of `PartialCopy`."""
 
     def saved_manifest(self: Any) -> bytes:
         """Return the version of the files that an earlier attempt left, or b"" if there are none."""
@@ -43,7 +43,7 @@ class PartialCopyMembers:
 
 
 class BlockTransferMembers:
-    """Lent to `BlockTransferDriver`."""
+    """Released members of `BlockTransferDriver`."""
 
     async def send(
         self: Any, peer: Any, request: int, manifest: bytes, block: int, *, pin: bool = True, key: bytes = b""
@@ -71,7 +71,7 @@ class BlockTransferMembers:
 
 
 class PlannerMembers:
-    """Lent to `ChainPlanner`."""
+    """Released members of `ChainPlanner`."""
 
     def next_for_partial(self: Any, stream: str) -> Transition | None:
         """Return the next patch for the partial copy if it is completely stored."""

@@ -32,7 +32,7 @@ def scrub_slots(
 ) -> None:
     """Verify every slot on one thread. `digests_of(manifest)` gives its digest table, or None if that is missing.
 
-    A version whose blocks were wrong is withdrawn before they are repaired and proven again after.
+    A version whose blocks were wrong is withdrawn before they are repaired and verified again afterwards.
     """
 
     def count(size_bytes: int) -> bool:
@@ -65,7 +65,7 @@ def _mend(slots: StreamSlots, slot: Slot, bad: list[int], digests: bytes, report
 
 
 def space_needed(kept: Iterable[Kept], pinned: Collection[bytes], size_bytes: int) -> list[Kept]:
-    """The oldest unpinned things that together free at least `size_bytes`; all of them when that is not enough."""
+    """Return the oldest unpinned entries that together free `size_bytes`, or all of them if that is not enough."""
     gone, freed = [], 0
     for each in sorted(kept, key=lambda each: (each.order, each.made_at, each.key)):
         if freed >= size_bytes:
@@ -77,7 +77,7 @@ def space_needed(kept: Iterable[Kept], pinned: Collection[bytes], size_bytes: in
 
 
 class RetentionMembers:
-    """Lent to `Retention`."""
+    """Released members of `Retention`."""
 
     @contextmanager
     def protecting(self: Any, patches: Iterable[Transition]) -> Iterator[None]:

@@ -6,7 +6,7 @@ from typing import Any
 
 
 class InventoryMembers:
-    """Lent to `ChunkInventory`."""
+    """Released members of `ChunkInventory`."""
 
     def attempts_of(self: Any, name: bytes) -> list[bytes]:
         """Return the publish IDs of the patches that contain a chunk. Patches can share metadata chunks."""

@@ -17,7 +17,7 @@ from ..trainer.tensors.shard_writer import Written
 
 
 def gather(folders: Sequence[Path], timeout_s: float) -> list[Written]:
-    """Do `ranks.take_parts` on the ranks' own folders, without moving them."""
+    """Call `ranks.take_parts` on the ranks' own folders, without moving them."""
     ranks.wait_for(folders, timeout_s)
     return ranks.join_parts([(own, ranks.read_marker(own)) for own in folders])
 
@@ -49,7 +49,7 @@ class WriterMembers:
     """Released members of `shard_writer.Writer`."""
 
     def write(self: Any, tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> Any:
-        """Do `write_planned` for a mapping of tensors."""
+        """Call `write_planned` for a mapping of tensors."""
         specs = {name: spec_of(name, tensor, self._cast) for name, tensor in tensors.items()}
         return self.write_planned(specs, tensors.items(), metadata)
 

@@ -1,4 +1,4 @@
-"""Give an engine the room that its LoRA adapters need, unless the user's options decide that.
+"""Choose an engine's limits on the rank and the number of LoRA adapters, unless the user's options set them.
 
 An engine sets GPU memory aside for each adapter that a batch may use, at the highest rank. So it starts with the rank
 of the adapters that exist, and is restarted for a higher one. If it does not start with that, `Trials` falls back.
@@ -24,7 +24,7 @@ OPTIONS: Final = (RANK, SLOTS, KEPT)
 _RANKS: Final = (16, 32, 64, 128, 256, 320, 512)
 """The values that vLLM accepts, from its default on."""
 _SLOTS_EACH: Final = 4
-"""How many versions of one adapter can generate at a time. The requests of another wait for a slot."""
+"""How many versions of one adapter can generate at a time. Requests for a further version wait for a slot."""
 _MAX_SLOTS: Final = 8
 _RETRY_S: Final = 600.0
 
@@ -45,14 +45,17 @@ class AdapterRoom(Trials):
         return self.added
 
     def failed(self, cause: str, *, hopeless: bool) -> bool:
-        """Also count the failures of the lower ranks that are tried in turn, so that the delay grows."""
+        """Record a failed start.
+
+        The failure count carries over to the lower ranks that are tried next, so the delay grows.
+        """
         before = self._failures if self._failed else 0
         if is_blamed := super().failed(cause, hopeless=hopeless):
             self._failures = before + 1
         return is_blamed
 
     def change(self, ranks: Collection[int], fixed: Collection[str], now_s: float) -> str:
-        """Return the option for which the running engine must start again, or "" if that is needless or useless.
+        """Return the option that requires a restart of the engine, or "" if a restart is not needed or would not help.
 
         Slots get only one more try, because the adapters are served without them.
         """
@@ -75,7 +78,7 @@ class AdapterRoom(Trials):
         return " ".join(f"--{name} {value}" for name, value in values.items())
 
     def _wanted(self, ranks: Collection[int], fixed: Collection[str], now_s: float) -> dict[str, Value]:
-        """Leave out the adapters whose rank has failed, so that those with a lower one are served."""
+        """Return the options for these ranks. Failed ranks are ignored, so that smaller adapters are still served."""
         if not self._count:
             return {}
         ceiling = int(self._failed.get(RANK, 0)) if self._failed and self._avoids(self._failed, now_s) else math.inf

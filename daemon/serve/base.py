@@ -42,13 +42,17 @@ class Repository:
         If `is_needed` is false, only the local cache is searched. Raises BadInputError if the repository or revision
         does not exist or is not accessible.
         """
-        doing = "downloading the base" if is_needed else "not downloading the base, because this host has a version"
+        doing = (
+            "downloading the base model"
+            if is_needed
+            else "not downloading the base model, because this host has a version"
+        )
         try:
             with phase(_log.info, doing, repository=self.name, revision=self.revision or "main"):
                 return await self.fetch(processes, cached=not is_needed)
         except UnreachableError as error:
             if is_needed:
-                _log.warning("the base was not downloaded; the whole model comes from peers", reason=str(error))
+                _log.warning("the base model was not downloaded; the whole model comes from peers", reason=str(error))
             return None
 
     async def fetch(self, processes: Processes, *, cached: bool = False) -> Path:

@@ -44,10 +44,10 @@ _FROZEN_S: Final = 60.0
 """A daemon that has answered, and then leaves two calls in a row unanswered, is replaced."""
 _MAX_RESTART_S: Final = 30.0
 _FIRST_STARTS: Final = 5
-"""A daemon that has never answered is given up after so many starts."""
+"""`serve` gives up after this many starts of a daemon that has never answered."""
 _PERMANENT: Final[dict[int, type[DaemonError]]] = {Exit.HOME: HomeError, Exit.IN_USE: InUseError}
 _SILENT_S: Final = 2.0
-"""A daemon that is silent for this long is not waited for. It still drains its tunnels when it is stopped."""
+"""At shutdown, `serve` stops waiting for a daemon that is silent for this long. The daemon still drains its tunnels."""
 _TUNNEL_POLL_S: Final = 0.05
 
 
@@ -68,12 +68,15 @@ class DaemonSupervisor:
         self._processes, self._client, self._home = processes, client, home
         self._base = base
         self._streams = [format_stream(stream, format_name), stream] if format_name else [stream]
-        """Those that may have the model. Only the daemon can tell which does, and it checks a base by its hashes."""
+        """The streams that may hold the model.
+
+        The base is offered to each, and the daemon checks it against the hashes.
+        """
         self._options = ["--home", str(home.root), *(["--json"] if as_json else [])]
         self._process: Process | None = None
         self._has_answered, self._silence = False, WaitLimit()
         self.has_base = asyncio.Event()
-        """Set once no download of the base keeps the daemon from starting."""
+        """Set once the daemon can start, because the base model is downloaded or not needed."""
 
     def reload(self) -> None:
         """Have our own daemon read config.toml again."""
@@ -187,7 +190,10 @@ def tell_of_foreign_daemon(stream: str, base: Path | Repository | None) -> None:
     """Log that `serve` uses a daemon that it did not start, and warn that `--base` then has no effect."""
     _log.info("using a daemon that runs already")
     if base is not None:
-        _log.warning("--base does not reach that daemon", remedy=f"set stream.{stream}.base in its config.toml")
+        _log.warning(
+            "--base has no effect on a daemon that is already running",
+            remedy=f"set stream.{stream}.base in its config.toml",
+        )
 
 
 def _is_locked(home: Home) -> bool:

@@ -46,7 +46,7 @@ class DeclaredStarts(Trials):
     def change(
         self, declaration: Declaration, fixed: Collection[str], actual: Mapping[str, Value], now_s: float
     ) -> str:
-        """Return the flags for which the running engine must start again, or "" if that is needless or useless."""
+        """Return the flags that require a restart of the engine, or "" if a restart is not needed or would not help."""
         wanted = self._wanted(declaration, fixed)
         if not declaration.binding or wanted == self.added or self._avoids(wanted, now_s):
             return ""

@@ -2,8 +2,8 @@
 
     python -P download.py REPOSITORY REVISION STALL_SECONDS
 
-A download that stalls for so long is given up, and a copy in the cache is used if there is one. 0 only looks there.
-This file may run in the engine's environment, so it imports nothing of patchswarm.
+A download that stalls for STALL_SECONDS is abandoned, and a cached copy is used if there is one. With 0, only the cache
+is searched. This file may run in the engine's environment, so it imports nothing of patchswarm.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final
 _OTHER_FORMATS: Final = ["*.bin", "*.pt", "*.pth", "*.gguf", "*.h5", "*.msgpack", "*.onnx*", "original/*", "metal/*"]
 _WRONG_NAME: Final = frozenset({"RepositoryNotFoundError", "RevisionNotFoundError", "HFValidationError"})
 _PROGRESS_BYTES: Final = 1 << 20
-"""Less than this within the stall time is no progress."""
+"""A download that gains fewer bytes than this within the stall time has stalled."""
 
 
 def _download(repository: str, revision: str, stall_s: float) -> str:

@@ -51,7 +51,7 @@ _STABLE_S: Final = 600.0
 """After an engine has served for this long, the delay before a restart goes back to its minimum."""
 _PROGRESS_S: Final = 5.0
 _HOPELESS: Final = (2, keeper.CANNOT_RUN)
-"""Exit codes that another start would repeat. Both engines' argument parsers exit with 2."""
+"""Exit codes that another start would only repeat. Both engines' argument parsers exit with 2."""
 
 
 class EngineStartError(DaemonError):
@@ -144,7 +144,7 @@ class EngineSupervisor:
             rank, updater.adapters.ranks.values(), self._fixed, time.monotonic()
         )
         self._excused: tuple[Applied, _End] | None = None
-        """The last start, if it failed and the options that were added may be the reason."""
+        """The version and the outcome of the last start, if it failed and the added options may be the cause."""
         self._is_up = False
         self._copy = OlderCopy(processes, client, settings.stream, folder, self._tell)
         self._choice = VersionChoice(
@@ -269,7 +269,7 @@ class EngineSupervisor:
         return command.declaring(added).with_room(room)
 
     async def _redeclared(self) -> _End:
-        """Return when the declared settings or an adapter's rank need a new engine, and this one may stop."""
+        """Wait until the declared settings or an adapter's rank require a restart, and the engine may stop."""
         check, declared = self._updater.settings, self._declared
         while True:
             declaration, actual = check.declaration(), check.actual if self._is_up else None
@@ -374,7 +374,7 @@ class EngineSupervisor:
             await asyncio.sleep(_POLL_S)
 
     def _tell(self, text: str, is_progress: bool = False, *, planned: bool = False) -> None:
-        """Say why nothing is served: to clients, to the service manager and in the log."""
+        """Report why nothing is served to clients, to the service manager and in the log."""
         now_s = time.monotonic()
         if text == self._told or (is_progress and now_s < self._next_progress_s):
             return

@@ -36,7 +36,7 @@ _MODEL: Final = "serve starts the engine on the stream's current version; to sav
 _ADDRESS: Final = "the engine listens on loopback, and clients use --gateway-listen; --engine-port sets its own port"
 _HTTP: Final = "the gateway needs the engine's plain HTTP API; for TLS, give --tls-cert before '--'"
 OWN_REMEDIES: Final = (_MODEL, _ADDRESS, _HTTP)
-"""The remedies that name options which only `serve` has."""
+"""The remedies that mention options which only `serve` has."""
 _CONFLICTS: Final = {
     **dict.fromkeys(("model", "model-path", "model-tag", "model-weights", "delete-ckpt-after-loading"), _MODEL),
     **dict.fromkeys(("host", "port", "uds"), _ADDRESS),
@@ -60,7 +60,7 @@ _NODE_LIMITS: Final = {
 }
 """The options for how long a rank that has loaded waits for the others."""
 _MIN_LIMIT_S: Final = 1800
-"""The longest default among those limits. It is the minimum, so that `serve` never lowers one."""
+"""The longest default among the engines' time limits. `serve` never sets less, so that it never lowers a limit."""
 _MAX_LIMIT_S: Final = 2_000_000
 """The largest limit, because vLLM passes it to a poll as a 32-bit number of milliseconds."""
 
@@ -81,7 +81,7 @@ class EngineCommand:
     variables: Mapping[str, str] = field(default_factory=dict)
     """The variables that the declared settings and the model need. Those of the user win."""
     name_at: int | None = None
-    """The place in `arguments` of the served model's name, unless the user has chosen it."""
+    """The index in `arguments` of the served model's name, unless the user has chosen that name."""
 
     @classmethod
     def of(
@@ -173,7 +173,7 @@ class EngineCommand:
         return replace(self, arguments=(*options, *self.arguments, *last), variables={**self.variables, **variables})
 
     def loading(self, folder: Path) -> EngineCommand:
-        """Return the command with what the model in `folder` needs beyond the plugin's choices. This blocks."""
+        """Return the command with the environment variables that the model in `folder` needs. This blocks."""
         if self.kind == "sglang":
             if options := model_options(folder, self._given, os.environ):
                 why = "SGLang's default on Blackwell needs input scales, which this model lacks"
@@ -185,7 +185,7 @@ class EngineCommand:
         added = {name: value for name, value in needed.items() if name not in os.environ}
         if not (added and self._may_run_humming()):  # vLLM's layerwise reload leaves a second copy of experts' scales
             return self
-        why = "the default fails on Humming's kernels, which this release's plugin would avoid"
+        why = "the default reload fails on Humming's kernels, and the engine's plugin is too old to avoid them"
         _log.warning("changing how vLLM reloads", reason=why, **added)
         return replace(self, variables={**self.variables, **added})
 

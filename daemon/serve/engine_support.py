@@ -53,7 +53,7 @@ class _Found(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Support:
-    """What an engine's environment can do."""
+    """The update features that the engine and the plugin in one environment support."""
 
     release: str
     """The engine's release, or "" if it is unknown."""
@@ -62,7 +62,7 @@ class Support:
     deltas: bool
     """Whether the host can count on relative deltas, and so do without each version's files."""
     notice: str
-    """What will and will not work, or "" if everything will."""
+    """A warning about the features that will not work, or "" if all will."""
     updates: bool = True
     """False if not even full reloads can work."""
     chooses_kernels: bool = False
@@ -109,13 +109,15 @@ def _judge(found: _Found, supported: ReleaseRange, route: str) -> Support:
         return result(notice=f"the engine has no plugin, {_FULL}; {_INSTALL}")
     if supported.is_newer(found.release) or is_below:
         notice = "the plugin will try deltas under its usual checks, and updates are full reloads if it cannot load"
-        notice += "; if deltas work, --rebuild on-demand spares a new home the files of each step"
+        notice += "; if deltas work, --rebuild on-demand saves a new home from writing files at each step"
         return result(notice=f"{engine} is not among the supported releases ({supported}): {notice}")
     if supported is vllm.SUPPORTED and not found.has_range and series not in {(), (0, 35)}:
         notice = f"the engine's plugin is made for vLLM 0.35, so updates of {engine} may be full reloads"
         return result(notice=f"{notice}; {_INSTALL}")
     if not found.has_sums:
-        return result(notice=f"the engine's plugin takes deltas only with each version's files; {_INSTALL}")
+        return result(
+            notice=f"the engine's plugin is old, so the host must write each version's files for deltas; {_INSTALL}"
+        )
     return result(deltas=True, notice="")
 
 

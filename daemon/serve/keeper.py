@@ -46,9 +46,9 @@ def children() -> set[int]:
 
 
 def kill_children(spared: Collection[int] = ()) -> bool:
-    """Kill all children but these, and reap the dead ones. Return whether there were any.
+    """Kill all children except `spared`, and reap the dead ones. Return whether there were any to kill.
 
-    Their own children pass to a subreaper, which therefore repeats this until it returns False.
+    The children of a killed process pass to the subreaper, so call this until it returns False.
     """
     doomed = children().difference(spared)
     for pid in doomed:

@@ -71,7 +71,7 @@ class Settings:
     as_json: bool
     group: GroupSettings | None = None
     unless_ordinary: Mapping[str, DaemonError] = field(default_factory=dict)
-    """By stream, the error with which `serve` ends if its signed header shows that it is a further format."""
+    """By stream, the error with which `serve` exits if that stream turns out to be a further format of another."""
 
 
 def run(settings: Settings) -> None:
@@ -147,7 +147,7 @@ class _Host:
         return task
 
     def start(self, gateway: RunningGateway | None = None) -> None:
-        """Start the daemon if `serve` runs it, handle signals, and feed systemd's watchdog, unless that is done."""
+        """Start the daemon if `serve` runs it, handle signals, and feed systemd's watchdog. Safe to call twice."""
         settings, stream = self.settings, self.settings.engine.stream
         self._gateway = gateway
         if self._is_started:
@@ -279,7 +279,7 @@ async def _refuse_formats(client: AsyncClient, errors: Mapping[str, DaemonError]
 
 
 async def _end(task: asyncio.Task[object]) -> None:
-    """Cancel a task and wait for it. Raises what it had failed with."""
+    """Cancel a task and wait for it. If it had already failed, raise its exception."""
     task.cancel()
     await asyncio.wait([task])
     if not task.cancelled():

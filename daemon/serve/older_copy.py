@@ -102,7 +102,7 @@ class OlderCopy:
             await self._remove()
 
     async def _remove(self) -> None:
-        """Delete the copy, or what a `serve` that was killed has left of one."""
+        """Delete the copy, or the remains of one that a killed `serve` has left."""
         self._copy = None
         await finish(asyncio.to_thread(lambda: shutil.rmtree(self._root, ignore_errors=True)))
 
@@ -125,5 +125,5 @@ class OlderCopy:
                 raise LocalError(said or f"the copy {describe_exit(code)}", remedy="")
             pulled = msgspec.json.decode(output.read(), type=_Pulled).version
         if pulled.manifest != version.manifest:
-            raise UnknownVersionError("another version has taken its number", remedy="")
+            raise UnknownVersionError("a different version now has the same number", remedy="")
         return pulled

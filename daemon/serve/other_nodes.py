@@ -37,7 +37,7 @@ class OtherNodes:
     engine_settings = ""
     """The encoded declaration of the settings that every node adds at the next start."""
     adapter_room: tuple[tuple[str, int], ...] = ()
-    """The limits on adapters that they add too."""
+    """The limits on adapters that every node adds at the next start."""
 
     @property
     def fixed(self) -> frozenset[str]:
@@ -93,5 +93,5 @@ class OtherNodes:
         return await never
 
     async def suspect(self) -> NodeEnd | None:
-        """Return the end of another node, if that explains why this node's process has just failed."""
+        """Return why another node has ended, if that explains the failure of this node's process."""
         return None

@@ -1,4 +1,4 @@
-"""End the waits of `serve` and `train` that only an operator could end.
+"""Limit how long `serve` and `train` wait for obstacles that only an operator can remove.
 
 A download, a rebuild and the wait for a version that is yet to be published have no limit. Neither has a wait
 during which an engine, a trainer or a router still works.
@@ -16,9 +16,9 @@ from ..errors import DaemonError, Exit, HomeError, RefusedError
 from ..ipc.errors import LocalError
 
 LIMIT_S: Final = 3600.0
-"""Enough for a daemon to rebuild its catalog."""
+"""The default limit, which is long enough for a daemon to rebuild its catalog."""
 NODE_LIMIT_S: Final = 86400.0
-"""Enough for a node of an engine to be replaced and to download its `--base`, before which it cannot take its rank."""
+"""The limit for a missing node of an engine. It allows for replacing the node and downloading its `--base`."""
 
 
 class GaveUpError(DaemonError):
@@ -35,7 +35,7 @@ class WaitLimit:
         self._since_s: float | None = None
 
     def note(self, obstacle: str) -> None:
-        """Record what is in the way now, or "" if nothing is. Raises GaveUpError."""
+        """Record the current obstacle, or "" if there is none. Raises GaveUpError once the limit is reached."""
         if not obstacle:
             self._since_s = None
         elif self._since_s is None:

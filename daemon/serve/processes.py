@@ -58,11 +58,11 @@ class Process:
             await asyncio.to_thread(self._tail.drain)
 
     def reload(self) -> None:
-        """Send it SIGHUP."""
+        """Send SIGHUP to the command."""
         self._keeper.send_signal(signal.SIGHUP)
 
     async def wait(self) -> int:
-        """Return its exit code once all of its processes have ended."""
+        """Return the command's exit code once all of its processes have ended."""
         while (code := self._keeper.poll()) is None:  # noqa: ASYNC110 -- gVisor and old kernels have no pidfd
             await asyncio.sleep(_POLL_S)
         return code

@@ -58,7 +58,7 @@ class Failure:
     certain: bool = False
     """A check found the fault in the version."""
     hopeless: bool = False
-    """Another start on this version would end in the same way."""
+    """Another start on this version would fail in the same way."""
     unrunnable: bool = False
     """The engine's program could not be run."""
 
@@ -70,15 +70,15 @@ class Failure:
 
 @dataclass(frozen=True, kw_only=True)
 class Elsewhere:
-    """What the fleet knows of a version on which this host's engine failed."""
+    """The fleet's experience with a version on which this host's engine failed."""
 
     served: bool = False
-    """An engine serves it, or a later one."""
+    """Whether some engine serves this version or a later one."""
     started: bool = False
-    """An engine has started on this very version."""
+    """Whether some engine has started on exactly this version."""
     refused: bool = False
     older: Applied | None = None
-    """The newest version before it that an engine serves."""
+    """The newest earlier version that some engine serves."""
     previous: Applied | None = None
 
 
@@ -96,7 +96,7 @@ class Starts:
         self._max_starts, self._hopeless = max_starts, False
         self._tries = 0
         self._fell_back = False
-        """An engine has come up on an older version since the last failure."""
+        """Whether an engine has started on an older version since the last failure."""
         self._started: Applied | None = None
         self._fingerprint = ""
         self._good: deque[Applied] = deque(maxlen=2)

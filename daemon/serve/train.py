@@ -94,7 +94,7 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
             with (folder / "train.lock").open("a") as choosing:
                 patience = WaitLimit()
                 while not _lock(choosing, fcntl.LOCK_EX):
-                    patience.note(f"another task holds {choosing.name}")
+                    patience.note(f"another task holds the lock {choosing.name}")
                     time.sleep(_POLL_S)
                 chosen = choose()
                 _delete_unused(folder)
@@ -108,7 +108,7 @@ def seat_in(folder: Path, name: str, job: str, is_usable: Callable[[Home], bool]
 
 
 def free_memory(home: Home) -> None:
-    """Move a stopped daemon's part of the weights from RAM to disk, since the node's next job may need the RAM."""
+    """Move a stopped daemon's share of the weights from RAM to disk, since the node's next job may need the RAM."""
     for share in filter(Path.is_symlink, home.root.glob("slots/.shares/*")):
         from ...storage.shares.baseline import leave_ram  # brings numba
 
@@ -116,7 +116,9 @@ def free_memory(home: Home) -> None:
             with home.lock():
                 leave_ram(share)
         except (DaemonError, StorageError, OSError) as error:
-            _log.warning("the share was not saved", path=str(share), reason=str(error))
+            _log.warning(
+                "could not move this node's share of the weights from RAM to disk", path=str(share), reason=str(error)
+            )
 
 
 def _delete_unused(folder: Path) -> None:

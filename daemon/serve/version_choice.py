@@ -76,12 +76,15 @@ class VersionChoice:
         self._refused: object = None
         """The last refused update that was passed on to `starts`."""
         self._unproven: Applied | None = None
-        """The version on which the engine has come up, until it serves."""
+        """The version on which the engine has started, until the engine begins to serve."""
         self._last: tuple[StartupFiles, Survey] | None = None
         """The start-up files and the survey of the last successful start."""
 
     async def lease(self, holds: contextlib.AsyncExitStack) -> AsyncLease:
-        """Lease the version to start on into `holds`. Raises HostBrokenError, and as `lease_current` does."""
+        """Lease the version to start on, and add it to `holds`.
+
+        Raises HostBrokenError and the errors of `lease_current`.
+        """
         starts, insists = self._starts, False
         if (refused := self._updater.state.model.last_refused) and refused is not self._refused:
             self._refused = refused
@@ -122,7 +125,7 @@ class VersionChoice:
                     await first(self._await_other(version), asyncio.sleep(starts.retry_at_s - time.monotonic()))
 
     async def _old_files(self, own: Backlog, is_blocked: bool) -> VersionInfo | None:
-        """Return the held version, or the slot's older one if that will do, or None if a rebuild must come first.
+        """Return the held version, or the slot's older version if the engine can start on it, or None to rebuild first.
 
         If the engine has to catch up by deltas before it serves, this sets `least`. Raises LocalError.
         """
@@ -171,7 +174,9 @@ class VersionChoice:
         starts = self._starts
         if self.least and not failure.unrunnable:  # the current version may still work, as after a rollback
             self._old_failures += _OLD_TRIES if failure.certain or failure.hopeless or self._survey.has_nan else 1
-            _log.warning("the start on files that are behind has failed", stream=self._stream, reason=failure.why)
+            _log.warning(
+                "the engine failed to start on the files of an older version", stream=self._stream, reason=failure.why
+            )
             return
         failure = replace(failure, fingerprint=self._survey.fingerprint, has_nan=self._survey.has_nan)
         if failure.has_nan:
@@ -184,7 +189,7 @@ class VersionChoice:
             _log.error("version refused", stream=self._stream, version=failure.version.version, reason=failure.why)
 
     def came_up(self, lease: AsyncLease, files: StartupFiles) -> None:
-        """Record that the gateway has taken the engine over."""
+        """Record that the engine has started and the gateway controls it."""
         self._unproven, self._last = version_of(lease), (files, self._survey)
         self._updater.gate.dispatch(events.start_ended())
         if self._starts.failure and self._starts.failure.version.order <= self._unproven.order:
@@ -224,10 +229,10 @@ class VersionChoice:
                 )
             except LocalError as error:
                 problems.append(f"version {version.version} is not available ({error.detail})")
-        return next(iter(problems), "no older one is known to work")
+        return next(iter(problems), "no older version is known to work")
 
     async def _await_other(self, seen: Applied) -> None:
-        """Wait until the host has another version as its current one."""
+        """Wait until the host's current version changes."""
         while True:
             await asyncio.sleep(_POLL_S)
             with contextlib.suppress(LocalError):

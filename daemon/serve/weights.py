@@ -39,7 +39,7 @@ _DOING: Final = {
     StreamState.REBUILDING: "rebuilding the files on the way to",
     StreamState.VERIFYING: "verifying the local files before updating to",
 }
-"""The status does not say which version is being rebuilt or verified. It may be older than the latest."""
+"""The status line for each stage. The daemon does not say which version it works on, which may not be the latest."""
 
 
 async def lease_current(
@@ -51,7 +51,7 @@ async def lease_current(
     others: OtherNodes,
     older: Older | None = None,
 ) -> AsyncLease:
-    """Lease the stream's current version, or the `older` one, on all nodes into `holds`.
+    """Lease the stream's current version, or the `older` one, on all nodes, and add the leases to `holds`.
 
     `tell` receives status lines, each with a flag that marks frequent progress figures.
 
@@ -149,7 +149,7 @@ async def _reporting(
 
 
 async def release(holds: contextlib.AsyncExitStack) -> None:
-    """Release leases, and ignore the error for a lost one. Nothing that was read under such a lease is served."""
+    """Release leases, and ignore those that were lost. Nothing that was read under a lost lease is served."""
     with contextlib.suppress(LocalError):
         await holds.aclose()
 
@@ -174,7 +174,7 @@ async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> tuple[str, 
 
 
 async def _cut_off(client: AsyncClient, goal: _Goal) -> str:
-    """Return what keeps the daemon from its peers, as the end of a status line, once the wait has stopped moving."""
+    """Return the daemon's connection problem as a suffix for a status line, or "" while the wait makes progress."""
     problems: Sequence[str] = ()
     if goal.is_idle():
         with contextlib.suppress(LocalError):

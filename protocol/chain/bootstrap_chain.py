@@ -21,9 +21,9 @@ def bootstrap_chain(patches: Sequence[Transition], latest: bytes) -> tuple[Trans
 
 
 def is_sharded(gossip: Records, stream: str) -> bool:
-    """Return whether the latest version was made from shares, or by rollbacks without a copy after such a version.
+    """Return whether the latest version is sharded, or is a rollback without a copy that follows a sharded version.
 
-    Such a rollback has one part. Unlike an ordinary step, it has no `checksums`.
+    Such a rollback has one part. Unlike an ordinary incremental patch, it has no `checksums`.
     """
     steps = {
         each.target: each.source for each in gossip.routes(stream) if each.kind is Route.STEP and not each.checksums

@@ -1,4 +1,4 @@
-"""Say from what a version can still be made, and where that is.
+"""Find the copy and the patches from which a version can still be made, and the places that store them.
 
 Whatever deletes data or promises that a version is safe asks `find_recipe`. The callers differ only in the places that
 they count on. A patch record is no evidence of its chunks, and a patch is worthless without the version before it.
@@ -21,14 +21,14 @@ MIRROR: Final = b"mirror"
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """What one place stores of a stream."""
+    """The copies and patches of a stream that one place stores."""
 
     versions: Collection[bytes] = ()
     """The manifest digests of its whole copies."""
     patches: Container[bytes] = ()
     """The publish IDs of the patches that it has in full."""
     parts: Container[bytes] = ()
-    """The publish IDs of the patches of which it has the part that it encoded."""
+    """The publish IDs of the patches for which it stores only the part that it encoded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Recipe:
     start: bytes
     chain: tuple[Transition, ...]
     places: frozenset[bytes]
-    """Together, these have the copy and the patches."""
+    """The places that together store the copy and the patches."""
 
 
 def find_recipe(

@@ -2,8 +2,8 @@
 
 The oldest incomplete patch is downloaded first, then the patch still being encoded. A chain goes to the rebuild once
 all its chunks are stored. If versions arrive faster than they download, the next reachable one is built first, so a
-slow host skips versions instead of starving. A new host that rebuilds on demand first waits for the steps that
-exist by then, so that it writes its files once.
+slow host skips versions instead of starving. A new host that rebuilds on demand first waits for the incremental patches
+that exist by then, so that it writes its files once.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ _METADATA_TICKS: Final = 5
 """Seconds for which a planned patch's metadata may lack an offer. Offers of metadata can trail those of data."""
 
 _DETOUR_TICKS: Final = 3
-"""Seconds for which a host waits for missing steps. It waits ten times as long for announced records."""
+"""Seconds for which a host waits for missing incremental patches. It is ten times as long if they are announced."""
 
 _NEAR: Final = 4
-"""This many bytes available at this site cost as much as one byte from another site."""
+"""In a chain's cost, this many bytes available at this site count as one byte from another site."""
 
 _STEPS_WORTH: Final = 4
-"""A host that prefers steps downloads up to this many times as much for them."""
+"""A host that prefers incremental patches downloads up to this many times as many bytes to get them."""
 
 _AHEAD: Final = 32
 """This many patches of a long chain are downloaded at a time, which bounds the work for each chunk."""
 
 _AWAITED_SHARE: Final = 0.5
-"""A new host puts off its first build for steps of at most this share of the model."""
+"""A new host delays its first build only for incremental patches that total at most this share of the model."""
 
 _AWAITED_TICKS: Final = 30
-"""It stops waiting when no chunk of them has arrived for so many seconds. An offer may be stale, or a lie."""
+"""A new host stops delaying its first build after this many seconds without a chunk. An offer may be stale or false."""
 
 _FIRST_STEP_SHARE: Final = 1 / 64
 """The assumed size of an incremental patch relative to its version, until the stream has had one."""
@@ -69,8 +69,8 @@ class FollowedStream:
     partial: bytes = b""  # the version of a copy being fetched by blocks, where the chain starts
     relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
     relayed_for: set[int] = field(default_factory=set)  # the connections of those peers
-    is_cramped: bool = False  # space was refused since `held` last changed, so steps are not preferred
-    detour_tick: float = math.inf  # since when steps are awaited
+    is_cramped: bool = False  # no room since `held` last changed, so incremental patches are not preferred
+    detour_tick: float = math.inf  # since when incremental patches are awaited
     avoids_skip: bool = False  # the chain replaces a cheaper one with a cumulative patch that nobody offers
     window: list[PatchState] = field(default_factory=list)  # what is being fetched of a long chain
     is_withheld: bool = False  # the chain is not downloaded, because a copy at this site is preferred to its snapshot
@@ -78,7 +78,7 @@ class FollowedStream:
     passed_over: tuple[Transition, ...] = ()  # the last patches to the latest version, while an older chain stalls
     stored: int = 0  # how many patches at the start of the chain are known to be complete
     first_build: bytes = b""  # the latest version when a new host could first have built an earlier one
-    awaited_bytes: float = math.inf  # the fewest bytes that were missing of the steps to `first_build`
+    awaited_bytes: float = math.inf  # the fewest bytes missing of the patches to `first_build`
     awaited_tick: int = 0  # when that number last fell
     renewal_patches: float = 0  # the reservation is renewed once at most so many patches are left
     asked_bytes: tuple[int, int] = (0, 0)  # the sizes of the download and the version in the last request for space
@@ -104,17 +104,20 @@ class ChainPlanner:
         """Reserves space: takes (stream, bytes to download, size of the version) and returns whether they fit. It is
         called before the first request and after each plan, and with (stream, 0, 0) to release the space."""
         self.unfinished = patches
-        """A part of `patches` that includes all without a record."""
+        """A subset of `patches` that includes every patch without a record."""
         self.records: RecordedPatches | None = None
         """An index of `patches`, if their owner keeps one."""
         self.mirrored: dict[str, frozenset[bytes]] = {}
         """By stream, the publish IDs of the patches that the mirror holds completely."""
         self.seeding: set[str] = set()
-        """Streams of which this trainer node wants no version, only the metadata that names its own chunks."""
+        """The streams for which this trainer node downloads only the metadata that names its own chunks."""
         self.prefers_steps = False
-        """Whether this host rebuilds on demand, so that any other patch costs it a pass over the model."""
+        """Whether this host rebuilds on demand, so that only incremental patches save it a pass over the model."""
         self.own_record: Callable[[], NodeRecord | None] = lambda: None
-        """Tells whether this host serves a version, and has engines. Steps keep their deltas small."""
+        """Returns this node's record, which shows its versions and engines.
+
+        Engines get smaller deltas from incremental patches.
+        """
         self.prefers_copy: dict[str, Callable[[tuple[Transition, ...]], bool]] = {}
         """By stream, a callback that decides whether to copy blocks instead of a chain that begins with a snapshot."""
         self.following: dict[str, FollowedStream] = {}
@@ -154,7 +157,7 @@ class ChainPlanner:
         return chain if self._bytes_left_of(chain) < _UNOBTAINABLE else None
 
     def fetch_cost(self, patch: Transition) -> int | None:
-        """Return what a patch's missing chunks cost, in bytes from another site. None: it is bad or not on offer."""
+        """Return the cost of a patch's missing chunks in cross-site bytes, or None if it is bad or not offered."""
         following, cost = self.following.get(patch.stream), self._cost(patch)
         return None if cost >= _UNOBTAINABLE or (following and patch.attempt in following.bad) else cost
 
@@ -166,7 +169,7 @@ class ChainPlanner:
             self.plan(stream)
 
     def settle(self, stream: str) -> None:
-        """While no version is held and no chain to the latest is on offer, plan one to the newest that has one."""
+        """Let a host without a version aim for the newest version on offer, if no chain to the latest is offered."""
         if (following := self.following.get(stream)) is not None:
             following.settles = True
             self.plan(stream)
@@ -185,7 +188,7 @@ class ChainPlanner:
         self.following[stream].restore.difference_update(attempts)
 
     def relay(self, patch: PatchState, connection: int) -> None:
-        """If this node only seeds the stream, download a patch and all later steps for the peer on `connection`."""
+        """On a seeding node, download a patch and all later incremental patches for the peer on `connection`."""
         if patch.stream in self.seeding and (following := self.following.get(patch.stream)) is not None:
             following.relayed.add(patch.attempt)
             following.relayed_for.add(connection)
@@ -214,7 +217,7 @@ class ChainPlanner:
             self.plan(patch.stream)
 
     def due_s(self) -> float:
-        """Return since when a plan has been pending, or infinity."""
+        """Return the time since which a plan has been pending, or infinity."""
         return min(self._stale.values()) if self._stale else math.inf
 
     def plan_due(self) -> bool:
@@ -243,7 +246,7 @@ class ChainPlanner:
         self.check_ready(stream)
 
     def _route(self, following: FollowedStream, target: bytes) -> tuple[Transition, ...] | None:
-        """Return the cheapest chain to the latest version, or a started one to `aim` if that has less left."""
+        """Return the cheapest chain to the latest version, or a begun chain to `aim` if that needs fewer bytes."""
         following.passed_over, following.avoids_skip = (), False
         if following.partial:
             return self._chain_to(target, following)
@@ -274,7 +277,7 @@ class ChainPlanner:
     def _around_lost_skips(
         self, route: tuple[Transition, ...] | None, following: FollowedStream
     ) -> tuple[Transition, ...] | None:
-        """Avoid cumulative patches that nobody offers, if another chain to the same version is on offer for longer."""
+        """Avoid a cumulative patch that nobody offers, if the offered part of another chain reaches further."""
         if not route or following.is_cramped or not any(map(self._is_lost_skip, route)):
             return route
         stored = {patch.target for patch in route[: self._count_stored(route, 0)]}
@@ -293,7 +296,7 @@ class ChainPlanner:
         return patch.kind is Route.SKIP and self._bytes_left(patch) >= _UNOBTAINABLE
 
     def _reached_by(self, route: tuple[Transition, ...]) -> bytes:
-        """Return the version before a chain's first patch that nobody offers, or b"" if that is its first."""
+        """Return the last version that a chain reaches before a patch that nobody offers, or b"" if it reaches none."""
         reached = b""
         for patch in route:
             if self._bytes_left(patch) >= _UNOBTAINABLE:
@@ -356,7 +359,7 @@ class ChainPlanner:
         return cheapest
 
     def _next_step(self, following: FollowedStream, target: bytes, known: list[Transition]) -> tuple[Transition, ...]:
-        """Return the stored steps from the only slot, and then the only patch to `target`, if these form a chain."""
+        """Return a chain of incremental patches from the only slot to `target`, if all but the last are stored."""
         step, last = Route.STEP, [each for each in known if each.target == target]
         if len(last) != 1 or len(following.held) != 1 or following.bad:
             return ()
@@ -364,7 +367,10 @@ class ChainPlanner:
         return chain if chain and chain[0].source and self._count_stored(chain, 0) >= len(chain) - 1 else ()
 
     def _awaits_steps(self, following: FollowedStream, detour: tuple[Transition, ...]) -> bool:
-        """Whether the steps that a chain avoids may yet turn up. After an outage, records arrive in any order."""
+        """Whether to wait for incremental patches instead of taking `detour`.
+
+        After an outage, records arrive in any order.
+        """
         gossip = self._gossip
         manifests = ((patch, gossip.manifests.get(patch.target)) for patch in detour)
         if following is not self.following.get(following.stream) or all(
@@ -411,7 +417,7 @@ class ChainPlanner:
             self._emit(RouteReady(stream, ready))
 
     def _awaits_rest(self, following: FollowedStream, route: tuple[Transition, ...], stored: int) -> bool:
-        """Whether new files wait for more patches of their chain, which could otherwise cost a second pass.
+        """Whether to delay the first build for more patches of the chain, which could otherwise cost a second pass.
 
         The awaited version is chosen once, so a fast trainer cannot prolong the wait.
         """
@@ -651,7 +657,8 @@ class ChainPlanner:
     def wanted_metadata(self) -> list[PatchState]:
         """Return the patches of which only the metadata is wanted, for example to compare a local base.
 
-        A chain that was passed over may lack offers only because its trainer nodes await its index from this node.
+        This includes a chain that was not chosen. Its trainer nodes may offer no chunks until they get its index from
+        this node.
         """
         for stream in self.seeding - self._unread.keys():
             self._unread[stream] = self._without_metadata(stream)
@@ -669,7 +676,7 @@ class ChainPlanner:
         return wanted
 
     def _without_metadata(self, stream: str) -> list[PatchState]:
-        """Return the next multi-part patches whose metadata a seeding node fetches: the newest that are on offer.
+        """Return the newest offered multi-part patches whose metadata a seeding node still has to fetch.
 
         Only the latest version counts, and those in which this node had a part, unless retention may have deleted them.
         A restored head had a part in all, and needs their metadata to relay or mirror them.

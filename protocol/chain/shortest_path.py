@@ -36,7 +36,7 @@ def plan_route(
     only: dict[bytes, Transition | None] = {}  # the patch to each version, or None if there are several
     for each in usable:
         only[each.target] = None if each.target in only else each
-    end: list[Transition] = []  # where there is no choice, as along most steps, no cost is needed
+    end: list[Transition] = []  # where there is no choice, as along most of a chain, no cost is needed
     while target and target not in held and (patch := only.get(target)):
         del only[target]
         end.append(patch)

@@ -46,7 +46,7 @@ class _Ages:
         return by_number or patch.epoch < self._first_epoch or self.of(patch.order) >= _FAR
 
     def is_expiring(self, chain: Sequence[Transition], known: Sequence[Transition]) -> bool:
-        """Whether a chain begins far back, and no younger one connects its ends."""
+        """Whether a chain is about to leave the gossip window, and newer patches do not connect its two ends."""
         young = (each for each in known if not self.is_far(each))
         return self.is_far(chain[0]) and plan_route({chain[0].source}, chain[-1].target, young, size_of) is None
 
@@ -90,8 +90,8 @@ def due_anchors(
     `frozen` is the (manifest, version) from which the next cumulative patch starts, apart from those from bases. An
     interval of 0 means never, but new hosts must always have a chain. So a snapshot is due if the chain from nothing is
     gone or over twice the size of its snapshot, a cumulative patch if the chain from a base is gone, and either if its
-    chain is about to leave the gossip window. A chain from a base is left as it is while its steps are below
-    `spare_bytes`. The intervals count versions, and `by_number` is as in `due_renewals`.
+    chain is about to leave the gossip window. A chain from a base is left as it is while its incremental patches total
+    less than `spare_bytes`. The intervals count versions, and `by_number` is as in `due_renewals`.
     """
     known = list(transitions)
     bases = registered_bases(known)
@@ -110,8 +110,8 @@ def due_anchors(
 def cumulative_start(head: bytes, stored: Iterable[Transition], held: Container[bytes] | None) -> bytes:
     """Return the version from which the next cumulative patch helps a host that holds one of `held`, or b"".
 
-    Such patches form a chain, which begins at the oldest of these versions that the `stored` steps reach. None stands
-    for all versions.
+    Such patches form a chain, which begins at the oldest of these versions that the `stored` incremental patches reach.
+    None stands for all versions.
     """
     patches = list(stored)
     steps = {each.target: each.source for each in patches if each.kind is Route.STEP and each.source}

@@ -1,4 +1,4 @@
-"""Find the cheapest way to one version from every other, taking steps forwards or backwards."""
+"""Find the cheapest path to one version from every other, applying patches forwards or backwards."""
 
 from __future__ import annotations
 

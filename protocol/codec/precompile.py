@@ -16,7 +16,7 @@ from .signatures import signatures
 def warm_up(compiling: Callable[[], None] = lambda: None) -> None:
     """Load every kernel that chunks may need from the cache on disk, or compile it.
 
-    `compiling` is called when the first is not on disk: the others will not be there either.
+    `compiling` is called if the first kernel is not on disk, since the others will then be missing too.
     """
     told = False
     for kernel, signature in signatures():

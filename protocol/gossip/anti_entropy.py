@@ -76,7 +76,10 @@ class AntiEntropy:
         self._first_pull_s: dict[bytes, float] = {}  # by body digest
         self._untold: dict[int, dict[str, list[bytes]]] = {}  # connection -> stream -> expired headers still to push
         self.needed_by_peers: Callable[[str], list[bytes]] = lambda _: []
-        """Returns the expired headers that a stream's followers need. No comparison of sets would bring them."""
+        """Returns the expired headers that a stream's followers need.
+
+        These are pushed, since set comparisons omit them.
+        """
 
     def publish(self, kind: ObjectKind, data: bytes, now_s: float) -> None:
         """Add and spread an object created on this node."""
@@ -135,7 +138,7 @@ class AntiEntropy:
         self._send(peer, Summary(self._set_of(peer).summary()))
 
     def _set_of(self, peer: PeerState) -> DigestSet:
-        """Return what a peer holds when it agrees with this node."""
+        """Return the set of objects to compare with this peer's set."""
         return self.gossip if peer.speaks(COUNTING_REVISION) else self.gossip.by_number
 
     def _push_expired(self, peers: list[PeerState]) -> None:
@@ -265,7 +268,7 @@ class AntiEntropy:
             self._pull(sender, [header.digest], now_s)
 
     def _forget(self) -> None:
-        """Drop the objects that the last one has superseded."""
+        """Drop the objects that the most recently learned object has superseded."""
         dropped = self.gossip.take_dropped()
         if dropped:
             self._emit(Forget(tuple(name for name, _ in dropped)))

@@ -20,7 +20,7 @@ ROUTER_START_S: Final = 10.0
 PATIENCE_S: Final = 10.0
 """The least time by which a host may trail the first one before it is overdue."""
 _OWN_PACE_LIMIT_S: Final = 300.0
-"""Limits the patience that a host earns by its own last update, which may have been its first download."""
+"""Caps the extra time that a host gets because its last update was slow. That may have been its first download."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class Tally:
 
     @property
     def met(self) -> bool:
-        """Whether the barrier opens."""
+        """Whether enough hosts have the version."""
         return len(self.reached) >= self.required
 
 
@@ -89,7 +89,7 @@ class AwaitedRouters:
 
 
 class Arrivals:
-    """Remembers when a first host had each of the versions that a stream's barriers have waited for."""
+    """Remembers when the first host got each version that a stream's barriers have waited for."""
 
     def __init__(self) -> None:
         self._firsts: deque[tuple[Order, float]] = deque(maxlen=256)
@@ -100,7 +100,7 @@ class Arrivals:
             self._firsts.append((version, now_s))
 
     def trailing_s(self, has: Order | None, now_s: float) -> float:
-        """Return for how long other hosts have had a later version than `has`, or with None the latest one.
+        """Return how long other hosts have had a version later than `has`. With None, use the latest version.
 
         This spans barriers, so that a host that is stuck delays only the first of them.
         """
@@ -157,7 +157,7 @@ def _version(host: HostState, until: Until) -> Order | None:
 
 
 def _hindrance(host: HostState, target: Order, until: Until) -> str:
-    """Return what a straggler has reported that keeps it from `target`, or ""."""
+    """Return the reported problem that keeps a straggler from reaching `target`, or ""."""
     if until == "committed" or host.source is Source.PENDING:
         return host.report.problem
     if problem := next(filter(None, [host.report.problem, *(each.problem for each in host.report.gateways)]), ""):

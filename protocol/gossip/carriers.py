@@ -1,4 +1,4 @@
-"""Keep a stream within reach of the hosts of earlier releases while their neighbors follow other streams."""
+"""Choose extra streams to follow, for hosts of earlier releases whose neighbors follow only other streams."""
 
 from __future__ import annotations
 

@@ -115,7 +115,7 @@ class Dialer:
                 attempt.next_s = min(attempt.next_s, now_s)
 
     def _rank(self, address: str) -> tuple[bool, int]:
-        """Return the sort key that keeps dead addresses from starving those listed after them."""
+        """Return an address's sort key, so that dead addresses do not starve those listed after them."""
         attempt = self._tries.get(address)
         return address not in self._sought, attempt.failures if attempt else 0
 

@@ -37,5 +37,5 @@ def alarms(headers: Iterable[Header], epoch: int, backup: str = "", backup_had: 
     jumps = [(low, high) for low, high in pairwise(versions) if high - low > JUMP]
     if not jumps and versions and versions[0] >= 2**62:
         jumps = [(0, versions[0])]  # the earlier versions have left the gossip window
-    found += [f"the versions jump to {high}: was the publisher key stolen?" for _, high in jumps]
+    found += [f"the versions jump to {high}: the publisher key may be stolen" for _, high in jumps]
     return found

@@ -17,17 +17,17 @@ _COMPARISONS: Final = 16
 
 QUIET_TICKS: Final = 3
 BUSY_RECORDS: Final = 32
-"""The other sites are consulted after so many ticks in a row that each brought fewer records."""
+"""Peers at other sites are consulted after several consecutive ticks that each brought fewer records than this."""
 
 MOST_TICKS: Final = 30
-"""They are consulted after this many ticks at the latest, whatever the neighbors send."""
+"""Peers at other sites are consulted after this many ticks at the latest, whatever the neighbors send."""
 
 RETIRED_TICKS: Final = 60
-"""A stream's records of earlier epochs count for this long once they delay it. A stolen key could sign many."""
+"""Records of a stream's earlier epochs can delay the stream for at most this long. A stolen key could sign many."""
 
 
 class FirstSync:
-    """Decides which peers node `me` leaves out of its first comparison of sets. That happens once in its life."""
+    """Decides which peers node `me` leaves out of its first comparison of sets. A node does that only once."""
 
     def __init__(self, gossip: Gossip, me: bytes) -> None:
         self._gossip = gossip

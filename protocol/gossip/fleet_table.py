@@ -1,4 +1,4 @@
-"""Keep the reports that an observer received, and decide which hosts have departed."""
+"""Keep the reports that an observer received, and decide which hosts are offline."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from .membership import said_at_s
 from .state import Gossip
 
 ANSWER_S: Final = 6.0
-"""A host that is not a peer and answers no round for this long has departed."""
+"""A host that is not a peer and answers no round for this long is offline."""
 SUSPECT_S: Final = 2.0
-"""The same, for a host that lost the connection it reported over."""
+"""A host that lost the connection over which it reported is offline after this long without an answer."""
 
 
 class Source(StrEnum):
@@ -50,11 +50,11 @@ class HostState:
     online: bool
     age_s: float
     release: str | None = None
-    """As in `record`; None while that does not come from the daemon's latest start."""
+    """The host's release, as in `record`. It is None while that record predates the daemon's latest start."""
     call: UpdateCall | None = None
     traffic: TrafficReport | None = None
     format: str = ""
-    """Set in a fleet that spans formats."""
+    """The host's format. It is set only in a fleet that spans formats."""
     is_dropped: bool = False
 
     def round_trip_s(self, routers: Sequence[RouterState]) -> float | None:
@@ -87,7 +87,7 @@ class RouterState:
     reached: frozenset[bytes]
 
     def reaches(self, node: bytes, url: str) -> bool:
-        """Return whether requests get to a node's gateway. An engine that reports no URL asks for none."""
+        """Return whether this router reaches a node's gateway. An engine that reports no URL need not be reached."""
         return not url or gateway_id(node, url)[:REACHED_ID_BYTES] in self.reached
 
 
@@ -149,7 +149,7 @@ class FleetTable:
             self._deadlines[node] = min(self._deadlines[node], now_s + SUSPECT_S)
 
     def awaits_answers(self, now_s: float) -> bool:
-        """Return whether a node that has not departed owes a report, or has not been asked yet."""
+        """Return whether a node that is not offline owes a report, or has not been asked yet."""
         return any(due_s > now_s for due_s in self._deadlines.values()) or any(
             record.revision and node not in self._asked for node, record in self._gossip.nodes.items()
         )

@@ -1,4 +1,4 @@
-"""Find the formats of a stream, and the number that a step takes in all of them.
+"""Find the formats of a stream, and the version number that a training step gets in all of them.
 
 Each format is an ordinary stream. The first one that a trainer names is the stream itself, and each other one is the
 stream `STREAM.FORMAT`. Only a signed header makes a stream a format, never its name. All nodes have the headers.
@@ -28,13 +28,13 @@ class Member:
 
     name: str
     stream: str
-    """The stream that has its versions."""
+    """The stream that holds this format's versions."""
     latest: Header
     is_dropped: bool
-    """Whether the newest step was published without it."""
+    """Whether the newest step was published without this format."""
 
     def is_in(self, other: Format) -> bool:
-        """Return whether the step of a version with that format is published in this one too."""
+        """Return whether a step is also published in this format, given the `Format` of one of its versions."""
         return _is_listed(self.name, other)
 
 
@@ -61,18 +61,18 @@ def named_main(stream: str) -> str:
 
 
 def possible_main(records: Records, stream: str) -> str:
-    """Do as `main_stream`, but go by the name until the stream has a version."""
+    """Like `main_stream`, but infer the main stream from the name while `stream` has no version."""
     return main_stream(records, stream) if records.head_header(stream) else named_main(stream)
 
 
 def likely_main(records: Records, stream: str) -> str:
-    """Do as `possible_main`, but go by the name only beside a stream that has formats."""
+    """Like `possible_main`, but trust the name only if the stream that it points to has formats."""
     main = possible_main(records, stream)
     return main if main == stream or records.head_header(stream) or formats_of(records, main) else stream
 
 
 def owner(stream: str, own: Format | None) -> str:
-    """Do as `main_stream`, given the format of one of the stream's versions."""
+    """Like `main_stream`, but decide from the `Format` of one of the stream's versions."""
     return stream.removesuffix(SEPARATOR + own.name) if own and own.is_further else stream
 
 

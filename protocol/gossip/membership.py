@@ -26,12 +26,12 @@ FUTURE_S: Final = 3600
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """What a membership says, once verified."""
+    """The contents of a verified membership."""
 
     node_key: bytes
     not_after: int
     issuer: bytes | None
-    """Raw key that signed it; None for the CA itself."""
+    """The raw key that signed the membership, or None if the CA signed it."""
 
 
 def verify_issuer(data: bytes, ca_key: bytes) -> Issuer:
@@ -51,7 +51,7 @@ def verify_membership(data: bytes, ca_key: bytes) -> Member:
         issuer = verify_issuer(lent.issuer, ca_key)
         lent = verify(data, IssuedMembership, issuer.key)
         if lent.not_after > issuer.not_after:
-            raise SignatureError("a membership outlives the key that issued it") from None
+            raise SignatureError("a membership expires later than the key that issued it") from None
         return Member(lent.node_key, lent.not_after, issuer.key)
     return Member(own.node_key, own.not_after, None)
 

@@ -19,7 +19,7 @@ from .formats import RUN_UP, SEPARATOR, Member, formats_of, tags_of
 from .records import Records
 
 GAP_S: Final = 45.0
-"""For so long, a format that lacks the newest step is taken to be still publishing it."""
+"""For this long, a format that lacks the newest step is assumed to be still publishing it."""
 _ROLES: Final = {Role.WORKER: 0, Role.ROLLOUT: 1, Role.PUBLISHER: 2}
 
 
@@ -46,7 +46,7 @@ class Span:
         return [(self.epoch, each) for each in sorted(numbers) if each <= self._newest.version]
 
     def awaited(self, version: int) -> list[tuple[str, Order]]:
-        """Return each stream in which hosts can serve a published version, with its place there."""
+        """Return each stream in which hosts can serve a published version, with that stream's (epoch, version)."""
         if not self.members:
             return [(self.stream, (self.epoch, version))]
         having = (each for each in self.members if not each.is_dropped and each.latest.version >= version)
@@ -63,7 +63,7 @@ class Span:
         }
 
     def awaits_format(self, version: int) -> bool:
-        """Return whether a version is the first in a format that is not published yet, and so has unknown hosts."""
+        """Return whether a version names a new format that is not published yet, so that its hosts are unknown."""
         if not (self._newest and self._newest.format and self._newest.version == version):
             return False
         tags, records = self._newest.format.tags, self._records

@@ -16,7 +16,7 @@ MAX_NODES: Final = 20_000
 MAX_RECORDS: Final = 64
 """The most records accepted from one node per second."""
 RELIST_S: Final = 30
-"""How long a head that has started may take to list its trainers again."""
+"""How long a restarted head may take to list its trainers again."""
 
 
 class NodeTable(DigestSet):
@@ -96,7 +96,7 @@ class NodeTable(DigestSet):
         verify(data, NodeRecord, record.node_key)
         member = verify_membership(record.membership, self._ca_key)
         if member.node_key != record.node_key:
-            raise SignatureError(f"node {short(node)} shows another node's membership")
+            raise SignatureError(f"node {short(node)} presented another node's membership")
         if self.members.ended(member):
             return None
         if current is not None:

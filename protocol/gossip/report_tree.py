@@ -48,7 +48,7 @@ INTEREST_S: Final = 360.0
 _ANY_VERSION: Final = (2**63 - 1, 0)
 _BATCH_BYTES: Final = 32 * 1024
 _BUDGET_BYTES: Final = 1024 * 1024
-"""What is accepted per signer and second. The minimum charges below also limit the number of messages."""
+"""The bytes accepted per signer and second. The minimum charges below also limit the number of messages."""
 _REPORT_CHARGE: Final = 2 * 1024
 _ROUND_CHARGE: Final = 64 * 1024
 
@@ -65,7 +65,7 @@ class LocalHost:
     """Returns `RouterReport.reached` for a stream that is routed here."""
     call: Callable[[str], UpdateCall | None] = lambda _stream: None
     traffic: Callable[[], TrafficReport | None] = lambda: None
-    """Goes with every report, and so with every round. It changes all the time, so a change causes no report."""
+    """Returns the traffic counters for each report. They change constantly, so a change triggers no report."""
 
 
 @dataclass(slots=True)
@@ -91,7 +91,7 @@ class ReportTree:
         self.observed: dict[str, float] = {}
         """Streams that this node observes, with the time of the last query, oldest first."""
         self.due_s = math.inf
-        """When `begin_round` must be called."""
+        """The time at which `begin_round` must be called next."""
         self._gossip = gossip
         self._peers = peers
         self._emit = emit
@@ -302,7 +302,7 @@ class ReportTree:
         return self._charged[signer] <= _BUDGET_BYTES
 
     def _next_serial(self) -> int:
-        """Count on from the node record's serial, which rises across restarts."""
+        """Return the next serial. It continues from the node record's serial, which rises across restarts."""
         own = self._gossip.nodes.get(self._me)
         self._serial = max(self._serial + 1, own.serial if own else 0)
         return self._serial

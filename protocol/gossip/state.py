@@ -46,7 +46,7 @@ The limit is per epoch, so that a stolen key cannot use up the space that its su
 """
 
 MAX_EARLY: Final = 4096
-"""Headers that came before their stream's record, so that one round of anti-entropy suffices in whatever order."""
+"""The most headers that are buffered until their stream's record arrives, since gossip comes in any order."""
 
 BEACON_AHEAD_S: Final = 60
 """How far ahead of this node's clock a heartbeat may be dated."""
@@ -76,7 +76,7 @@ class Gossip(NodeTable):
         self.wants_expired: Callable[[Header], bool] | None = None
         """Says whether to accept an expired header. If it is set, headers that expire stay until `forget`."""
         self.held_spans: Callable[[str], list[tuple[Order, Order]]] = lambda _: []
-        """Returns the first and last version of each chain that stands in for a held version's copy."""
+        """Returns the first and last version of each patch chain that this node keeps instead of a version's files."""
         self.by_number = DigestSet()
         """The set as releases up to 0.4.0 hold it, whose window counts version numbers."""
         self._announced: dict[bytes, Header] = {}
@@ -103,7 +103,7 @@ class Gossip(NodeTable):
         self.openings: dict[bytes, Opening] = {}
 
     def tell_time(self, unix_s: int) -> None:
-        """Take the wall clock. After a step back, drop heartbeats from the future: they would mask all new ones."""
+        """Set the wall-clock time. If it went back, drop heartbeats from the future, which would mask new ones."""
         super().tell_time(unix_s)
         for stream in [stream for stream, (each, _) in self.beacons.items() if each.at > unix_s + BEACON_AHEAD_S]:
             del self.beacons[stream]
@@ -111,7 +111,7 @@ class Gossip(NodeTable):
     # -- what is held ---------------------------------------------------------------------------------------
 
     def get(self, name: bytes) -> tuple[ObjectKind, bytes] | None:
-        """Kind and signed bytes of the object with digest `name`, set or body."""
+        """Return the kind and the signed bytes of the object with digest `name`, whether it is in the set or a body."""
         return self._set.get(name) or self._bodies.get(name) or self._signed.get(name)
 
     def knows(self, name: bytes) -> bool:
@@ -200,7 +200,10 @@ class Gossip(NodeTable):
         return self._publishers.get((stream, epoch))
 
     def finished(self, stream: str, version: tuple[int, int], attempt: bytes) -> bool:
-        """Whether `attempt` became this (epoch, version), or may have: its manifest is announced, not here yet."""
+        """Whether the publish `attempt` became this (epoch, version).
+
+        Also True if an announced manifest has not arrived.
+        """
         manifests = (self.manifests.get(each.digest) for each in self._window(stream).at(version, Subject.MANIFEST))
         return any(each is None or each.attempt == attempt for each in manifests)
 
@@ -216,7 +219,7 @@ class Gossip(NodeTable):
         return [self._early.pop(name)[2] for name in names]
 
     def take_dropped(self) -> list[tuple[bytes, Body | None]]:
-        """(digest, body if it had one) of objects that newer ones replaced, since the last call."""
+        """Return (digest, body if any) for each object that a newer one has replaced since the last call."""
         dropped, self._dropped = self._dropped, []
         return dropped
 
@@ -419,7 +422,7 @@ class Gossip(NodeTable):
         return header.epoch == self.streams[header.stream].epoch
 
     def _announce(self, header: Header, *, first: bool) -> None:
-        """Note a body's header. With `first`, it stands for the body from now on."""
+        """Record a body's header. With `first`, it replaces any earlier header as the one that announces this body."""
         known = self._announced.setdefault(header.digest, header)
         if header.digest not in self._bodies:
             self._lacking[header.digest] = None
@@ -457,7 +460,7 @@ class Gossip(NodeTable):
         return body
 
     def _find_head(self, stream: str, name: bytes) -> None:
-        """Let the manifest `name` be the head if it is newer; the larger digest wins between two of one version."""
+        """Make the manifest `name` the newest if it is. Of two manifests of one version, the larger digest wins."""
         order = self.manifests[name].epoch, self.manifests[name].version, name
         known = self._heads.get(stream)
         if known is None or order > (self.manifests[known].epoch, self.manifests[known].version, known):

@@ -6,7 +6,7 @@ other sites and to the publishers, and every node has a few neighbors on a globa
 not fit in a chunk assignment connect to some sites that do.
 
 Only a stream's followers pass it on, so they also form such a graph among themselves. So do those that have a
-version while half of some site is still joining, so that their steps do not depend on the joiners.
+version while half of some site is still joining, so that their patches do not depend on the joiners.
 
 Relays, and nodes with too few peers, also connect to the routers. Hosts behind NAT may otherwise have only the head.
 
@@ -50,7 +50,7 @@ PREFIX: Final = "~"
 
 _SURVEY_S: Final = 2.0
 _KEEP_S: Final = 30.0
-"""How long a group of serving hosts is kept. Each host that finishes its join would otherwise shift their links."""
+"""How long a group of serving hosts is kept. Otherwise each finished join would change their connections."""
 
 
 class Topology:
@@ -127,7 +127,7 @@ def _followers(nodes: Mapping[bytes, NodeRecord], streams: Collection[str]) -> d
 
 
 def _outnumbered(gossip: Gossip) -> Iterator[frozenset[bytes]]:
-    """Yield the nodes that have a version of each stream, if at one of their sites at least as many are joining."""
+    """Yield each stream's hosts that have a version, if at one of their sites at least as many hosts are joining."""
     if len(nodes := gossip.running()) <= FULL_MESH:
         return
     holders: defaultdict[str, set[bytes]] = defaultdict(set)
@@ -208,12 +208,12 @@ def _some(sites: Iterable[str], site: str, count: int) -> list[str]:
 
 
 def _ring(nodes: Mapping[bytes, NodeRecord], me: bytes, count: int) -> list[bytes]:
-    """The `count` nodes that follow `me`, and the `count` before it, in the order of a hash."""
+    """Return the `count` nodes after `me` and the `count` nodes before it on the hash ring."""
     return _at_distances(nodes, me, range(1, count + 1))
 
 
 def _chords(nodes: Mapping[bytes, NodeRecord], me: bytes) -> list[bytes]:
-    """The nodes 1, 2, 4, … places from `me` in the order of a hash: all are a few steps from each other.
+    """Return the nodes 1, 2, 4, … places from `me` on the hash ring, so that any two nodes are a few hops apart.
 
     Source: the fingers of Chord (Stoica et al., 2001), here in both directions.
     """

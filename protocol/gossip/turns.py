@@ -2,11 +2,11 @@
 
 There is no coordinator. Every engine states its phase in its node's record, and each one decides for itself from all
 records: one engine tries the setup first, and then a share of them restarts at a time, in the order of their IDs.
-Reloads share those places, and need no first try.
+Reloads count towards the same limit, and need no first try.
 
-An engine decides only after its own wish has had time to reach the others, and theirs to reach it. Two that want the
-same place therefore see each other. Others' records can delay a turn or bring it forward, but cause no restart, and
-every delay is limited by the deciding engine's own clock.
+An engine decides only after its own request for a turn has had time to reach the others, and theirs to reach it. Two
+that want the same turn therefore see each other. Others' records can delay a turn or bring it forward, but cause no
+restart, and every delay is limited by the deciding engine's own clock.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ SETTLE_S: Final = 2.0
 GONE_S: Final = 30.0
 """How long a node's engines count after they have vanished, which they also do when a daemon restarts."""
 IDLE_S: Final = 30.0
-"""How long a free place is kept for each engine that is ahead and does not take it."""
+"""How long a free turn is reserved for each engine that is ahead in the queue and does not take it."""
 STOP_S: Final = 3600.0
-"""How long one host's failure stops the others. Each further one doubles the time until the next engine tries."""
+"""How long one host's failed restart blocks the other engines. Each further failure doubles that time."""
 _FAILURES_PER_SUCCESS: Final = 2
-"""A success outweighs so many broken hosts. It cannot outweigh all, because it may be a lie."""
+"""One successful restart outweighs this many failed hosts. It cannot outweigh all, because it may be a false report."""
 RETRY_S: Final = 600.0
 """An engine's wait after its second failure with one setup. Each further failure doubles it."""
 
 LONG_S: Final = 30.0
-"""A shorter reload takes no turn."""
+"""A reload that is shorter than this many seconds needs no turn."""
 UNUSED_S: Final = 30.0
 _UNUSED_SHARE: Final = 0.25
-"""An engine stops waiting once it has had no request for UNUSED_S, and for this share of its reload's time."""
+"""An engine stops waiting for a turn once it has been idle for both UNUSED_S and this share of its reload time."""
 _TURN_LOADS: Final = 3
-"""A turn also prepares the files and waits for requests, so it may take as long as so many loads."""
+"""A turn may last this many load times, because it also prepares the files and waits for requests."""
 _LOAD_BYTES_PER_S: Final = 1e9
 _START_SHARE: Final = 0.25
 """A guess at how much of a start is the load. The rest imports, compiles and captures graphs."""
@@ -52,7 +52,7 @@ Fleet = Mapping[bytes, Sequence[EngineState]]
 
 @dataclass(frozen=True, slots=True)
 class TurnLimits:
-    """The share of the engines that restart at a time, and how long one of them may keep its place."""
+    """The share of the engines that may restart at a time, and how long one engine's turn may last."""
 
     percent: int
     restart_s: float
@@ -70,9 +70,9 @@ class _Queue:
         self._began_s = self._last_s = now_s
         self._seen: dict[bytes, tuple[float, Sequence[EngineState]]] = {}
         self._restarted_s: defaultdict[bytes, float] = defaultdict(float)
-        """For how long each node's engines have held places, added up."""
+        """The total time for which each node's engines have held turns."""
         self._idle_s = 0.0
-        """For how long a place has been free since an engine last took one."""
+        """How long a turn has been available since an engine last took one."""
         self._was_free = False
 
     def _tick(self, now_s: float) -> float:
@@ -93,7 +93,7 @@ class _Queue:
         """Count the restarting and reloading engines of the nodes that have not used up their time.
 
         The time budget is per node, because a node can invent engine IDs. It covers one restart until the setup is
-        proven, and then one for each of the node's engines.
+        known to work, and then one for each of the node's engines.
         """
         nodes = [node for node, each in others if _has_place(each)]
         for node in nodes:
@@ -103,7 +103,7 @@ class _Queue:
 
 
 class TurnQueue(_Queue):
-    """The wait to restart."""
+    """One engine's wait for its turn to restart."""
 
     def __init__(self, limits: TurnLimits, now_s: float) -> None:
         super().__init__(limits, now_s)
@@ -150,7 +150,7 @@ class ReloadQueue(_Queue):
         super().__init__(TurnLimits(max(limits.percent, 1), max(limits.restart_s, _TURN_LOADS * load_s)), now_s)
         self.load_s = load_s
         self.is_covered = False
-        """Whether another engine served at the last `delay`."""
+        """Whether another engine was serving at the last call of `delay`."""
         self._used_s = now_s
         self._admitted = 0
         self._ahead = 0
@@ -161,9 +161,10 @@ class ReloadQueue(_Queue):
             self._admitted, self._used_s = admitted, now_s
 
     def is_in_demand(self, asking: int, running: int, now_s: float) -> bool:
-        """Return whether the requests that wait for a newer version outweigh those that use the old one.
+        """Return whether more requests wait for a newer version than are running on the old one.
 
-        A single one is not enough for an engine in use, because a router takes it from one engine to the next.
+        One waiting request is not enough for an engine that was used recently, because a router retries it on each
+        engine.
         """
         return asking > max(running, now_s < self._used_s + UNUSED_S)
 
@@ -214,7 +215,7 @@ class ReloadTimes:
     def __init__(self) -> None:
         self._whole_s: float | None = None
         self._part = 0.0, 0.0
-        """The share and the time of the last partial reload."""
+        """The share of the model and the duration of the last partial reload."""
 
     def measured(self, share: float, load_s: float) -> None:
         """Note how long an update has stopped the engine."""
@@ -224,7 +225,7 @@ class ReloadTimes:
             self._part = share, load_s
 
     def expected_s(self, share: float, size_bytes: int, start_s: float) -> float:
-        """Return the time of the last such reload, or else an estimate. `start_s` is that of a start, or 0."""
+        """Return the duration of the last such reload, or else an estimate. `start_s` is a start's duration, or 0."""
         if share == self._part[0]:
             return self._part[1]
         guess_s = max(size_bytes / _LOAD_BYTES_PER_S, _START_SHARE * start_s)
@@ -250,7 +251,7 @@ class _Failure:
 
 
 class Restarts:
-    """Which restart one engine needs, and how the last one ended.
+    """Tracks the restart that one engine needs, and the outcome of its last restart.
 
     `refusal` returns why the engine did not start on a restart's version or a later one, or "".
     """
@@ -286,7 +287,7 @@ class Restarts:
             self.needed = None
 
     def state(self, stream: str, name: str, now_s: float, *, is_down: bool, is_suspended: bool) -> EngineState:
-        """Return what the others are told about the restarts of the engine with the ID `name`."""
+        """Return the restart state that the engine with the ID `name` announces to the other nodes."""
         needed, phase = self.needed or self._unconfirmed, Phase.RUNNING
         if needed and (is_down or not self.needed):
             phase = Phase.RESTARTING
@@ -299,9 +300,10 @@ class Restarts:
         return EngineState(stream, name, phase, setup, failed, cause)
 
     def back_off(self, now_s: float) -> str:
-        """Return the cause of the failure for which the needed restart is not tried yet, or "".
+        """Return the cause of the last failed restart while its back-off lasts, or "".
 
-        A later version may mend what failed, so one is tried at once. Trying each would keep the engine down.
+        A later version may fix the failure, so the first one is tried at once. Trying every version would keep the
+        engine down.
         """
         if (last := self._failure) is None or self.needed is None or last.restart.setup != self.needed.setup:
             return ""

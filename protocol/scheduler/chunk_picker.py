@@ -63,7 +63,7 @@ class Requester:
         self._inflight_limit = inflight_limit
         self._paused_until_s = 0.0
         self.late: LateImports | None = None
-        """Decides for a patch that is not assigned to this site, and for a joiner's snapshot."""
+        """Chooses the imports of a patch that is not assigned to this site, and of a joiner's snapshot."""
 
     def hold_off(self, until_s: float) -> None:
         """Send no requests before `until_s`."""
@@ -326,8 +326,8 @@ class Requester:
     ) -> None:
         """Request the chunks in `bits`, numbered from `base`, until the peer's window is full.
 
-        They go in encoding order, so that thieves can start from the far end. With `shuffled` they start at a random
-        chunk, so that the members of a site fetch different chunks and can exchange them.
+        They go in encoding order, so that relays that steal work can start from the far end. With `shuffled` they start
+        at a random chunk, so that the members of a site fetch different chunks and can exchange them.
         """
         start = self._rng.randrange(bits.bit_length()) if bits and shuffled else 0
         while bits and peer.has_room() and not self._is_full():
@@ -349,7 +349,7 @@ def _size_of_one(patch: PatchState, bits: int) -> int:
 
 
 def _is_assigned(patch: PatchState, plan: DownloadPlan) -> bool:
-    """Whether the chunk assignment alone decides for this node. A snapshot's may be far older than the node."""
+    """Whether only the chunk assignment decides this node's imports. A snapshot's assignment may predate the node."""
     return plan.active is not None and bool(patch.source or plan.active.is_relay)
 
 

@@ -47,8 +47,11 @@ RETRY_S: Final = 0.02
 """Delay before a chunk that a busy neighbor rejected is requested again, unless another peer offers it first."""
 
 DETOUR_ROUNDS: Final = 8
-"""Round trips for which a node at the origin's site is skipped after it rejects a detour, so that each one there gets
-asked. The node that has already sent the chunk out is the first that will send it again."""
+"""Round trips for which a node at the origin's site is skipped after it rejects a fallback request.
+
+Each node there is then asked in turn, and the one that has already sent the chunk out is the first that will send it
+again.
+"""
 
 CHECK_S: Final = 0.1
 """Interval between checks for stalled requests and relays while chunks are missing."""
@@ -165,7 +168,7 @@ class Downloader:
         self.request(now_s)
 
     def _is_own(self, patch: PatchState) -> bool:
-        """Whether this head may still sign a patch. News of its predecessor's publishes can come at any time."""
+        """Whether this head may still sign a patch. Records of the previous head's publishes can arrive at any time."""
         return self.own_attempts.get(patch.stream) == patch.attempt
 
     def _supplies(self, patch: PatchState) -> bool:

@@ -29,7 +29,7 @@ SPARED_CHUNKS: Final = 4
 flight."""
 
 SLOW: Final = 2.0
-"""A relay is spared nothing if this node imports this many times as fast."""
+"""All of a relay's chunks may be stolen if this node imports this many times as fast."""
 
 WARM_UP_S: Final = 2.0
 """After this long, a relay that has imported little counts as slow rather than still starting."""
@@ -50,8 +50,10 @@ a chunk normally takes 0.1 s, and one that is taken over arrives last. In a smal
 slower than its helper keeps only what it will have within HELP_S."""
 
 SLOW_SPARED_S: Final = 0.3
-"""The same limit for relays at other sites, or one chunk's transfer time if that is longer. Neighbors share the rest,
-or everything if they are SLOW times as fast."""
+"""Like ORIGIN_SPARED_S, for relays at other sites, or one chunk's transfer time if that is longer.
+
+Neighbors share the rest, or everything if they are SLOW times as fast.
+"""
 
 HELP_S: Final = 0.1
 """The time that each neighbor gets to take over a slow relay's chunk before the next one may."""
@@ -109,8 +111,8 @@ def _pick_from_slowest(
 ) -> int | None:
     """Return a random chunk from the later half of what the slowest relay has left in `free`.
 
-    That relay works from the front, and the random choice keeps several thieves apart. A relay that is almost done is
-    spared until nothing has arrived for ENDGAME_S.
+    That relay works from the front, and the random choice keeps several stealing relays apart. A relay that is almost
+    done is spared until nothing has arrived for ENDGAME_S.
     """
     passed_s = max(now_s - plan.progress.began_s, LEFT_S)
     spares = now_s - plan.progress.last_arrival_s < ENDGAME_S
@@ -164,7 +166,7 @@ def relieve(plan: DownloadPlan, free: int, offered: int, home: int, now_s: float
 def _slowest(plan: DownloadPlan, assignment: Assignment, free: int, now_s: float) -> tuple[bytes, int]:
     """Return the relay that needs longest for its remaining chunks, and those chunks.
 
-    Nearly finished ones are spared.
+    Nearly finished relays are spared.
     """
     slowest, most_s = (b"", 0), 0.0
     for relay, left, done in _work_of_neighbors(plan, assignment, free):

@@ -74,7 +74,7 @@ class Failover:
         _take_over_metadata(state, meta, offers, self._untrusted(state, data), wait_s, now_s)
 
     def _bypass_origins(self, patch: PatchState, data: DownloadPlan, meta: DownloadPlan, now_s: float) -> None:
-        """Allow asking the origins' neighbors once no origin has more to offer, as after it has lost its chunks."""
+        """Allow requests to the origins' neighbors once no origin has more to offer, as when it has lost its chunks."""
         if patch.transition is None or not data.origin.sites or now_s - meta.progress.began_s < CONNECT_GRACE_S:
             return
         origins = (peer for peer in self._peers.values() if peer.node in data.origin.nodes)

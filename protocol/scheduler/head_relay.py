@@ -1,7 +1,7 @@
 """Get the chunks of a sharded patch through the head when their trainer node is gone or cannot be dialed.
 
-The head of a sharded stream stores only its own part. A host that finds no source for another part asks the head,
-which then downloads that patch from its own peers, and every later step as long as the host stays connected.
+The head of a sharded stream stores only its own part. A host that finds no source for another part asks the head, which
+then downloads that patch from its own peers, and every later incremental patch as long as the host stays connected.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from ..wire.messages import Reach, Relay
 from .plans import DownloadPlans
 
 ISOLATED_S: Final = 3.0
-"""How long a host waits that has no other way to a trainer node's site. It may still be connecting."""
+"""How long a host that cannot reach a trainer node's site waits to ask the head. It may still be connecting."""
 
 STALLED_S: Final = 15.0
 """How long any other host waits while it has no request pending. Relays normally bring it the chunks."""
 
 
 class HeadRelay:
-    """The host's side: decides when to send `Relay`."""
+    """Decides when a host sends `Relay` to the head."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class HeadRelay:
                 self._emit(Send(head.number, Relay(patch.attempt)))
 
     def _patience_s(self, patch: PatchState) -> float | None:
-        """Return how long the patch may stay as it is before the head is asked, or None if it is not stuck."""
+        """Return how long a stuck patch waits before the head is asked, or None if it is not stuck."""
         unoffered = patch.missing_data()
         for peer in self._peers.values():
             if offered := peer.promised(patch.attempt):

@@ -36,18 +36,27 @@ LARGE_BYTES: Final = 32 << 20
 """A joiner that lacks less takes it from any peer. Waiting for the others would cost more than the copy."""
 
 _SLOWER: Final = 3
-"""A node waits for the other shares at most this many times as long as its own took, plus twice PATIENCE_S. A joiner
-also turns to a supplier that is this many times as fast as all the peers that it prefers, or more in company."""
+"""A node waits for the other shares at most this many times as long as its own took, plus twice PATIENCE_S.
+
+A joiner also turns to a supplier that is this many times as fast as all the peers that it prefers, plus one for each
+other joiner, up to MAX_RELAYS.
+"""
 
 _PROBE_BYTES: Final = 8 << 20
 _PROBE_SHARE: Final = 64
-"""TCP starts slowly, so a peer's rate is unknown before it has sent that much, or this part of a smaller join."""
+"""A peer's rate counts as known once it was asked for _PROBE_BYTES, or 1/_PROBE_SHARE of a smaller join.
+
+TCP starts slowly.
+"""
 
 _PASSED_OVER_S: Final = 30.0
 _FRESH_S: Final = 0.05
 _COLUMNS: Final = 64
 _SITE_COLUMNS: Final = 248
-"""Has few factors in common with _COLUMNS, so that a site's share is spread over its hosts."""
+"""The columns by which sites split a patch.
+
+It shares few factors with _COLUMNS, so a site's share spreads over its hosts.
+"""
 
 
 @dataclass(slots=True)
@@ -149,11 +158,17 @@ class LateImports:
         return allowed & download.share & (EVERYTHING if is_near else download.site_share)
 
     def _is_before_copy(self, patch: PatchState) -> bool:
-        """Whether a step leads up to this node's partial copy. Others need it only if their blocks are as old."""
+        """Whether an incremental patch leads up to this node's partial copy.
+
+        Only joiners with blocks as old need it too.
+        """
         return _copied(self._gossip.nodes[self._node], patch.stream) >= [patch.version]
 
     def _can_spare(self, supplier: PeerState, preferred: list[PeerState], patch: PatchState, joiners: int) -> bool:
-        """Whether the preferred peers are fast enough. They may be sending as much to each of the other `joiners`."""
+        """Whether the preferred peers are fast enough to do without `supplier`.
+
+        They may also be serving the other `joiners`.
+        """
         rate, unasked, join_bytes = 0.0, patch.unasked(), self._join_bytes[patch.stream]
         for peer in preferred:
             offered = peer.offers.of(patch.attempt)
@@ -219,7 +234,10 @@ class LateImports:
     def _split_among_sites(
         self, patch: PatchState, download: _Download, joiners: list[PeerState], now_s: float
     ) -> None:
-        """Give this site its share of what suppliers send, and all of it once they have been idle for a while."""
+        """Set this site's share of the chunks to take from suppliers.
+
+        It becomes all chunks once they have been idle a while.
+        """
         of = patch.transition or patch.opening
         origins = {part.node for part in of.parts} if of else set()
         homes = self._gossip.sites_of(origins) - {self._site()}
@@ -256,11 +274,11 @@ def _copied(record: NodeRecord, stream: str) -> list[tuple[int, int]]:
 
 
 def _needs(record: NodeRecord, own: NodeRecord, patch: PatchState) -> bool:
-    """Whether a peer probably downloads the patch too. New hosts and those with a version take other chains."""
+    """Whether a peer probably downloads this patch too. New hosts and hosts with a version use different chains."""
     theirs, ours = _versions(record, patch.stream), _versions(own, patch.stream)
     copied = [] if theirs else _copied(record, patch.stream)
     if copied and not (patch.source and (copied < [patch.version] or copied == _copied(own, patch.stream))):
-        return False  # it copies blocks instead of the snapshot and of the steps up to its version
+        return False  # it copies blocks instead of the snapshot and the patches up to its version
     return downloads(record, patch.stream) and bool(theirs) == bool(ours) and theirs < [patch.version]
 
 
@@ -279,6 +297,6 @@ def _share_of(member: bytes, members: list[bytes], patch: PatchState, columns: i
 
 @lru_cache(maxsize=64)
 def _columns(member: bytes, members: tuple[bytes, ...], columns: int) -> bytes:
-    """Return the bitmap of a host's or a site's columns. A member that comes or goes moves only its own."""
+    """Return the bitmap of a host's or a site's columns. A member that joins or leaves moves only its own columns."""
     owners = (max((digest(each + bytes([column])), each) for each in members)[1] for column in range(columns))
     return bits_of(column for column, owner in enumerate(owners) if owner == member).to_bytes(columns // 8, "little")

@@ -29,7 +29,7 @@ MAX_CLAIMS: Final = 3
 """Claims honored per chunk, so that a peer that claims and never delivers can delay a chunk but not block it."""
 
 LEAST_CLAIM: Final = 0.1
-"""The weight of a claim that is released at once, as happens when the origin refuses a stolen chunk."""
+"""How much a claim counts towards MAX_CLAIMS if it is released at once, as when the origin refuses a stolen chunk."""
 
 
 @dataclass(slots=True)

@@ -304,7 +304,7 @@ class DownloadPlan:
         return self.progress.silent_s(assignment.relay(ordinal, trusted), now_s) >= rank * wait_s
 
     def _owner_late(self, assignment: Assignment, turn: int, wait_s: float, now_s: float) -> bool:
-        """Whether this node's site may take over from the site that owns the chunks at this place in the period."""
+        """Whether this node's site may take over from the site that owns this position in the assignment's period."""
         rank = assignment.site_rank(turn, self.health.offline_sites)
         return assignment.site_rank(turn) > 0 and self.progress.silent_s(assignment.owner(turn), now_s) >= rank * wait_s
 
@@ -393,7 +393,7 @@ class DownloadPlans:
                 yield peer
 
     def _reach(self, patch: PatchState, origin: Origin, now_s: float) -> Reach:
-        """Return how far this node's connections go. Those of a node that has just started are still being made."""
+        """Return how far this node's connections reach. A newly started node, which is still dialing, says FLEET."""
         if not self._is_settled(now_s):
             return Reach.FLEET
         reach, site = Reach.NOBODY, self._site()

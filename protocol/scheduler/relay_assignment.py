@@ -243,7 +243,7 @@ class Assignment:
     def site_rank(self, ordinal: int, departed: frozenset[str] = frozenset()) -> int:
         """Return 0 if this node's site may take the chunk from the origin, 1 if it takes over next, and so on.
 
-        A site that owns no chunks ranks last. Sites in `departed` are skipped.
+        A site that owns no chunks ranks last. The offline sites in `departed` are skipped.
         """
         if not self._order or self._site < 0:
             return 0

@@ -37,7 +37,7 @@ class PartialHashes(msgspec.Struct, frozen=True, array_like=True):
     edges: list[tuple[int, bytes]]
     """Position and content of bytes that are not hashed yet. Each entry lies within one leaf."""
     leaf_sum: bytes = b""
-    """What the subtrees add to the version's leaf sum. Empty if a node of an earlier release hashed some of them."""
+    """The subtrees' part of the version's leaf sum. Empty if a node of an earlier release hashed some of them."""
 
 
 class HashPlan(NamedTuple):
@@ -113,7 +113,7 @@ class BlockHasher:
         return self.digests_of(self.merge(parts))
 
     def digests_of(self, merged: PartialHashes) -> bytes:
-        """Do what `digests` does, for the result of `merge`."""
+        """Like `digests`, but for the result of `merge`."""
         if [(position, len(data)) for position, data in merged.edges] != list(self._tails.items()):
             raise MessageError(_NOT_COVERED)
         subtrees = Subtrees.of([merged.subtrees, _leaves(merged.edges).subtrees])
@@ -149,7 +149,7 @@ class BlockHasher:
         """Require each subtree to begin where the previous one ends, or at the next block after a file's end."""
         firsts, counts, _ = subtrees
         if ((counts < 1) | (counts > _LEAVES // 2) | ((firsts | counts) & (counts - 1) != 0)).any():
-            raise MessageError("a part has a hash that is not of a subtree of a block")
+            raise MessageError("a part has a hash whose range is not a subtree of one block")
         ends = firsts + counts
         last = firsts.searchsorted([position // LEAF_BYTES for position in self._tails])
         ends[last] = -(-ends[last] // _LEAVES) * _LEAVES

@@ -47,12 +47,12 @@ class Mode(IntEnum):
 
 
 class Stage(IntEnum):
-    """The stages in which trainer nodes make what they lack of the parent. Those that are not needed are left out."""
+    """The stages in which trainer nodes obtain the parent's bytes that they lack. Unneeded stages are skipped."""
 
     OWN_SHARE = 0  # use the node's share, which may be of another version or cut differently
     SUM = 1  # return the element sums of the weights that the ranks have shown
     IDENTIFY = 2  # on one node: from all sums, return the version that the weights are
-    OWN_WEIGHTS = 3  # use the weights, and the steps since that version
+    OWN_WEIGHTS = 3  # use the weights, and the patches since that version
     PEERS = 4  # download ranges
     HASH = 5  # return the hashes of the node's part of the parent
     COMPARE = 6  # on one node: from all hashes, return the blocks that lack their signed digest
@@ -68,7 +68,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     version: Counter
     attempt: Attempt
     snapshot_attempt: Attempt
-    """The publish id of a snapshot that is made beside an incremental patch."""
+    """The publish ID of a snapshot that is made beside an incremental patch."""
     parent: MaybeDigest
     parent_attempt: bytes
     layout: Digest
@@ -83,11 +83,11 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def streamed_attempt(self) -> bytes:
-        """The publish id that replaces `attempt` if the first patch is announced while it is being encoded."""
+        """The publish ID that replaces `attempt` if the first patch is announced while it is being encoded."""
         return digest(b"patchswarm streamed 1\0" + self.attempt)[: len(self.attempt)]
 
     def patches(self, mode: Mode, *, streamed: bool = False) -> list[tuple[bytes, bytes]]:
-        """Return each patch's publish id and source manifest, which is empty for a snapshot."""
+        """Return each patch's publish ID and source manifest, which is empty for a snapshot."""
         first = self.streamed_attempt if streamed else self.attempt, b"" if mode is Mode.SNAPSHOT else self.parent
         return [first, (self.snapshot_attempt, b"")] if mode is Mode.BOTH else [first]
 
@@ -115,7 +115,7 @@ class PartReport(msgspec.Struct, frozen=True, array_like=True):
     patches: list[PatchPart]
     subtrees: View
     edges: list[tuple[Counter, bytes]]
-    """With `subtrees`, the node's `PartialHashes`."""
+    """The `edges` of the node's `PartialHashes`, whose other half is in `subtrees`."""
     elements: Counter
     changed: Counter
     leaf_sum: bytes = b""
@@ -126,7 +126,7 @@ class PartReport(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def decode(cls, data: View) -> PartReport:
-        """Do what `unpack_as` does, without copying the subtrees, which are most of a report. Raises MessageError."""
+        """Like `unpack_as`, but without copying the subtrees, which are most of a report. Raises MessageError."""
         decode, at = msgspec.msgpack.decode, cls.__struct_fields__.index("subtrees")
         try:
             # Reading it as Raw checks every length against the input, before one is used to allocate.

@@ -18,7 +18,7 @@ from .leaf_runs import SUBTREE
 from .records import View
 
 Spread = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]
-"""Does what `map` does, possibly in several threads."""
+"""A function like `map`, which may use several threads."""
 
 _WINDOW: Final = 1 << 16
 """About this many subtrees are joined at once."""

@@ -8,7 +8,7 @@ importing into their site. A block comes from the first of these that has it:
 3. a partner at another site, unless this site has a whole copy;
 4. a whole copy.
 
-The last three supply *runs* of nearby blocks, because steps are applied to a run at once. A host waits for a claimed
+The last three supply *runs* of nearby blocks, because patches are applied to a run at once. A host waits for a claimed
 block, unless whole copies supply it much faster than its partners do. Maps and claims are only hints: the caller
 verifies every block.
 """
@@ -36,19 +36,22 @@ ANSWER_S: Final = 1.0
 """The longest that a new joiner waits for its peers' maps before it imports."""
 
 PROBE_S: Final = 5.0
-"""A host that does not know how fast whole copies are tries them after it has only traded for this long."""
+"""A host that has only traded for this long also tries whole copies, to measure how fast they are."""
 
 OVERTAKING_GAIN: Final = 3.0
 """Claims and maps are ignored while whole copies are this many times as fast as the partners."""
 
 REFUSING_S: Final = 6.0
-"""A partner that has only rejected requests for this long is dropped. Its commit interrupts it more briefly."""
+"""A partner that has rejected every request for this long is dropped. A commit on the partner takes less time."""
 
 _PAUSE_S: Final = 0.25
 _SETTLING_S: Final = 0.01
 _LONGEST_SETTLING_S: Final = 0.05
 _MOST_YIELDED: Final = 3
-"""After giving way in this many runs, a host imports the next one regardless, or echoing claims would stop it."""
+"""After yielding this many runs to neighbors, a host imports the next regardless.
+
+Mirrored claims could otherwise block it.
+"""
 _STARVED_S: Final = 15.0
 """A host that depends on its neighbors ignores their promises once they have supplied nothing for this long."""
 _RATE_KNOWN_S: Final = 600.0
@@ -62,12 +65,12 @@ _LONE_IMPORTS: Final = 3
 _IMPORTS: Final = 2
 _CONVERSIONS: Final = 4
 _DRAWS: Final = 4
-"""A burst begins at the rarest of this many random blocks. Hosts that all took the same would have nothing to trade."""
+"""A burst begins at the rarest of this many random blocks. Hosts with the same blocks could not trade."""
 _COMPARED: Final = 24
 """The most partners by whose maps rarity is judged."""
 _NEWS_BLOCKS: Final = 32
 _NEWS_S: Final = 0.25
-"""New blocks are announced once there are _NEWS_BLOCKS of them, or after this long and the trade's slack."""
+"""New blocks are announced once there are _NEWS_BLOCKS of them, or after this long plus `BlockTrade.slack_s`."""
 _SLACK_SHARE: Final = 0.1
 _MOST_SLACK_S: Final = 1.5
 _NEWS_RATE: Final = 250.0
@@ -83,7 +86,7 @@ class Run:
     is_near: bool
     began_s: float
     overtakes: bool = False
-    """Whether it takes blocks that partners have promised."""
+    """Whether the run takes blocks that partners have promised to supply."""
 
     @property
     def is_claimed(self) -> bool:
@@ -103,7 +106,7 @@ class _Partner:
 
 @dataclass(slots=True)
 class _Offers:
-    """The blocks of the partners on one side of the site's border."""
+    """The blocks offered by the partners at this site, or by those at other sites."""
 
     by_version: dict[bytes, bitarray] = field(default_factory=dict)
     promised: bitarray = field(default_factory=bitarray)  # held or claimed
@@ -132,15 +135,18 @@ class BlockTrade:
         self.window = window
         self.site, self.node = "", b""
         self.relays: Container[bytes] = ()
-        """The nodes that hear all claims at this site, if this host does not. It leaves far partners to them."""
+        """The site's relays, if this host is not one.
+
+        They hear all claims here, so the host leaves remote partners to them.
+        """
         self.partners: dict[int, _Partner] = {}
-        """By connection number."""
+        """The partners, by connection number."""
         self.hopeful: set[int] = set()
         """The connections of the partners that may have a block for `pick`."""
         self.is_passed_over: Callable[[int], bool] = lambda _: False
-        """Whether a connection has stalled."""
+        """Tests whether a connection has stalled."""
         self.can_use: Callable[[bytes, int], bool] = lambda _version, _count: True
-        """Whether the steps from another version are worth having for so many blocks."""
+        """Tests whether this many blocks of another version are worth the download of the patches that update them."""
         self._peers = peers
         self._emit = emit
         self._rng = rng
@@ -152,7 +158,7 @@ class BlockTrade:
         self._runs: list[Run] = []
         self._wanted_s, self._gained = now_s, 0  # when the blocks were last replaced, and how many have come
         self._cursor = -1
-        self._recent: list[bytes] = []  # the partners' versions that were used last, whose steps are prepared
+        self._recent: list[bytes] = []  # the partners' versions that were used last, whose patches are prepared
         self._banned: set[bytes] = set()
         self._unanswered: set[int] = set()
         self._began_s = now_s
@@ -174,7 +180,7 @@ class BlockTrade:
     # -- the copy -------------------------------------------------------------------------------------------
 
     def want(self, blocks: bitarray, now_s: float, urgent: Sequence[int] = ()) -> None:
-        """Replace the blocks to fetch, while none is on its way. The `urgent` ones are imported first."""
+        """Replace the set of blocks to fetch. No block may be in flight. The `urgent` blocks are imported first."""
         self._wanted, self._free, self._urgent = blocks.copy(), blocks.copy(), urgent
         self._wanted_s, self._gained = now_s, 0
         self._runs.clear()
@@ -195,7 +201,7 @@ class BlockTrade:
         return self._free == self._wanted
 
     def slack_s(self, now_s: float) -> float:
-        """Return a delay that does not matter yet, because much of the copy is left. It saves messages."""
+        """Return how long announcements may wait, to save messages. It is longer while much of the copy is left."""
         if not self._gained:
             return 0.0
         left_s = (now_s - self._wanted_s) * self._wanted.count() / self._gained
@@ -221,14 +227,14 @@ class BlockTrade:
     # -- partners -------------------------------------------------------------------------------------------
 
     def greet(self, peer: PeerState) -> None:
-        """Send the whole map to a peer that may be joining too, and ask for its own."""
+        """Send this copy's whole block map to a peer that may be joining too, and ask for the peer's map."""
         if peer.record and peer.speaks(TRADING_REVISION) and peer.follows(self.stream):
             if all(head.stream != self.stream for head in peer.record.all_heads):
                 self._unanswered.add(peer.number)
             self._send_map(peer.number, asks=True)
 
     def handle(self, peer: PeerState, message: BlockHave) -> None:
-        """Take in a peer's map or its news. A copy with another number of blocks is of no use."""
+        """Record a peer's block map or an update to it. A copy with a different number of blocks is ignored."""
         number, count = peer.number, len(self._have)
         self._unanswered.discard(number)
         if message.asks:
@@ -252,7 +258,7 @@ class BlockTrade:
         self._unanswered.discard(number)
 
     def ban(self, peer: PeerState) -> None:
-        """Trade no more with a peer that has sent a wrong block, or none."""
+        """Stop trading with a peer that has sent a wrong block or failed to deliver one."""
         self._banned.add(peer.node)
         self.forget(peer.number)
 
@@ -295,13 +301,13 @@ class BlockTrade:
 
     @property
     def has_claims(self) -> bool:
-        """Whether some partner is importing."""
+        """Whether some partner is importing blocks."""
         return any(partner.claims for partner in self.partners.values())
 
     # -- announcing -----------------------------------------------------------------------------------------
 
     def announce(self, now_s: float) -> None:
-        """Send the news that is due. New claims go at once, or a neighbor would import the same blocks."""
+        """Send the announcements that are due. New claims go at once, or a neighbor would import the same blocks."""
         if not self._claims_changed:
             if not self._news or now_s - self._told_s < len(self.partners) / _NEWS_RATE:
                 return
@@ -317,7 +323,7 @@ class BlockTrade:
                     self._emit(Send(number, message))
 
     def end(self, now_s: float) -> None:
-        """Tell the partners that the copy is given up. A complete one stays on offer, since a slot takes it over."""
+        """Tell the partners that the copy is abandoned. A complete copy stays on offer, since it becomes a slot."""
         if self._have.all():
             self._told_s = -math.inf
             self.announce(now_s)
@@ -432,7 +438,7 @@ class BlockTrade:
                     and each.stalled_s < run.began_s
                     and not self.is_passed_over(number)
                 ):
-                    self._only_whole[left] |= each.have[left]  # it was willing, so it was the steps that failed
+                    self._only_whole[left] |= each.have[left]  # the partner did not refuse, so the patches failed
         elif made and not run.source and made[0] not in self._urgent:  # a small file says nothing about the rate
             is_fragment = run.overtakes and len(made) < self._run_blocks()  # the next probe would be no longer
             is_warm = now_s - self._imported_s < _RATE_KNOWN_S
@@ -466,7 +472,7 @@ class BlockTrade:
         return partner.manifest == self.manifest or self.can_use(partner.manifest, partner.have.count() + self.window)
 
     def _passes_relays(self, now_s: float) -> bool:
-        """Whether to ask far partners beside the site's relays: to measure them, or as they are faster."""
+        """Whether to bypass the site's relays for remote partners, to measure them or because they are faster."""
         if now_s - self._compared_s < _STARVED_S:
             return OVERTAKING_GAIN * self._near_rate < self._far_rate
         self._near_rate, self._supplied, self._compared_s = self._supplied / (now_s - self._compared_s), 0, now_s
@@ -517,13 +523,13 @@ class BlockTrade:
         return min(most, self._share(), max(timely, 1)) if self.partners else min(most, max(timely, _LEAST_LONE))
 
     def _start(self, unowned: bitarray) -> int:
-        """Return where to import next. Going on in order reuses the chunks of the steps that are applied."""
+        """Return the next block to import. Continuing in order reuses the chunks of the patches being applied."""
         if 0 <= self._cursor < len(unowned) and unowned[self._cursor]:
             return self._cursor
         return self._anywhere(unowned) if self.partners else unowned.find(1)
 
     def _overtakes(self, now_s: float) -> bool:
-        """Whether to take from whole copies what partners should supply: to measure them, or as they are faster."""
+        """Whether to use whole copies instead of partners, to measure their rate or because they are faster."""
         is_known = now_s - self._imported_s < _RATE_KNOWN_S
         period_s = max(_LEAST_PERIOD_S, OVERTAKING_GAIN * self._import_s) if is_known else PROBE_S
         if now_s - self._period_s >= period_s:
@@ -538,7 +544,7 @@ class BlockTrade:
         return max(len(self._have) // (_RUNS_EACH * (len(self.partners) + 1)), 1)
 
     def _anywhere(self, blocks: bitarray) -> int:
-        """Return a random one of `blocks`, or the first of its stretch if that is near, which leaves no fragment."""
+        """Return a random block of `blocks`, or the start of its range if that is near, to avoid fragments."""
         block = count_n(blocks, self._rng.randrange(blocks.count()) + 1) - 1
         start = blocks.find(0, 0, block, right=True) + 1
         return start if block - start < min(self._share(), self.window) else block

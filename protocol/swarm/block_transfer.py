@@ -33,7 +33,7 @@ SERVED_PER_PEER: Final = 16
 """The most block requests accepted from one peer at a time. Further ones are rejected."""
 
 SERVED_PER_TRADER: Final = 64
-"""The same between nodes of TRADING_REVISION."""
+"""The same limit between nodes of TRADING_REVISION or later."""
 
 _WORK_S: Final = 0.03
 """The time that both ends need for a block besides the round trip."""
@@ -48,19 +48,19 @@ _QUIET_S: Final = 0.5
 """The most that slow blocks add to the time before a quiet partner is pinged."""
 
 _BURSTS: Final = 4
-"""Partners are asked again once this part of the window is free, so that one choice serves several blocks."""
+"""Partners get new requests once 1/_BURSTS of the window is free, so that one choice covers several blocks."""
 
 SILENCE_S: Final = 60.0
 """A peer that sends nothing for this long is not asked for that version again."""
 
 LONGEST_S: Final = 600.0
-"""The same holds for a peer that takes this long over a block, however steadily its bytes come."""
+"""A peer that takes this long to send one block is not asked for that version again, even if bytes keep arriving."""
 
 STALL_S: Final = 6.0
 """A peer that sends nothing for this long has stalled, unless it has answered after a stall before."""
 
 SLOW_S: Final = 10.0
-"""After this long, an idle holder is asked for the block too. If it is first, holders like it are preferred."""
+"""After this long, an idle holder is asked for the block too. If it delivers first, such holders are preferred."""
 
 
 @dataclass(slots=True)
@@ -290,12 +290,12 @@ class BlockTransfer:
                     return
 
     def _took_s(self, number: int, now_s: float) -> float:
-        """Return how long a peer's last block took. That fades, so that every peer is tried again."""
+        """Return how long a peer's last block took. The value decays, so that every peer is tried again."""
         pace = self._paces.get(number)
         return 0.0 if pace is None else pace.took_s - (now_s - pace.at_s) / 16
 
     def _room(self, peer: PeerState, least: int) -> int:
-        """Return for how many more blocks a peer may be asked. It counts a request for a moment after answering."""
+        """Return how many more blocks a peer may be asked for. The peer counts a request briefly after answering."""
         if peer.number in self._busy:
             return 0
         pace = self._paces.get(peer.number)
@@ -325,7 +325,7 @@ class BlockTransfer:
         return any(head.manifest == manifest or (version and head.stream == version.stream) for head in heads)
 
     def can_spare(self, number: int, manifest: bytes) -> bool:
-        """Whether a silence of STALL_S on a connection is reason to get a version elsewhere."""
+        """Whether another peer can supply a version if this connection stays silent for STALL_S."""
         refused = {node for each in self._wanted.values() if each.manifest == manifest for node in each.refused}
         others = (peer for peer in self._peers.values() if peer.number != number and peer.node not in refused)
         return number not in self._patient and self._has_copy(others, manifest)
@@ -348,7 +348,7 @@ class BlockTransfer:
         return wanted.sources
 
     def _sources(self, manifest: bytes, wanted: _Wanted) -> list[PeerState]:
-        """Return the peers to ask now. Other sites wait for holders at this one, and other peers for any holder."""
+        """Return the peers to ask now. Holders at this site come first, then remote holders, then other peers."""
         peers = [peer for peer in self._peers.values() if peer.record and peer.node not in wanted.refused]
         if self._stalled and self._has_copy(peers, manifest):
             peers = [peer for peer in peers if peer.number not in self._stalled]
@@ -497,7 +497,7 @@ class BlockTransfer:
             self._close(key)
 
     def tick(self, now_s: float) -> None:
-        """Treat requests past their deadline as refused, and double the slow ones. Call once a second."""
+        """Treat requests past their deadline as refused, and send slow ones to a second peer. Call once a second."""
         self._slow = {node: until_s for node, until_s in self._slow.items() if until_s > now_s}
         self._stalled = {number: until_s for number, until_s in self._stalled.items() if until_s > now_s}
         self._busy.clear()

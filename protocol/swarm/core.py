@@ -139,7 +139,7 @@ class Swarm:
         self.survived: tuple[bytes, ...] = ()
         """The value of `NodeRecord.survived` in this node's next record."""
         self.unconfirmed: Callable[[], str] = str
-        """Says why this head, which was restored from a backup, may not know the latest versions; or returns ""."""
+        """Returns why this head, which was restored from a backup, may not know the latest versions, or ""."""
         self._topology = Topology(self.gossip, self.node)
         self.scores = PeerScores()
         self._watch = SilenceWatch(self.peers, {}, self._effects.append)
@@ -296,18 +296,20 @@ class Swarm:
                 if message.attempt in self.assembling:
                     self.assembling[message.attempt](peer.node, message)
             case Hello():
-                raise MessageError("second hello")
+                raise MessageError("peer sent a second hello")
             case _:
                 self.downloader.handle_message(peer, message, now_s)
 
     def _hello(self, peer: PeerState, message: Message, now_s: float) -> None:
         if not isinstance(message, Hello):
-            raise MessageError(f"{type(message).__name__} before hello")
+            raise MessageError(f"peer sent {type(message).__name__} before hello")
         if message.protocol != PROTOCOL_VERSION:
-            raise MessageError(f"peer speaks protocol {message.protocol}, this node {PROTOCOL_VERSION}")
+            raise MessageError(f"peer speaks protocol {message.protocol}, but this node speaks {PROTOCOL_VERSION}")
         record = peek(message.record, NodeRecord)
         if record.node_key != peer.node_key:
-            raise MessageError(f"hello of {short(digest(record.node_key))} on the connection of {short(peer.node)}")
+            raise MessageError(
+                f"received the hello of node {short(digest(record.node_key))} from node {short(peer.node)}"
+            )
         if peer.node == self.node:
             self._check_own_record(record)
             self._hangup(peer, "connected to self")
@@ -345,7 +347,10 @@ class Swarm:
         self.downloader.request(now_s)
 
     def _refuse_outdated(self, peer: PeerState) -> None:
-        """Show a copied, restored or replaced home its node's newer record, so that it outbids that or gives way."""
+        """Send a copied, restored or replaced home the newer record of its node ID, and disconnect it.
+
+        It then signs a newer record or stops.
+        """
         kind_and_data = self.gossip.get(self.gossip.node_digest(peer.node))
         assert kind_and_data is not None
         self._effects.append(Send(peer.number, Object(*kind_and_data)))

@@ -2,7 +2,7 @@
 
 In a small site, all do. In a large one they would all request from the same few peers, so each chunk follows a binomial
 tree: a node notifies its children at once, and the others later in case a parent has failed. The roots rotate among the
-members that everyone is connected to, and every edge is a topology link.
+members that everyone is connected to, and every edge is a connection of the topology.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Collect what a node knows of the places that store a stream, for `find_recipe`.
+"""Collect this node's knowledge of the places that store a stream, for `find_recipe`.
 
 Another node counts only while it runs. One that is offline may have been wiped, and its record would not say so.
 """
@@ -39,7 +39,7 @@ class _Where:
 
 @dataclass(frozen=True)
 class Holdings:
-    """What some `places` store of a stream."""
+    """The copies and patches of a stream that some `places` store."""
 
     gossip: Records
     stream: str
@@ -47,7 +47,9 @@ class Holdings:
 
     @classmethod
     def advertised(cls, gossip: Records, stream: str, nodes: Iterable[bytes], *, strict: bool = True) -> Holdings:
-        """Return what these nodes have by their records. A trainer node keeps its parts of the bootstrap chain.
+        """Return the holdings that these nodes' records advertise.
+
+        A trainer node keeps its parts of the bootstrap chain.
 
         A restored head has the same ID and no chunks. So a head's own data counts only if it has a version or, without
         `strict`, if it seeds.
@@ -80,7 +82,7 @@ class Holdings:
 
     @classmethod
     def of(cls, swarm: Swarm, stream: str, nodes: Iterable[bytes] | None = None) -> Holdings:
-        """Return what this node, the mirror and the other `nodes` have.
+        """Return the holdings of this node, the mirror and the other `nodes`.
 
         By default, those are the connected ones. Any other may count as online for minutes after it has vanished, so
         with `nodes` the result is an estimate, on which no deletion may rely.
@@ -111,15 +113,15 @@ class Holdings:
         return replace(others, places={MIRROR: mirror, **others.places, swarm.node: here})
 
     def without(self, places: Container[bytes]) -> Holdings:
-        """Return what is left if these places are lost."""
+        """Return the holdings that remain if these places are lost."""
         return replace(self, places={place: held for place, held in self.places.items() if place not in places})
 
     def without_trainers(self) -> Holdings:
-        """Return what is left when the trainer nodes of a sharded stream go, which they all do at a job's end."""
+        """Return the holdings that remain when a sharded stream's trainer nodes leave, as all do at a job's end."""
         return self.without({part.node for patch in self.gossip.routes(self.stream) for part in patch.parts[1:]})
 
     def only(self, *places: bytes) -> Holdings:
-        """Return what is left if all other places are lost."""
+        """Return the holdings of only these places."""
         return self.without(self.places.keys() - places)
 
     def recipe(self, manifest: bytes) -> Recipe | None:
@@ -142,7 +144,10 @@ class Holdings:
         return min(left, key=lambda order: order or (-1, -1), default=self.order_of(recipe))
 
     def needs_copies(self, place: bytes, manifests: Collection[bytes]) -> bool:
-        """Return whether a newer version can be made with these copies, which a seeding node does not advertise."""
+        """Return whether these copies at `place` let a newer version be made.
+
+        A seeding node does not advertise its copies.
+        """
         more = replace(self, places={**self.places, place: replace(self.places[place], versions=manifests)})
         return more.newest_order() != self.newest_order()
 

@@ -101,7 +101,7 @@ class ChunkInventory:
             return None
         publisher = self._gossip.publisher(patch.stream, patch.version[0])
         if publisher is None or page.stream != patch.stream:
-            raise MessageError(f"page of patch {short(page.attempt)} names another stream")
+            raise MessageError(f"index page of patch {short(page.attempt)} names another stream")
         verify(signed, IndexPage, publisher)
         if not patch.add_page(page, signed):
             return None
@@ -123,7 +123,7 @@ class ChunkInventory:
         return patch
 
     def load_patch_index(self, patch: PatchState, part: int, data: bytes, now_s: float) -> Iterator[None]:
-        """Do what `add_index` does, yielding after each slice. Stops if the patch is dropped meanwhile."""
+        """Like `add_index`, but yield after each slice. Stops if the patch is dropped meanwhile."""
         for _ in patch.load_index(part, data):
             if self.patches.get(patch.attempt) is not patch:
                 return
@@ -267,7 +267,7 @@ class ChunkInventory:
         self._emit(Dropped(attempt, names, tuple(part.index for part in unloaded)))
 
     def drop_undecided(self) -> None:
-        """Have the metadata deleted that `drop` spared, once all records are here and none names it."""
+        """Delete the metadata that `drop` kept, once all records have arrived and none refers to it."""
         for stream in [each for each in self._undecided if not self._may_be_shared(each)]:
             patches = self._gossip.routes(stream)
             unfollowed = (each for each in patches if each.attempt not in self.patches)

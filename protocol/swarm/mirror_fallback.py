@@ -59,7 +59,10 @@ class MirrorFallback:
         self.share: Callable[[PatchState, float], int] = lambda _patch, _now_s: EVERYTHING
         """Returns the data chunks that this node may order now. Other hosts order the rest, and pass it on."""
         self.unread: Callable[[], str] = lambda: ""
-        """On a head, says why its mirror may hold versions that it does not know. Empty once it has read it."""
+        """On a head, why its mirror may hold versions that the head does not know.
+
+        Empty once the head has read the mirror.
+        """
 
     def holds(self, stream: str, attempts: frozenset[bytes]) -> None:
         """Set the patches of a stream that the mirror holds completely."""

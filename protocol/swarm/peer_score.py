@@ -38,7 +38,7 @@ class PeerScore:
     is_mute: bool = False
     """Whether the node has stopped sending chunks altogether. That ends with a chunk, or when a strike expires."""
     is_silent: bool = False
-    """Whether the node is penalized because it answers nothing at present. That is no strike."""
+    """Whether the node is penalized because it currently answers nothing. This does not count as a strike."""
 
     def set_silent(self, now_s: float, *, is_silent: bool) -> None:
         """Penalize the node while it is silent. Afterwards only what is left of a strike's penalty remains."""

@@ -45,7 +45,7 @@ class RecordExpiry:
         self.committed: Callable[[str], tuple[Order, Order] | None] = lambda _: None
         """Returns the versions of a stream's newest slot and its high-water mark. Pending steps lie between them."""
         self.needs_before: Callable[[str, Order], bool] = lambda _stream, _start: False
-        """Whether a stream still depends on patches before this version, although later records form a chain."""
+        """Tests whether a stream still depends on patches before a version, although later records form a chain."""
 
     def wants(self, header: Header) -> bool:
         """Whether to take an expired header. Until a chain is known, as when the catalog loads, any may be needed."""

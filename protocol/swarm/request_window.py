@@ -42,7 +42,7 @@ RATE_MEMORY_S: Final = 10.0
 """How long the best delivery rate is kept. Like BBR's max filter, it outlasts a pause but not a change of path."""
 
 NEAR_MEMORY_S: Final = 1.0
-"""The same within a site, where slow start does not matter and neighbors' traffic changes the rate quickly."""
+"""The same limit within a site, where slow start does not matter and neighbors' traffic changes the rate quickly."""
 
 PACE_S: Final = 1.0
 MAX_PACE_S: Final = 3.0

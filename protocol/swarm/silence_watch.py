@@ -15,10 +15,10 @@ from .effects import Effect, Send
 from .peer import PeerState
 
 LOOK_S: Final = 0.05
-"""The shortest interval between looks."""
+"""The shortest interval between calls of `look`."""
 
 QUIET_S: Final = 0.15
-"""An awaited peer is pinged once no message or part of a block has come for this much longer than a block may take."""
+"""An awaited peer is pinged once it has been silent for this much longer than a block may take."""
 
 GRACE_S: Final = 0.25
 """The time for an answer besides the path's delay. Linux repeats a lost packet after 0.2 s."""
@@ -27,7 +27,7 @@ _PING_RATE: Final = 200.0
 """The most pings per second, to all peers together."""
 
 _OWN_STALL_S: Final = 0.25
-"""After a longer gap between two looks, this node may not have read the answers."""
+"""If two calls of `look` are further apart than this, this node itself may have stalled and not read the answers."""
 
 
 class SilenceWatch:

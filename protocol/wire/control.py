@@ -62,7 +62,7 @@ class PauseState(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def order(self) -> tuple[int, int]:
-        """Greater for a newer record."""
+        """A sort key that is greater for a newer state."""
         return self.serial, self.renewed_ms
 
 
@@ -115,7 +115,7 @@ def _pause_bytes(text: str) -> bytes:
 def _router_key(signed: bytes, nodes: Mapping[bytes, tuple[bytes, int]]) -> bytes:
     node = peek(signed, RouterKey).node
     if node not in nodes:
-        raise SignatureError(f"node {node.hex()} does not have the right")
+        raise SignatureError(f"node {node.hex()} does not have the right to control generation")
     node_key, serial = nodes[node]
     router = verify(signed, RouterKey, node_key)
     if (serial - router.serial) >> SERIAL_BITS > MAX_AGE_S:

@@ -1,9 +1,9 @@
-r"""Frame encrypted chunks on data connections, which are plain TCP and called lanes on the wire.
+r"""Frame encrypted chunks on data connections, which are plain TCP. Wire fields call them `lane`.
 
-A lane is offered over TLS with a one-time id and a 32-byte key. The dialler opens it with a preamble; then both
-sides send chunks, each behind a 64-byte header under a MAC. Bodies need none: their BLAKE3 is their name.
+A data connection is offered over TLS with a one-time ID and a 32-byte key. The dialing side opens it with a preamble.
+Then both sides send chunks, each behind a 64-byte header with a MAC. Bodies need no MAC: their BLAKE3 is their name.
 
-    preamble  magic "PSLANE1\n" (8) | lane id (16) | MAC (16)
+    preamble  magic "PSLANE1\n" (8) | offer ID (16) | MAC (16)
     header    sequence (8) | size (4) | zero (4) | name (32) | MAC (16)        integers big-endian
 
 A header whose name is 32 zero bytes carries padding, MAX_PADDING_BYTES in each direction at most, and MAX_PROBES more
@@ -85,8 +85,8 @@ class DataFrameCodec:
             raise FrameError("a data frame's MAC does not match")
         sequence, size, zero, name = _FIELDS.unpack(data[:-MAC_BYTES])
         if sequence != self._received or zero:
-            raise FrameError(f"data frame {sequence} came where {self._received} was due")
+            raise FrameError(f"data frame {sequence} arrived when frame {self._received} was expected")
         if size > MAX_CHUNK_BYTES:
-            raise FrameError(f"data frame announces a chunk of {size} bytes")
+            raise FrameError(f"data frame announces a chunk of {size} bytes, which is not a valid size")
         self._received += 1
         return name, size

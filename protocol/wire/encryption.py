@@ -64,7 +64,7 @@ class ChunkSealer:
         try:
             self._aead.decrypt_into(ordinal.to_bytes(12, "big"), sealed, self._aad(ordinal), contents)
         except InvalidTag:
-            raise SealError(f"chunk {ordinal} does not open under its patch's key") from None
+            raise SealError(f"chunk {ordinal} cannot be decrypted with its patch's key") from None
         return contents
 
 
@@ -103,16 +103,16 @@ def open_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
         with zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW).stream_reader(packed) as reader:
             data = reader.read(ref.size + 1)  # bounded, whatever size the zstd frame declares
     except zstandard.ZstdError:
-        raise SealError(f"metadata blob {short(ref.root)} does not open") from None
+        raise SealError(f"metadata blob {short(ref.root)} cannot be decompressed") from None
     if len(data) != ref.size or digest(data) != ref.root:
-        raise SealError(f"metadata blob {short(ref.root)} opens to other contents")
+        raise SealError(f"metadata blob {short(ref.root)} does not match its signed size or hash")
     return data
 
 
 def open_trailer(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
     """Return a blob's trailer, which is empty if it has none. Raises SealError."""
     if [digest(piece) for piece in pieces] != [name for name, _ in ref.chunks]:
-        raise SealError(f"metadata blob {short(ref.root)} has other chunks than its reference names")
+        raise SealError(f"metadata blob {short(ref.root)} has chunks that do not match its signed reference")
     packed = _decrypt_blob(ref, pieces)
     end = len(packed) - _TRAILER_END.size
     if end < 0 or not packed.endswith(_TRAILER_MAGIC):
@@ -134,7 +134,7 @@ def _decrypt_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
             aead.decrypt(number.to_bytes(12, "big"), piece, _blob_aad(ref.root)) for number, piece in enumerate(pieces)
         )
     except InvalidTag:
-        raise SealError(f"metadata blob {short(ref.root)} does not open") from None
+        raise SealError(f"metadata blob {short(ref.root)} cannot be decrypted") from None
 
 
 def _blob_aad(root: bytes) -> bytes:

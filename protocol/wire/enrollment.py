@@ -90,7 +90,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 def encode_token(token: Token) -> str:
-    """One line of letters, digits, '-' and '_': "patchswarm1_" and base64url of token and checksum."""
+    """Return a token as one line: "patchswarm1_", then the token and its checksum in base64url."""
     body = pack(token)
     return f"{_TOKEN_PREFIX}{TOKEN_VERSION}_{_text(body + _checksum(body))}"
 
@@ -109,7 +109,7 @@ def decode_token(text: str) -> Token:
     if number != str(TOKEN_VERSION):
         raise TokenError(
             f"the token is of version {number}, this patchswarm reads version {TOKEN_VERSION}: "
-            "run the same one at both ends"
+            "run the same release on both nodes"
         )
     try:
         data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
@@ -145,7 +145,7 @@ class Reason(IntEnum):
 
 
 class Authority(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=0):
-    """The issuer's first message."""
+    """The issuer's first message, with which it identifies itself."""
 
     certificate: Certificate
     challenge: Key
@@ -153,7 +153,7 @@ class Authority(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=1):
-    """The joiner's request: the invite it spends, and its signed `Possession`."""
+    """The joiner's request, with the invite that it uses and its signed `Possession`."""
 
     invite: InviteId
     secret: Key
@@ -162,7 +162,7 @@ class Enrol(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, ta
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=2):
-    """The joiner is a member: its certificate, its signed Membership, and whom to dial."""
+    """Accepts a joiner, with its certificate, its signed Membership, and the addresses to dial."""
 
     certificate: Certificate
     membership: Annotated[bytes, msgspec.Meta(min_length=65, max_length=512)]

@@ -52,5 +52,5 @@ class FrameDecoder:
         return frames
 
     def at_boundary(self) -> bool:
-        """Whether no frame is half received: an end of stream here is clean."""
+        """Whether no frame is partly received, so that the stream may end cleanly here."""
         return not self._buffer

@@ -23,7 +23,7 @@ from .serialization import pack, unpack_as
 T = TypeVar("T")
 
 BLOCK_BYTES: Final = 4 * 1024 * 1024
-"""Every file is cut into blocks of 4 MiB, the last one shorter; the digest table has BLAKE3 of each."""
+"""The size of a block. Only a file's last block may be shorter. The digest table has the BLAKE3 of each block."""
 
 MAX_FILES: Final = 100_000
 MAX_REGIONS: Final = 4_000_000
@@ -37,7 +37,7 @@ _RESERVED: Final = {"CON", "PRN", "AUX", "NUL", *(f"COM{n}" for n in range(1, 10
 
 
 class Role(IntEnum):
-    """What a region is within its file."""
+    """The role of a region within its file."""
 
     BLOB = 0  # a whole side file, or a tensor of a GGUF or torch file
     HEADER = 1  # a safetensors header with its 8-byte length
@@ -94,7 +94,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True, dict=True, weakref=Tr
     files: tuple[File, ...]
 
     def encode(self) -> bytes:
-        """MessagePack; the same bytes for the same layout."""
+        """Return the layout as MessagePack. Equal layouts give equal bytes."""
         return self.derived(_encode)
 
     def root(self) -> bytes:

@@ -145,13 +145,13 @@ class EngineState(msgspec.Struct, frozen=True, array_like=True):
     id: ShortId
     phase: Phase
     setup: ShortId
-    """While RUNNING, the one that it has started with, if any. Otherwise the one that it needs."""
+    """The setup with which the engine started, if any, while it is RUNNING. Otherwise the setup that it needs."""
     failed: ShortId = ""
-    """The last setup with which it did not start."""
+    """The last setup with which the engine failed to start."""
     cause: Cause = ""
     reload: Reload = Reload.NONE
     serves: tuple[Counter, Counter] = (0, 0)
-    """Its epoch and version while it waits to reload. The oldest goes first."""
+    """The engine's epoch and version while it waits to reload. The engine with the oldest version goes first."""
 
 
 class CheckResult(msgspec.Struct, frozen=True, array_like=True):
@@ -212,17 +212,17 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     controllers: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
     """The nodes to which this one grants the right to control generation. It counts only in an issuer's record."""
     on_demand: bool = False
-    """The node needs patches with one band: it rebuilds files on demand, or steps have overtaken its join."""
+    """The node needs patches with one band, because it rebuilds on demand or new versions have overtaken its join."""
     slot_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=64)] = ()
-    """The versions in the node's slots, for the streams whose head is pending. Without a head: a partial copy's."""
+    """The versions in the node's slots, for streams with a pending version. For a joiner, its partial copy's."""
     engines: Annotated[tuple[EngineState, ...], msgspec.Meta(max_length=MAX_ENGINES)] = ()
     """The engines on the node. Up to 0.3.0, only those that `patchswarm serve` runs."""
     started_ms: Counter = 0
     """The Unix time at which this incarnation began. Of two that run at once, the earlier one speaks for the node."""
     checks: Annotated[tuple[CheckResult, ...], msgspec.Meta(max_length=MAX_ENGINES)] = ()
-    """What the engines on this node have found by themselves. Only issuers read it."""
+    """The results of the delta checks that this node's own engines have run. Only issuers read them."""
     vouches: Annotated[tuple[CheckResult, ...], msgspec.Meta(max_length=MAX_CHECKS)] = ()
-    """The results on which every host may rely. It counts only in an issuer's record."""
+    """The delta check results on which every host may rely. They count only in an issuer's record."""
     trainers: Annotated[tuple[tuple[Digest, StreamName], ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
     """Like `controllers`, for the nodes that have the right only for the stream of their publish token."""
     release: Annotated[str, msgspec.Meta(max_length=MAX_RELEASE)] = ""
@@ -230,7 +230,7 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     unreliable: Annotated[tuple[tuple[StreamName, tuple[Counter, Counter]], ...], msgspec.Meta(max_length=256)] = ()
     """Up to this (epoch, version), the node's copy or parts of a stream are damaged, deleted or about to leave."""
     term: Counter = 0
-    """Greater for a head that has replaced another. It goes before `serial`, except for releases up to 0.4.0."""
+    """Greater for a head that has replaced another. It overrides `serial`, except in releases up to 0.4.0."""
     locator: Locator | None = None
     """Where this head's addresses can be read after a move. It counts only in an issuer's record."""
     unconfirmed: bool = False
@@ -248,12 +248,15 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
     @property
     def is_router(self) -> bool:
-        """Whether it routes, or follows no stream. A node of `route --join` shows the latter even while it is down."""
+        """Whether the node runs a router or follows no stream.
+
+        The latter marks a `route --join` node while its router is down.
+        """
         return bool(self.routing) or not self.follow
 
     @property
     def syncs_commits(self) -> bool:
-        """Whether the node surely rebuilds on demand. One with a partial copy may set `on_demand` for that."""
+        """Whether the node is known to rebuild on demand. A node with a partial copy may set `on_demand` too."""
         return self.on_demand and {head.stream for head in self.slot_heads} <= {head.stream for head in self.all_heads}
 
     @property
@@ -326,14 +329,14 @@ class IndexPage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ManifestPart(msgspec.Struct, frozen=True, array_like=True):
-    """Roots of what one publisher contributed: BLAKE3 of the encoded layout and of the digest table."""
+    """The BLAKE3 hashes of the encoded layout and of the digest table that one publisher contributed."""
 
     layout: Digest
     digests: Digest
 
 
 class Format(msgspec.Struct, frozen=True, array_like=True):
-    """Says which format of which training step a version is. It has to fit into a `Header`."""
+    """Names the format and the training step of a version. It has to fit into a `Header`."""
 
     name: FormatName
     is_further: bool
@@ -359,7 +362,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     engine_settings: Declared = ""
     """The trainer's declaration as JSON, or empty. Releases up to 0.4.0 relay it without reading it."""
     format: Format | None = None
-    """Releases up to 0.5.0 relay it without reading it."""
+    """The version's format. Releases up to 0.5.0 relay it without reading it."""
 
 
 class Route(IntEnum):
@@ -407,7 +410,10 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     leaf_sum: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The target's leaf sum, or empty. It stands in for `checksums` when no node holds whole blocks."""
     job: Counter = 0
-    """The number of the job that made it with a publish token. A restored head learns from it who is superseded."""
+    """The number of the job that made this patch with a publish token.
+
+    It tells a restored head which jobs are superseded.
+    """
 
     @property
     def order(self) -> tuple[int, int]:
@@ -431,7 +437,7 @@ class MirrorRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     url: Annotated[str, msgspec.Meta(max_length=MAX_MIRROR_URL)] = ""
     """The head's `mirror.url`, for nodes that have none. It holds no credentials."""
     salt: Counter = 0
-    """Gives the record a larger digest than the one that it replaces."""
+    """Chosen so that this record has a larger digest than the record that it replaces."""
     is_fenced: bool = False
     """Tells a head that is restored from an older backup that its predecessor claims version numbers there."""
 
@@ -460,7 +466,7 @@ class Subject(IntEnum):
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """Announces one object by its digest: at most 256 bytes signed, pushed on receipt; the body is pulled once."""
+    """Announces one object by its digest, in at most 256 signed bytes. Headers are pushed, and bodies are pulled."""
 
     domain: ClassVar[bytes] = b"patchswarm header 1\0"
     subject: Subject
@@ -469,7 +475,7 @@ class Header(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     version: Counter
     digest: Digest
     format: Format | None = None
-    """A manifest's, for the nodes that do not follow the stream."""
+    """The manifest's format, for the nodes that do not follow the stream and so lack the manifest."""
 
     @classmethod
     def of(cls, subject: Subject, body: Opening | Manifest | Transition, name: bytes) -> Header:

@@ -198,7 +198,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
 
 class Reject(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    """The chunk will not come."""
+    """Refuses a request: the chunk will not be sent."""
 
     request: Ordinal
     reason: Reason
@@ -206,7 +206,7 @@ class Reject(msgspec.Struct, frozen=True, array_like=True, tag=18):
 
 
 class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=19):
-    """The chunk is no longer wanted; answered by the chunk if it is under way, else by Reject."""
+    """Cancels a request. The answer is the chunk if it is already being sent, and otherwise a Reject."""
 
     request: Ordinal
 
@@ -255,7 +255,7 @@ class BlockRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
 
 
 class BlockReject(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """The block will not come: MISSING when the version is not held here, or not clean."""
+    """Refuses a block request. The reason is MISSING if the sender has no intact copy of the version."""
 
     request: Ordinal
     reason: Reason
@@ -298,9 +298,9 @@ class BlockHave(msgspec.Struct, frozen=True, array_like=True, tag=81):
     count: Ordinal = 0
     ranges: Ranges = ()
     claims: Annotated[tuple[tuple[Ordinal, Ordinal], ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
-    """All the blocks that it is importing into its site."""
+    """All the blocks that the sender is importing into its site."""
     is_first: bool = False
-    """Replaces all that it has said of this stream."""
+    """Whether this message replaces the sender's earlier ones for this stream."""
     asks: bool = False
     """Asks for the receiver's own blocks."""
 
@@ -411,5 +411,5 @@ def _check_ranges(ranges: Ranges) -> None:
     previous = -2
     for first, last in ranges:
         if first <= previous + 1 or last < first:
-            raise MessageError(f"ordinal ranges do not rise: {first}..{last} after {previous}")
+            raise MessageError(f"ordinal ranges are not ascending: {first}..{last} after {previous}")
         previous = last

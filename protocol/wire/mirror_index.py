@@ -28,7 +28,10 @@ NONCE_BYTES: Final = 12
 
 _HEAD: Final = struct.Struct("<8sBQQ12s")
 EDITION_BYTES: Final = _HEAD.size - 4
-"""Two indexes that begin with so many equal bytes differ only in their heartbeat. The nonce's end counts them."""
+"""Two indexes whose first EDITION_BYTES bytes are equal differ only in their heartbeat.
+
+The rest of the nonce counts heartbeats.
+"""
 _MAGIC: Final = b"PSMIRROR"
 _FORMAT: Final = 1
 _DOMAIN: Final = b"patchswarm mirror list 1\0"
@@ -54,7 +57,7 @@ def seal_list(objects: Iterable[tuple[ObjectKind, bytes]], record: MirrorRecord,
     body = pack([Listed(kind, data) for kind, data in objects])
     if len(body) > MAX_LIST_BYTES:
         raise SealError(
-            f"the signed metadata of {record.stream} has {len(body)} bytes, over a mirror's {MAX_LIST_BYTES}"
+            f"the signed metadata of {record.stream} has {len(body)} bytes, over a mirror's limit of {MAX_LIST_BYTES}"
         )
     head = _HEAD.pack(_MAGIC, _FORMAT, record.epoch, record.serial, nonce)
     packed = zstandard.ZstdCompressor(level=3).compress(body)
@@ -68,14 +71,16 @@ def open_list(sealed: bytes, record: MirrorRecord) -> list[tuple[ObjectKind, byt
     is newer; MessageError if its contents are malformed.
     """
     if len(sealed) < _HEAD.size or not sealed.startswith(_MAGIC):
-        raise SealError(f"the mirror has something else where the list of {record.stream} should be")
+        raise SealError(f"the mirror's index of {record.stream} is not a patchswarm index file")
     _, version, epoch, serial, nonce = _HEAD.unpack_from(sealed)
     if version != _FORMAT:
-        raise SealError(f"the mirror's list of {record.stream} has format {version}, not {_FORMAT}: upgrade patchswarm")
+        raise SealError(
+            f"the mirror's index of {record.stream} has format {version}, not {_FORMAT}: upgrade patchswarm"
+        )
     if (epoch, serial) != (record.epoch, record.serial):
-        what = f"the mirror's list of {record.stream} is sealed under"
+        what = f"the mirror's index of {record.stream} is encrypted under"
         if (epoch, serial) > (record.epoch, record.serial):
-            raise LaterKeyError(f"{what} a newer key: this node must reach another one to learn it")
+            raise LaterKeyError(f"{what} a newer key: this node must connect to a peer to get that key")
         raise SealError(f"{what} an older key: its publisher will renew it")
     head, body = sealed[: _HEAD.size], sealed[_HEAD.size :]
     try:
@@ -83,7 +88,9 @@ def open_list(sealed: bytes, record: MirrorRecord) -> list[tuple[ObjectKind, byt
         with zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW).stream_reader(packed) as reader:
             data = reader.read(MAX_LIST_BYTES + 1)
     except (InvalidTag, zstandard.ZstdError):
-        raise SealError(f"the mirror's list of {record.stream} does not open: it is damaged, or another's") from None
+        raise SealError(
+            f"the mirror's index of {record.stream} cannot be decrypted: it is damaged, or belongs to another cluster"
+        ) from None
     listed: list[Listed] = unpack(data, list[Listed], limit=MAX_LIST_BYTES)
     return [(each.kind, each.data) for each in listed]
 

@@ -41,7 +41,7 @@ class Role(IntEnum):
 
 
 class SettingsReport(msgspec.Struct, frozen=True, array_like=True):
-    """An engine's settings, and how its own gateway finds them beside the stream's declaration."""
+    """An engine's settings, and its gateway's verdict on whether they match the stream's declaration."""
 
     values: Annotated[bytes, msgspec.Meta(max_length=MAX_TEXT)] = b""
     """The settings by which engines are compared with each other; empty if they are unknown."""
@@ -69,12 +69,12 @@ class GatewayReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=
 
     @property
     def is_refused(self) -> bool:
-        """Whether it contradicts a binding declaration, and no restart is going to end that."""
+        """Whether the engine contradicts a binding declaration, and no planned restart will fix that."""
         return self.settings is not None and self.settings.refused_through is not None
 
     @property
     def is_aside(self) -> bool:
-        """Whether it takes no training rollouts, so that no barrier waits for it."""
+        """Whether the engine takes no training rollouts, so that no barrier waits for it."""
         return self.is_refused or self.held_at is not None
 
 
@@ -115,7 +115,7 @@ class RouterReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UpdateCall(msgspec.Struct, frozen=True, array_like=True):
-    """A trainer's call that waits at a gateway for `folder`, and that the version `latest` does not answer."""
+    """A trainer's update call that waits at a gateway for `folder`. The version `latest` does not satisfy it."""
 
     stream: StreamName
     folder: Text
@@ -126,14 +126,14 @@ class TrafficReport(msgspec.Struct, frozen=True, array_like=True):
     """A host's rollout traffic in all streams. Each pair is the bytes received and sent since its daemon started."""
 
     rollouts: tuple[Counter, Counter] | None = None
-    """At its gateways; None if none of them counts."""
+    """The bytes at the host's gateways, or None if no gateway counts them."""
     tunnels: tuple[Counter, Counter] | None = None
-    """On the links of its tunnels, after compression; None until one has carried anything."""
+    """The bytes in the host's tunnels after compression, or None until a tunnel has carried data."""
     round_trips_us: Annotated[
         tuple[tuple[Annotated[bytes, msgspec.Meta(max_length=ROUTER_ID_BYTES)], Counter], ...],
         msgspec.Meta(max_length=MAX_ROUND_TRIPS),
     ] = ()
-    """To the nodes that route, each named by the first ROUTER_ID_BYTES of its ID."""
+    """The round trips to the router nodes, each named by the first ROUTER_ID_BYTES of its ID."""
 
 
 class Subscription(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -144,7 +144,7 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     round: Counter
     streams: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)]
     awaited: Annotated[tuple[tuple[StreamName, Order], ...], msgspec.Meta(max_length=MAX_AWAITED)] | None = None
-    """The versions that its barriers want served. None, as up to 0.3.0, means that it may wait for any."""
+    """The versions that the observer's barriers wait for. None, which releases up to 0.3.0 send, means any version."""
 
 
 class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -163,7 +163,7 @@ class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     lost: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=16)] = ()
     """Peers that reported through this node and have disconnected."""
     routers: Annotated[tuple[RouterReport, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)] = ()
-    """For those of `streams` that this node routes."""
+    """The router's report for each of `streams` that this node routes."""
     calls: Annotated[tuple[UpdateCall, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)] = ()
-    """At most one for each of `streams`."""
+    """The waiting update calls, at most one for each of `streams`."""
     traffic: TrafficReport | None = None

@@ -1,4 +1,4 @@
-"""MessagePack to typed values and back, with limits.
+"""Convert between MessagePack and typed values, with limits on untrusted input.
 
 `msgpack` bounds hostile input (lengths, nesting) in a first pass; `msgspec` then decodes, and checks types, ranges
 and lengths of every field. Structs are encoded as arrays, so adding a field at the end keeps old readers working.
@@ -21,7 +21,7 @@ _encoder: Final = msgspec.msgpack.Encoder()
 
 
 def pack(value: Any) -> bytes:
-    """MessagePack of a struct: the same bytes for the same value.
+    """Encode a struct as MessagePack. Equal values give equal bytes.
 
     A struct with `omit_defaults` loses its trailing fields that have their defaults, so a field added to it does not
     change the bytes of older values. msgspec does this only for structs that it encodes as maps. The first
@@ -43,7 +43,7 @@ def _trimmed(value: Any, *, nested: bool) -> Any:
 
 
 def unpack(data: bytes, kind: Any, *, limit: int = _LIMIT) -> Any:
-    """Value of type `kind` (a struct class or a union of tagged ones) from MessagePack `data`.
+    """Decode MessagePack `data` as the type `kind`, which is a struct class or a union of tagged structs.
 
     `limit` bounds the length of the input and of every string, byte string, array and map in it.
     Raises MessageError for anything that is not exactly one such value.

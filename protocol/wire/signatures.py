@@ -39,9 +39,9 @@ def sign(value: Signable, key: Ed25519PrivateKey) -> bytes:
 
 
 def verify(data: bytes, kind: type[S], public_key: bytes) -> S:
-    """The object in `data`, signed under the raw 32-byte Ed25519 `public_key`.
+    """Return the object in `data`, after verifying it with the raw 32-byte Ed25519 `public_key`.
 
-    Raises SignatureError when it is not; MessageError when it is signed but malformed.
+    Raises SignatureError for a wrong signature, and MessageError if the object is signed but malformed.
     """
     _check_size(len(data), kind)
     signature, body = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
@@ -53,7 +53,7 @@ def verify(data: bytes, kind: type[S], public_key: bytes) -> S:
 
 
 def peek(data: bytes, kind: type[S]) -> S:
-    """The object in `data`, its signature not checked: only to find which key should have signed it."""
+    """Return the object in `data` without checking its signature. Use it only to find the expected signer."""
     _check_size(len(data), kind)
     return unpack_as(data[SIGNATURE_BYTES:], kind)
 

@@ -54,7 +54,7 @@ class Mark(NamedTuple):
 
 
 class LeaseRow(NamedTuple):
-    """A lease as it is kept: `state` and `boot` as `leases.py` defines them."""
+    """A stored lease. `leases.py` defines `state` and `boot`."""
 
     id: str
     stream: str
@@ -135,7 +135,7 @@ class Catalog:
                 self._log.close()
 
     def fold(self) -> None:
-        """Move everything from the write-ahead log into the main file, so that this one stands alone."""
+        """Checkpoint the write-ahead log into the main file, so that the main file is complete by itself."""
         busy = self._read("PRAGMA wal_checkpoint(TRUNCATE)")[0][0]
         if busy:
             raise CatalogError(f"{self.path} is in use by another process: stop it first")
@@ -190,7 +190,7 @@ class Catalog:
 
     @contextmanager
     def _logging(self, entries: Sequence[Entry], *, durable: bool) -> Iterator[None]:
-        """Append to the log, and take the entries out again if that or the body fails. Needs the lock."""
+        """Append entries to the signed log, and remove them again if the append or the body fails. Needs the lock."""
         if self._log is None or not entries:
             yield
             return
@@ -248,8 +248,8 @@ class Catalog:
     def forget(self, digests: Iterable[bytes], *, durable: bool = False) -> None:
         """Drop signed objects. If this fails, it is completed before another object or setting is stored.
 
-        With `durable`, they stay dropped after a restart even then, unless `may_bring_back`. That takes a disk which
-        refuses a rename too.
+        With `durable`, they stay dropped after a restart even if the write fails. The exception is a disk that also
+        refuses a rename, which sets `may_bring_back`.
         """
         with self._lock:
             names = dict.fromkeys(digests, False)
@@ -300,7 +300,7 @@ class Catalog:
                 if (epoch, version) <= (mark.epoch, mark.version):
                     raise NotNewerError(
                         f"{stream} version {version} (epoch {epoch}, manifest {short(manifest)}) is not newer than "
-                        f"version {mark.version} (epoch {mark.epoch}, manifest {short(mark.manifest)}): raise it"
+                        f"version {mark.version} (epoch {mark.epoch}, manifest {short(mark.manifest)}): raise the version"
                     )
             database.execute(
                 "INSERT INTO marks VALUES (?, ?, ?, ?) ON CONFLICT (stream) DO UPDATE SET "
@@ -319,11 +319,11 @@ class Catalog:
     # settings
 
     def get(self, key: str) -> bytes | None:
-        """A small value, or None."""
+        """Return a stored setting, or None."""
         return self._settings.get(key)
 
     def put(self, key: str, value: bytes) -> None:
-        """Keep a small value. Durable."""
+        """Store a small setting durably."""
         with self._lock:
             with self._noted([Entry(SETTING, key.encode(), value)]) as database:
                 database.execute(
@@ -335,7 +335,7 @@ class Catalog:
     # leases
 
     def put_lease(self, row: LeaseRow) -> None:
-        """Keep a lease, replacing what was known of it."""
+        """Store a lease, replacing its earlier row."""
         with self._write(durable=False) as database:
             database.execute("INSERT OR REPLACE INTO leases VALUES (?, ?, ?, ?, ?, ?, ?, ?)", row)
 

@@ -54,7 +54,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 def deletion(name: bytes) -> Entry:
     """Return the entry that deletes an object, even from the catalog.
 
-    One with empty `data` does not: up to 0.4.0, a failed write logged those for committed objects too.
+    An entry with empty `data` is not a deletion, because releases up to 0.4.0 logged those for committed objects too
+    after a failed write.
     """
     return Entry(FORGOTTEN, name, b"\x01")
 
@@ -92,11 +93,14 @@ class SignedLog:
         self._files = files
         self._fd = -1
         self.size_bytes = 0
-        """Bytes of the log, once something was appended or replaced."""
+        """The size of the log in bytes. It is valid after the first append or replace."""
         self.is_whole = False
         """Whether `read` reached the end of the file. If not, entries appended after the damage are unreadable."""
         self.forgotten: set[bytes] = set()
-        """The objects with a `deletion`. It is empty unless the log is whole, because they may have come back."""
+        """The objects that have a `deletion`.
+
+        It is empty if the log is damaged, since a lost entry may have restored them.
+        """
 
     def read(self) -> dict[tuple[bool, bytes], Entry]:
         """Return the entries before the first damaged one, by key, without forgotten objects.
@@ -152,7 +156,7 @@ class SignedLog:
         self._files.sync(self._fd)
 
     def forget_in_place(self, names: Container[bytes]) -> list[bytes]:
-        """Overwrite those of these objects that end the log with their shorter deletions, and return them.
+        """Overwrite those of these objects that are at the log's end with shorter deletion entries, and return them.
 
         Raises OSError and NoSpaceError.
         """

@@ -27,13 +27,13 @@ class Withdrawals:
         self._is_synced = True
 
     def among(self, digests: Iterable[bytes]) -> set[bytes]:
-        """Return those of some objects that are withdrawn."""
+        """Return the given objects that are withdrawn."""
         listed, width = (self._find() or self._plain).name.removeprefix(self._plain.name), 2 * _PREFIX_BYTES
         prefixes = {listed[at : at + width] for at in range(0, len(listed), width)}
         return {each for each in digests if each[:_PREFIX_BYTES].hex() in prefixes}
 
     def replace(self, digests: Iterable[bytes]) -> None:
-        """Durably make these the withdrawn objects. Without any, it makes sure that the file is there for later."""
+        """Durably replace the set of withdrawn objects. An empty set still creates the file, for a later rename."""
         listed = "".join(sorted(each[:_PREFIX_BYTES].hex() for each in digests))
         if self._is_clear and not listed:
             return

@@ -32,7 +32,7 @@ class BaseSource:
             except OSError as error:
                 raise BaseUnreadableError(f"{path} is part of the base and cannot be read: {error.strerror}") from None
             if stamp.size_bytes != file.size:
-                raise BaseDiffersError(f"{path} has {stamp.size_bytes} bytes, the base version {file.size}")
+                raise BaseDiffersError(f"{path} has {stamp.size_bytes} bytes, but has {file.size} in the base version")
             stamps.append(stamp)
         self._source = Source(directory, layout, stamps, files)
 
@@ -80,7 +80,7 @@ def verify_base(
     threads: int | None = None,
     files: Files | None = None,
 ) -> BaseSource:
-    """The base in `directory` if it holds exactly the version of this layout and digest table.
+    """Return the base in `directory`, after checking that it matches this layout and digest table.
 
     Files that the layout does not name are ignored. Reads everything once. Raises BaseDiffersError.
     """

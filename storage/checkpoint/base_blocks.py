@@ -1,4 +1,4 @@
-"""Find blocks by their digests in a folder that is only in part a published version."""
+"""Find blocks by their digests in a folder that matches a published version only in part."""
 
 from __future__ import annotations
 

@@ -201,7 +201,7 @@ def _problems(source: Source) -> Iterator[str]:
 
 
 def _sound_indexes(_layout: Layout) -> dict[str, tuple[bytes, set[str]]]:
-    """Return where a layout keeps the digest and the shards of each index that was last found to match it."""
+    """Return a layout's cache of the shard indexes that last matched it, each with its digest and its shards."""
     return {}
 
 

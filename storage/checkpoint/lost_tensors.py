@@ -15,7 +15,7 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 _SHOWN: Final = 3
 _LEAST_KEPT: Final = 0.1
-"""Less than this share of a model, with nothing in place of the rest, is taken for an accident."""
+"""A version that keeps less than this share of the model, and adds nothing instead, is assumed to be broken."""
 _CAUSE: Final = "as when a sharded model (ZeRO-3, FSDP) is saved without gathering it"
 
 

@@ -63,7 +63,7 @@ class RegionTable:
 
 
 class MappedFiles:
-    """The files of `layout` under `directory`. Thread-safe. Views stay valid after `close`, until they die.
+    """The files of `layout` under `directory`. Thread-safe. Existing views stay valid after `close`.
 
     A slot keeps its mappings from one version to the next, so that a step faults in no page twice.
     """
@@ -116,7 +116,7 @@ class MappedFiles:
         return ranges[:, 1] + np.fromiter(map(starts.__getitem__, files), np.int64, len(files)), maps
 
     def write(self, file: int, offset: int, size: int, data: bytes) -> None:
-        """Write `size` bytes into a file that is ours to write."""
+        """Write `size` bytes into a file. The files must have been opened for writing."""
         self._whole(file)[offset : offset + size] = np.frombuffer(data, np.uint8)
 
     def relaid(self, layout: Layout, kept: Iterable[int]) -> MappedFiles:

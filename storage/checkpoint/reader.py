@@ -57,7 +57,7 @@ _parsed: Final[WeakValueDictionary[tuple[str, int, bytes], File]] = WeakValueDic
 """The safetensors files of layouts still in use, by path, size and header digest. Headers rarely change."""
 
 _layouts: Final[WeakValueDictionary[tuple[object, ...], Layout]] = WeakValueDictionary()
-"""The same for whole layouts, which spares a step any work per tensor."""
+"""The same cache for whole layouts, so that a step does no work per tensor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class Stamp:
 
     @classmethod
     def of(cls, found: os.stat_result) -> Stamp:
-        """From a stat result."""
+        """Build a stamp from a stat result."""
         return cls(found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns)
 
 
@@ -145,7 +145,7 @@ class Source:
                 raise self._changed(index, "its size, modification time or inode differs")
 
     def inodes(self) -> set[tuple[int, int]]:
-        """(device, inode) of every file, wherever symlinks led: what is read is these files or nothing."""
+        """Return the (device, inode) of every file, with symlinks followed. Reads never use any other file."""
         return {(stamp.device, stamp.inode) for stamp in self._stamps}
 
     def close(self) -> None:

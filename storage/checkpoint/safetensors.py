@@ -19,7 +19,7 @@ _PACKED_INT_DTYPES: Final = {"U8", "I8", "I32"}
 
 
 def element_kind(name: str, dtype: str, size: int) -> Kind:
-    """How the codec looks at a tensor of `size` bytes: by dtype, refined for packed 4-bit weights by name."""
+    """Return the element kind of a tensor of `size` bytes, by dtype or, for packed 4-bit weights, by name."""
     last = name.rsplit(".", 1)[-1]
     if dtype == "U8" and (last == "weight_packed" or last.endswith("_blocks")):
         return Kind.F4

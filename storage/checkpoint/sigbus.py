@@ -85,7 +85,7 @@ def _compiled() -> Any:
 
 
 def outlive_cut_files() -> None:
-    """From now on no mapped file that is cut short or unreadable ends this process. Raises OSError."""
+    """Install the SIGBUS handler, so that a truncated or unreadable mapping cannot end the process. Raises OSError."""
     action = _Action(_compiled().address, (ctypes.c_ulong * 16)(), _SA_SIGINFO, None)
     if ctypes.CDLL(None, use_errno=True).sigaction(_SIGBUS, ctypes.byref(action), None):
         raise OSError(ctypes.get_errno(), "SIGBUS cannot be handled")

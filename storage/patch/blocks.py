@@ -68,7 +68,7 @@ _PREAD: Final = c_function("pread")
 
 
 class _Tables:
-    """A layout's blocks and regions as the kernel takes them. Each region is its own partner."""
+    """A layout's blocks and regions as tables for the kernel. Each region is matched with itself."""
 
     def __init__(self, layout: Layout) -> None:
         table = layout.derived(RegionTable)
@@ -91,7 +91,7 @@ class _Tables:
 
 @dataclass(slots=True)
 class Run:
-    """What one call of the kernel did."""
+    """The result of one call of the kernel."""
 
     blocks: range
     left: list[Span]
@@ -103,7 +103,7 @@ class Run:
 
 
 class BlockPass:
-    """What the threads of one pass share. Batches have `batch_bytes`, or end with their file."""
+    """The state that the threads of one pass share. A batch has `batch_bytes`, or ends with its file."""
 
     def __init__(self, source: NewBytes, parent: Parent | None, building: SlotWriter | None, batch_bytes: int) -> None:
         self.source = source
@@ -155,7 +155,7 @@ class BlockPass:
             first = stop
 
     def large_blocks(self, blocks: range, least_bytes: int) -> range:
-        """Return the first of some blocks, as far as they lie in one file and have at least `least_bytes` each."""
+        """Return the leading `blocks` that lie in one file and have at least `least_bytes` each."""
         end = min(int(self.tables.file_ends[self.file_of(blocks.start)]), blocks.stop, blocks.start + _RUN_BLOCKS)
         return range(blocks.start, end - int(self.shared.blocks[end - 1, SIZE] < least_bytes))
 
@@ -301,7 +301,7 @@ class BlockReader:
             yield file, at
 
     def _tap(self, blocks: range, stack: contextlib.ExitStack) -> tuple[range, Tap | None]:
-        """Let the kernel read the first blocks itself, if the source allows. Return them, and the `Tap` or None."""
+        """Return the leading blocks that the kernel can read directly from the source, and their `Tap` or None."""
         source, files = self._pass.source, self._window.files
         most = _RUN_BLOCKS - _RUN_BLOCKS % self._batch_blocks
         ends = dict(itertools.islice(self._files(blocks[:most]), _RUN_FILES))
@@ -377,7 +377,7 @@ class BlockReader:
         return bool((trust.states[trust.first_blocks[file] : trust.first_blocks[file + 1]] != job.UNKNOWN).all())
 
     def _take_left(self, scratch: Scratch, buffered: int | None) -> list[Span]:
-        """Return the ranges that the last batch left. Its bytes are read again, unless block `buffered` began it."""
+        """Return the last batch's unencoded ranges. Its bytes are read again unless it began at block `buffered`."""
         events, spans, at = self._events, [], 0
         rows, events.counts[LEFT] = events.left[: events.counts[LEFT]].tolist(), 0
         for region, kind, offset, size, has_old, _, _ in sorted(rows):

@@ -25,13 +25,13 @@ from .encoder import MAX_CONTENTS
 
 TILE_BYTES: Final = 4 * 1024 * 1024
 CALL_BYTES: Final = 32 * 1024 * 1024
-"""Input of one call of the encoder: about what a publish gives to one job."""
+"""The input bytes of one encoder call, which are about as many as one job of a publish gets."""
 
 _LAYER: Final = re.compile(r"(?<![^./])\d+(?![^./])")
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """What changed in the elements of one dtype or of one group of tensors."""
+    """The changes in the elements of one dtype or of one group of tensors."""
 
     name: str
     tensors: int
@@ -41,7 +41,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ExponentPart(msgspec.Struct, frozen=True, kw_only=True):
-    """What changed in the elements of one dtype whose old value begins with 2^`exponent`.
+    """The changes in the elements of one dtype whose old value has this binary `exponent`.
 
     The lowest exponent also holds zeros and subnormal values, the highest infinities and NaNs where the dtype has them.
     """
@@ -54,7 +54,7 @@ class ExponentPart(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Distance(msgspec.Struct, frozen=True, kw_only=True):
-    """Changed elements that moved `least` to `most` steps in ULP order (integers: by that difference)."""
+    """The changed elements that moved by `least` to `most` ULPs or, for integers, by that difference."""
 
     least: int
     most: int
@@ -62,31 +62,31 @@ class Distance(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChangeStats(msgspec.Struct, frozen=True, kw_only=True):
-    """What two versions of a checkpoint have in common. A complex number counts as two elements."""
+    """The statistics of the changes between two checkpoints. A complex number counts as two elements."""
 
     elements: int
     changed: int
     changed_fraction: float
     full_bytes: int
-    """The whole new version, side files included."""
+    """The size of the whole new version, including its side files."""
     patch_bytes: int
-    """All chunks that lead to it, sealed."""
+    """The encrypted size of all chunks of the patch."""
     tensor_patch_bytes: int
     """The part of `patch_bytes` that encodes tensors."""
     bound_bytes: float
     """A lower bound on `tensor_patch_bytes`.
 
-    It is the entropy of which elements changed, given tensor and exponent, plus that of how far, given the exponent.
+    It is the entropy of the changed positions, given tensor and exponent, plus that of the steps, given the exponent.
     """
     bound_reached: float
     """`bound_bytes` over `tensor_patch_bytes`, 1 when nothing changed."""
     dtypes: list[Part]
     groups: list[Part]
-    """By name, layer numbers replaced by `*`; in the order of the checkpoint."""
+    """The changes by tensor name, with layer numbers replaced by `*`, in the order of the checkpoint."""
     exponents: list[ExponentPart]
     distances: list[Distance]
     one_band_patch_bytes: int = 0
-    """`patch_bytes` with one band, which is what hosts get that rebuild on demand."""
+    """The value of `patch_bytes` with one band. Hosts that rebuild on demand get such patches."""
 
 
 def group_of(name: str) -> str:
@@ -95,7 +95,7 @@ def group_of(name: str) -> str:
 
 
 def dtype_name(dtype: str, kind: Kind) -> str:
-    """A tensor's dtype, and how the codec looks at it where that is something else."""
+    """Return a tensor's dtype, followed by its element kind if the codec treats it as another type."""
     return dtype if SAFETENSORS_KINDS.get(dtype, Kind.BYTES) is kind or dtype == "C64" else f"{dtype} as {kind.name}"
 
 
@@ -170,7 +170,7 @@ def _form(placed: Placed) -> str:
 
 
 class _Encoder:
-    """Encodes spans as they come and keeps the size of what came out."""
+    """Encodes spans as they are added, and counts the size of the resulting chunks."""
 
     def __init__(self, codec: CodecOptions) -> None:
         self._codec = codec
@@ -179,14 +179,14 @@ class _Encoder:
         self._sealed_bytes = 0
 
     def add(self, span: Span) -> None:
-        """Take one more span; the arrays in it are held until their call is full."""
+        """Add a span. Its arrays are kept until there is enough input for one encoder call."""
         self._spans.append(span)
         self._waiting += span.new.size
         if self._waiting >= CALL_BYTES:
             self._encode()
 
     def finish(self) -> int:
-        """Bytes of all chunks, sealed."""
+        """Return the encrypted size of all chunks."""
         self._encode()
         return self._sealed_bytes
 
@@ -226,7 +226,7 @@ class _Seen:
     tallies: dict[tuple[str, Kind], Tally] = field(default_factory=dict)
 
     def add(self, placed: Placed, counts: Counts) -> None:
-        """Add a tensor that was seen to its end."""
+        """Add the counts of a complete tensor."""
         region = placed.region
         dtype = dtype_name(region.dtype, region.kind)
         elements, changed = int(counts.present.sum()), int(counts.changed.sum())

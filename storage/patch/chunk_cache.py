@@ -10,7 +10,7 @@ from typing import Final
 from .window import PlacedChunk
 
 _RECENT_CALLS: Final = 16
-"""A chunk gives way to another only when this many calls have ended without it. A few calls may run at once."""
+"""A chunk is evicted only after this many calls have ended without using it. A few calls may run at once."""
 
 
 class ChunkCache:
@@ -33,7 +33,7 @@ class ChunkCache:
             self._calls += 1
 
     def find(self, key: Hashable, *, again: bool) -> PlacedChunk | None:
-        """Return a chunk if it is here. Unless it will probably be needed `again` soon, it is the first to go."""
+        """Return a chunk if it is cached. Unless it is likely to be needed `again` soon, it is evicted next."""
         with self._lock:
             if (found := self._chunks.get(key)) is None:
                 return None
@@ -41,7 +41,7 @@ class ChunkCache:
             return found[0]
 
     def get(self, key: Hashable, load: Callable[[], PlacedChunk], *, again: bool) -> PlacedChunk:
-        """Do what `find` does, but load a missing chunk. Calls for adjacent windows then wait for each other."""
+        """Like `find`, but load a missing chunk. Concurrent calls for adjacent windows wait for each other."""
         with self._lock:
             loading = self._loading.setdefault(key, threading.Lock())
         try:

@@ -34,14 +34,15 @@ def wrong_blocks(files: MappedFiles, digests: bytes, threads: int, tensors: Coll
 
 
 def damage_in_blocks(layout: Layout, bad: Sequence[int]) -> Damage:
-    """Return everything that has bytes in some blocks."""
+    """Return the tensors and side files that overlap these blocks."""
     return _damage(layout, bad, _tensors_in(layout, bad))
 
 
 def locate(files: MappedFiles, bad: Sequence[int], sums: bytes, threads: int) -> Damage:
     """Like `damage_in_blocks`, but without the tensors that match the version's signed `sums`, which may be empty.
 
-    The sums cannot vouch for anything if they miss a wrong block: a header is damaged, or they follow a bad patch.
+    The sums are ignored if they do not explain a wrong block, as when a header is damaged or the sums follow a bad
+    patch.
     """
     regions = _tensors_in(files.layout, bad)
     if sums and regions:

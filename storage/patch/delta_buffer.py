@@ -51,7 +51,7 @@ class _Memory:
 
 
 class DeltaBuffer:
-    """One delta's use of some memory, which lasts as long as this object and its readers. Thread-safe."""
+    """The shared memory of one delta, which is in use as long as this object or a reader exists. Thread-safe."""
 
     def __init__(self, memory: _Memory, limit_bytes: int) -> None:
         self.data, self.folder = memory.data, memory.folder
@@ -81,7 +81,7 @@ class DeltaBuffer:
             start, end = self.used_bytes, self.used_bytes + size_bytes + -size_bytes % _ALIGN
             if end > self._limit_bytes:
                 where = f"the free space in {self.folder}" if self.folder else "memory"
-                raise NoSpaceError(f"the changes need more than the {self._limit_bytes} bytes allowed of {where}")
+                raise NoSpaceError(f"the delta needs more than its limit of {self._limit_bytes} bytes of {where}")
             if (new_bytes := end - memory.size_bytes) > 0:
                 os.posix_fallocate(memory.descriptor, memory.size_bytes, new_bytes)
                 memory.size_bytes = end
@@ -104,7 +104,7 @@ class DeltaMemory:
         self._kept: list[_Memory] = []
 
     def clear(self) -> None:
-        """Let the memory go with its last reader."""
+        """Release the memory. It is freed once its last reader is done."""
         self._kept = []
 
     def reusable_bytes(self) -> int:

@@ -108,7 +108,7 @@ class _Copy:
 def compose_legs(
     tensors: Sequence[Tensor], old: MappedFiles, legs: Sequence[Leg], check: Callable[[], None] = lambda: None
 ) -> Iterator[Work]:
-    """Do `compare` for `old` and the version that `legs` lead to. `tensors` are their `common_tensors`.
+    """Like `compare`, for `old` and the version that `legs` lead to. `tensors` are their `common_tensors`.
 
     `check` is called before each chunk is read, and may raise. All chunks are read once before the first result.
     Raises BaseMismatchError, LoadInFullError, CodecError, and what reading a chunk raises.

@@ -30,9 +30,9 @@ class Tensor:
     shape: tuple[int, ...]
     size_bytes: int
     old: int
-    """Its region in the old layout."""
+    """The tensor's region in the old layout."""
     new: int
-    """Its region in the new one."""
+    """The tensor's region in the new layout."""
 
     @property
     def width(self) -> int:
@@ -51,7 +51,7 @@ class Tensor:
 
 
 class TensorTable:
-    """What a delta's layout needs to know of its tensors, prepared once for all deltas between such versions.
+    """The tensor properties that a delta's file layout needs. It is prepared once for all deltas with these tensors.
 
     The values of a `relative` delta are unsigned integers.
     """

@@ -68,7 +68,7 @@ class DiffStoppedError(StorageError):
 
 @dataclass(frozen=True, slots=True)
 class StoredChunk:
-    """One sealed chunk, in the store."""
+    """One encrypted chunk in the store."""
 
     ordinal: int
     name: bytes
@@ -99,7 +99,7 @@ class DiffResult:
 
 
 class PatchEncoder:
-    """Encodes `source` against `parent` (None for a snapshot) into sealed chunks, and writes it to `building`.
+    """Encodes `source` against `parent` (None for a snapshot) into encrypted chunks, and writes it to `building`.
 
     Without `building`, chunks are verified in memory. A job covers `job_bytes` of input and yields a chunk, or more if
     that would exceed `chunk_bytes`. Each thread holds one batch and one chunk, whatever the size of a job. With `nice`,
@@ -184,7 +184,7 @@ class PatchEncoder:
 
     @property
     def names(self) -> list[bytes]:
-        """Chunks stored so far: what a publish that is given up leaves behind."""
+        """The names of the chunks stored so far, which an abandoned publish has to delete."""
         with self._lock:
             return [made.name for made in self._result.chunks]
 
@@ -353,7 +353,7 @@ def _equal(one: Bytes, other: Bytes) -> bool:
 
 
 def _be_nice() -> None:
-    """Let the calling thread run only when nothing else wants to: priorities are per thread on Linux."""
+    """Give the calling thread the lowest priority. Priorities are per thread on Linux."""
     os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), _LOWEST)
 
 
@@ -371,7 +371,7 @@ class _Clock:
 
 
 def _reap(running: set[Future[None]]) -> set[Future[None]]:
-    """Wait for at least one job; raises what it raised. Returns those that still run."""
+    """Wait for at least one job, and return the jobs that still run. Raises the error of a failed job."""
     done, pending = wait(running, return_when=FIRST_COMPLETED)
     for future in done:
         future.result()

@@ -116,7 +116,7 @@ class Window(NamedTuple):
     old_files: NDArray[np.int64]
     buffer: NDArray[np.uint8]
     batch: NDArray[np.uint8]
-    """Receives the ranges that requested blocks leave, so that none is requested twice. They have no SKIP or EXTRA."""
+    """Receives the unencoded ranges of requested blocks, so none is requested twice. They have no SKIP or EXTRA."""
 
 
 @leaf_kernel
@@ -177,7 +177,7 @@ def _old_address(shared: Any, window: Any, region: Any, block: Any, assumed: int
 
 @helper
 def _twin(shared: Any, window: Any, block: Any) -> Any:
-    """Return the number and address of the parent's block at the same place, if its checksum is due; else (-1, 0)."""
+    """Return the number and address of the parent's block at the same offset if it is unverified, or else (-1, 0)."""
     region = shared.regions[block[FIRST_REGION]]
     if region[OLD_FILE] >= 0 and region[OLD_START] == region[START] and shared.expected.shape[1] < VALUE_BYTES:
         old = window.old_files[region[OLD_FILE]]
@@ -227,7 +227,7 @@ def _scan(
 ) -> Any:
     """Run `scan_range` on `size` bytes from byte `at` of region `index` in block `number`, and update its sum.
 
-    Returns False if the range was left.
+    Returns False if the range needs a dense record instead.
     """
     kind = shared.regions[index, KIND]
     found, compared, bits = events.counts[FOUND], events.elements[kind], KINDS[kind, ELEMENT_BITS]

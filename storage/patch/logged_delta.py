@@ -102,7 +102,10 @@ class Listing(ABC):
         return places
 
     def _words(self, counts: _Ints) -> dict[str, str]:  # noqa: ARG002
-        """Return more metadata, given how many elements of each tensor have changed."""
+        """Return extra metadata for the header, given each tensor's number of changed elements.
+
+        Subclasses override this.
+        """
         return {}
 
     def _spread(self, work: Callable[[slice], None], weights: _Ints, check: Callable[[], None]) -> None:

@@ -27,7 +27,9 @@ from .spans import Consecutive, Numbers
 
 
 class Lineage:
-    """Follows the regions of `start` through other layouts. A region keeps its ID for as long as it has a partner.
+    """Follows the regions of `start` through other layouts.
+
+    A region keeps its ID for as long as each layout has a matching region.
 
     The IDs of the first regions are their numbers. A region is *dropped* if the last layout has none with its ID.
     """
@@ -46,10 +48,10 @@ class Lineage:
         return self.kinds_and_sizes[:, 1]
 
     def add(self, layout: Layout, max_dropped_bytes: int | None = None, *, backward: bool = False) -> bool:
-        """Go on to `layout`, which is the parent of the last one if `backward`.
+        """Advance to `layout`, which is the parent of the last layout if `backward` is set.
 
-        Of several regions with one partner, the first follows it. With `max_dropped_bytes`, this returns False instead
-        if there are such regions, or if more would be dropped.
+        If several regions match the same region, the first inherits its ID. With `max_dropped_bytes`, this returns
+        False instead if there are such regions, or if more bytes would be dropped.
         """
         ids, last = self.ids[-1], self.layouts[-1]
         if layout.root() != last.root():
@@ -91,7 +93,7 @@ class Lineage:
 
 
 def _is_named(region: Region) -> bool:
-    """Whether a region can find its partner in another file."""
+    """Whether a region can match a region in another file."""
     return region.role is Role.TENSOR or isinstance(region, KeyedRegion)
 
 
@@ -127,7 +129,7 @@ class Dropped:
 
     def __init__(self, lineage: Lineage, start: ByteSource, folder: Path) -> None:
         self.places = np.full(len(lineage.sizes), -1)
-        """By ID: the region's number in the last layout, or the complement of its number here."""
+        """By region ID: its number in the last layout or, if dropped, the bitwise complement of its number here."""
         self.places[lineage.ids[-1].whole()] = np.arange(len(lineage.ids[-1]))
         ids = np.flatnonzero(self.places < 0)
         self.places[ids] = ~np.arange(len(ids))
@@ -164,7 +166,10 @@ class Renumbered:
         self._dropped = dropped
 
     def translate(self, segments: Numbers) -> Numbers:
-        """Give (region, offset, size) rows the files' numbers, or negative ones. Raises CodecError."""
+        """Renumber (region, offset, size) rows for `files`. A region that they lack becomes negative.
+
+        Raises CodecError.
+        """
         if (highest := segments[:, 0].max(initial=-1)) >= len(self._numbers):
             raise CodecError(f"region {highest} is not in the layout of {len(self._numbers)} regions")
         numbers = self._numbers[segments[:, 0]]

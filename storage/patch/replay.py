@@ -9,9 +9,9 @@
 | Values | Needs no old bytes | Its range is lost |
 
 Each region has an *address* that it keeps from one layout to the next, so bytes never move in memory on the way. The
-addresses of the first version count through its files, and a region without a partner gets new ones.
+addresses of the first version count through its files, and a region without a match gets new ones.
 
-Steps commute, so `Replay` takes those of many hops in one kernel call. Only a hop with other records for the range
+Steps commute, so `Replay` applies those of many hops in one kernel call. Only a hop with other records for the range
 costs work of its own.
 
 No result is verified here. The caller checks it against what the publisher signed.
@@ -66,16 +66,16 @@ Read = Callable[[int, int, int], bytes | bytearray | memoryview | Bytes | None]
 Chunk = Callable[[], memoryview]
 
 MAX_EXTRA_BYTES: Final = 1 << 30
-"""Records with several bands widen a request by about this much at most. What needs more cannot be made."""
+"""Records with several bands may widen a request by about this much. A range that needs more cannot be made."""
 
 CACHE_BYTES: Final = 256 << 20
-"""The default size of a replay's cache. It holds one chunk of each of 100 steps of a large model."""
+"""The default size of a replay's cache. It holds one chunk of each of 100 patches of a large model."""
 
 _BATCH_BYTES: Final = 64 << 20
-"""A call takes the steps of about this many bytes of chunks at a time."""
+"""One kernel call applies the steps of about this many bytes of chunks."""
 
 _THREAD_BYTES: Final = 256 << 10
-"""One more thread reads chunks for each so many bytes in one. Small chunks need the GIL most of the time."""
+"""One more thread reads chunks for each multiple of this in a chunk's size. Small chunks mostly need the GIL."""
 
 _THREAD_READS: Final = 16
 
@@ -94,7 +94,7 @@ class Hop:
     chunks: Sequence[Chunk]
     backward: bool = False
     name: bytes = b""
-    """Tells the patch from others, for `Replay.reuse`."""
+    """Identifies the patch, for `Replay.reuse`."""
 
 
 class _Geometry:
@@ -225,7 +225,7 @@ def _reach(pieces: Iterable[_Piece]) -> Spans:
 
 
 def is_reversible(chunk: Chunk) -> bool:
-    """Return whether a chunk can be taken backwards without losing a byte."""
+    """Return whether a chunk can be applied backwards without losing a byte."""
     index = index_chunk(chunk())
     records = _Records(index, index.segments)
     return not (records.banded | records.values).any()
@@ -263,7 +263,7 @@ class _Patch:
         return PlacedChunk(self.hop.chunks[number](), self._runs, self._rows, backward=self.hop.backward)
 
     def needs(self, records: _Records, wanted: Spans, *, may_widen: bool) -> tuple[Spans, Spans]:
-        """Return the bytes that a chunk spares before this hop, and those that it adds, for `wanted` after it."""
+        """Return the ranges that a chunk makes unnecessary before this hop, and the extra ranges that it needs."""
         touching = records.touching(wanted)
         widening = records.banded & touching & (may_widen and not self.hop.backward)
         return records.spans((records.values | records.banded) & touching & ~widening), records.spans(widening)
@@ -301,7 +301,7 @@ class _Reach(NamedTuple):
 
 
 class _Stage(NamedTuple):
-    """Consecutive hops, of which only the first has `others` than steps for the bytes that are `wanted` after them."""
+    """Consecutive hops, of which only the first may have non-step records (`others`) for the `wanted` bytes."""
 
     hops: range
     wanted: Spans
@@ -320,12 +320,12 @@ class Plan(NamedTuple):
 
     @property
     def needs(self) -> list[Extent]:
-        """What is read of the first version. Each extent lies within one block."""
+        """The extents that are read from the first version. Each lies within one block."""
         return [extent for _, extent in self.reads]
 
 
 class Replay:
-    """The way from a version with the layout `start`, along `hops`, to one with the layout `end`. Thread-safe.
+    """Makes ranges of a version with the layout `end` from one with the layout `start`, along `hops`. Thread-safe.
 
     The first call reads every chunk to learn where it writes. A later call reads those that it touches, unless they are
     among the `cache_bytes` that are kept. The methods raise CodecError for a malformed patch, and what reading a chunk
@@ -350,14 +350,14 @@ class Replay:
         self._surveying = threading.Lock()
 
     def reuse(self, other: Replay) -> None:
-        """Take over what another replay has read of the same hops, and share its cache. Call it before the others."""
+        """Reuse another replay's survey of the same hops, and share its cache. Call it before any other method."""
         theirs, self._cache = {patch.key: patch for patch in other._patches}, other._cache
         for patch in self._patches:
             if patch.survey is None and patch.key in theirs:
                 patch.reuse(theirs[patch.key])
 
     def needs(self, extents: Sequence[Extent]) -> list[Extent]:
-        """Return what `make` reads of the first version for these extents of the last. Each lies within one block."""
+        """Return the extents of the first version that `make` reads for these extents. Each lies within one block."""
         return self.plan(extents).needs
 
     def plan(self, extents: Sequence[Extent]) -> Plan:
@@ -418,7 +418,7 @@ class Replay:
             self._survey_before(reach.first)
 
     def element_starts(self, file: int, offsets: Numbers) -> Numbers:
-        """Round offsets in a file of the last version up to the borders of its elements."""
+        """Round offsets in a file of the last version up to the boundaries of its elements."""
         regions, places = self._geometry.regions, self._geometry.files[file, 0] + offsets
         if not len(regions):
             return offsets
@@ -433,7 +433,7 @@ class Replay:
         return np.column_stack((regions, common[:, 0] - self._geometry.regions[regions, 0], np.diff(common)))
 
     def _locate(self, extents: Sequence[Extent]) -> tuple[Numbers, Numbers, Spans]:
-        """Cut extents at the regions' borders.
+        """Cut extents at the regions' boundaries.
 
         Returns each piece's extent; its start address, end address and offset in the file; and the addresses of all
         elements that the pieces touch.
@@ -594,7 +594,7 @@ class Replay:
 
 
 def within_blocks(file: int, offset: int, size: int) -> list[Extent]:
-    """Cut an extent at the borders of its file's blocks."""
+    """Cut an extent at the boundaries of its file's blocks."""
     edges = offset, *range(offset - offset % BLOCK_BYTES + BLOCK_BYTES, offset + size, BLOCK_BYTES), offset + size
     return [(file, start, end - start) for start, end in pairwise(edges) if end > start]
 

@@ -33,7 +33,7 @@ _PIECE_BLOCKS: Final = 8
 """The unit of comparing and journaling. The journal takes a whole piece once its changes would be as large."""
 
 _RUN_BLOCKS: Final = 24
-"""Both runs decode a record that lies across their border, and a record covers up to 4 blocks."""
+"""The blocks in a run. A record covers up to 4 blocks, and one that crosses a boundary is decoded by both runs."""
 
 _BYTES_PER_RUN_BYTE: Final = 3
 """A thread also needs memory for the differences or a snapshot's bytes, and for decoding."""

@@ -33,11 +33,11 @@ class Scratch:
         self._runs = [np.zeros(size, np.uint8) if memory is None else memory[:size] for size in sizes]
 
     def fill(self, region: int, offset: int, data: Bytes) -> None:
-        """Put in the parent's bytes of a region."""
+        """Copy in the parent's bytes of a region."""
         self._resolve(region, offset, len(data))[:] = data
 
     def try_apply(self, contents: bytes) -> bool:
-        """Apply a chunk's contents; False when they were made against other bytes. Raises CodecError."""
+        """Apply a chunk's contents, or return False if they were encoded against other bytes. Raises CodecError."""
         try:
             apply_chunk(contents, self._resolve)
         except BaseMismatchError:

@@ -31,7 +31,7 @@ Checker: Final = xxhash.xxh3_128
 
 
 class NewBytes(Protocol):
-    """The version to encode: a checkpoint of the trainer, or a slot that is held."""
+    """The version to encode: a trainer's checkpoint, or a held slot."""
 
     @property
     def layout(self) -> Layout:
@@ -41,7 +41,7 @@ class NewBytes(Protocol):
         """Fill `out`, contiguous uint8, with bytes of a file."""
 
     def check_unchanged(self) -> None:
-        """Raise SourceChangedError unless the files are still what they were."""
+        """Raise SourceChangedError if the files have changed."""
 
 
 class Tap(NamedTuple):
@@ -70,13 +70,13 @@ def without_dispatch(kernel: Any) -> Any:
 
 
 class TappedSource(Source):
-    """A source that is not files, and that the kernel can read all the same."""
+    """A source that is not backed by files, but that the kernel can still read directly."""
 
     opened = None  # type: ignore[assignment]
     """It has no descriptors to lend, so it must not pass as a `FileSource`."""
 
     def tap(self) -> AbstractContextManager[Tap | None]:
-        """Lend a way to request blocks of any file, or None if there is none. Raises SourceChangedError."""
+        """Yield a `Tap` for the kernel to request blocks, or None if there is none. Raises SourceChangedError."""
         raise NotImplementedError
 
 

@@ -57,7 +57,7 @@ class _Regions:
 class RunningSums:
     """The sums of the version that one pass encodes. The kernel fills `partial`, as `modes` says for each region.
 
-    `parent` is the parent's layout and `parent_sums` its signed table, or empty. `match` gives each region's partner
+    `parent` is the parent's layout and `parent_sums` its signed table, or empty. `match` gives each region's match
     there, or is None for an equal layout.
     """
 

@@ -32,7 +32,7 @@ from ..errors import LoadInFullError
 from .delta_file import Tensor, TensorTable, delta_file, storing
 
 _TILE_BYTES: Final = 16 << 20
-"""So much is compared in one call. It bounds the memory that the differences take."""
+"""The bytes that are compared in one call. This bounds the memory that the differences take."""
 _COPY_BYTES: Final = 1 << 30
 
 
@@ -49,7 +49,7 @@ _Piece = tuple[int, Tensor, int, int]
 """A range of a tensor: its number, the tensor, and the first byte and size."""
 
 Work = Callable[[], Sequence[Change]]
-"""Finds the changes in one range. A delta's works are in the order of its tensors and their elements."""
+"""A function that finds the changes in one range. A delta's `Work` items are in order of tensor and element."""
 
 
 def common_tensors(old: Layout, new: Layout) -> list[Tensor]:
@@ -150,7 +150,9 @@ def changes_of(
     """The elements that differ in a range of a tensor that begins at byte `first`, compared as integers."""
     before, after = np.ascontiguousarray(before), np.ascontiguousarray(after)
     if before.nbytes != after.nbytes or after.nbytes % tensor.width:
-        raise ValueError(f"{before.nbytes} and {after.nbytes} bytes are not the same elements of {tensor.name!r}")
+        raise ValueError(
+            f"{before.nbytes} and {after.nbytes} bytes do not hold equally many elements of {tensor.name!r}"
+        )
     return _changes([(number, tensor, first, after.nbytes)], address_of(before), address_of(after))
 
 
@@ -178,7 +180,7 @@ def _changes(pieces: Sequence[_Piece], before: ArrayLike, after: ArrayLike) -> l
 def write_delta(
     tensors: Sequence[Tensor], works: Iterable[Work], folder: Path, words: Mapping[str, str], threads: int
 ) -> IO[bytes]:
-    """Do `works` and return the delta, an unlinked file in `folder`, positioned anywhere.
+    """Run the `works`, and return the delta as an unlinked file in `folder`. Its file position is undefined.
 
     Memory stays bounded; `folder` takes twice the delta for a moment. The widest entries come first, so that all are
     aligned. Raises LoadInFullError, NoSpaceError, and what the works raise.
@@ -200,7 +202,7 @@ def write_delta(
 
 
 def _in_order(works: Iterable[Work], threads: int) -> Iterator[Sequence[Change]]:
-    """Run a few works at a time, and yield their results in order."""
+    """Run a few `works` at a time, and yield their results in order."""
     source = iter(works)
     running: deque[Future[Sequence[Change]]] = deque()
     with TrackedPool(threads, thread_name_prefix="delta") as pool:

@@ -1,4 +1,4 @@
-"""Hold the bytes at some addresses in memory, and take the steps of many chunks there. Calls block.
+"""Hold the bytes at some addresses in memory, and apply the ULP steps of many chunks to them. Calls block.
 
 `replay` explains addresses. Python works once for each chunk and each dense record, not for each sparse record.
 """
@@ -28,7 +28,7 @@ _SPANS_PER_CHUNK: Final = 8
 """Only this many ranges are remembered of where a chunk writes, since a long chain has millions of records."""
 
 _THREAD_BYTES: Final = 64 << 20
-"""A thread gets at least this much of a window, because both threads decode a record that lies across their border."""
+"""A thread gets at least this much of a window, because a record that crosses a boundary is decoded by two threads."""
 
 _QUEUE_ENTRIES: Final = 8192
 """The most changes that wait for one tile, which is four for each cache line. A thread's queues then take 8 MiB."""
@@ -58,7 +58,7 @@ class PlacedChunk:
         if steps == moving.NO_REGION:
             raise CodecError(f"a record lies outside the layout of {runs[-1, 0]} regions")
         if steps == moving.MISFIT:
-            raise CodecError("a record does not have the kind or the size of its region")
+            raise CodecError("a record does not match the element kind or the size of its region")
         self.step_reach: Spans = reach[0, :steps]
         """A few ranges that cover the records with steps."""
         self.other_reach: Spans = reach[1, :others]
@@ -85,7 +85,7 @@ class Window:
         self._parts = [parts[start] for start in self._starts]
 
     def view(self, start: int, end: int) -> Bytes:
-        """Return a range that lies within the window, and across no border of a given array."""
+        """Return a range that lies within the window and crosses no boundary of a `given` array."""
         number = bisect_right(self._starts, start) - 1
         return self._parts[number][start - self._starts[number] : end - self._starts[number]]
 
@@ -102,7 +102,7 @@ class Window:
             view[:] = data[address - start :][: view.size]
 
     def move(self, chunks: Sequence[PlacedChunk], threads: int) -> None:
-        """Take the steps of chunks of any patches. Raises CodecError, and then leaves the bytes undefined."""
+        """Apply the ULP steps of chunks of any patches. Raises CodecError, and then leaves the bytes undefined."""
         sizes = np.array([part.size for part in self._parts], np.int64)
         pointers = np.array([address_of(part) for part in self._parts], np.int64)
         parts = np.column_stack((spans_of(np.array(self._starts, np.int64), sizes), pointers))
@@ -120,7 +120,7 @@ class Window:
 def _move_between(
     chunks: Sequence[PlacedChunk], rows: Numbers, listed: Numbers, parts: Numbers, edges: tuple[int, int]
 ) -> None:
-    """Take the steps of the listed records between two addresses."""
+    """Apply the steps of the listed records between two addresses."""
     listed = listed[(listed[:, HIGH] > edges[0]) & (listed[:, LOW] < edges[1])]
     spans = parts[:, :2].clip(*edges)
     parts = np.column_stack((spans, parts[:, 2] + spans[:, 0] - parts[:, 0]))[spans[:, 0] < spans[:, 1]]

@@ -44,7 +44,7 @@ _ARRAY_OF_THREE: Final = b"\x93"  # in MessagePack
 
 
 class State(msgspec.Struct, frozen=True):
-    """What the batches held after one publish."""
+    """The contents of the batches after one publish."""
 
     attempt: bytes = b""
     parent: bytes = b""
@@ -106,7 +106,7 @@ class Baseline:
         with contextlib.suppress(OSError):  # the next publish reports it
             self.place.open()
         self.scratch = data / _SCRATCH
-        """Takes the batches of a `ParentDraft`."""
+        """The folder for the batches of a `ParentDraft`."""
         self.is_checked = False
         """Whether this process has made a part. Until then, a crash of the machine may have torn the batches."""
         self._undo = Spool(folder / "undo")
@@ -120,10 +120,10 @@ class Baseline:
         self.committed = self._read("committed")
         """The version that the batches hold between publishes."""
         self.pending = self._read("pending")
-        """A finished part whose version may or may not have been committed. Its attempt is empty if there is none."""
+        """A finished part whose version may or may not have been committed. Its `attempt` is empty if there is none."""
 
     def rewind(self, attempt: bytes) -> None:
-        """Prepare to encode against the version with this publish id, undoing a publish that did not become it."""
+        """Prepare to encode against the version with this publish ID, undoing a publish that did not become it."""
         self.place.heal()
         for folder in (self.folder, self._data):
             with named(folder):
@@ -177,7 +177,7 @@ class Baseline:
         self.pending, self.is_checked = self._write("pending", state, index), True
 
     def adopt(self, attempt: bytes, folder: Path, checksums: dict[str, bytes], index: ExtentIndex) -> None:
-        """Move further batches of the parent, which has this publish id, from a folder in `scratch` into the share."""
+        """Move further batches of the parent, which has this publish ID, from a folder in `scratch` into the share."""
         for key in checksums:
             self.drop(key)
             (folder / key).replace(self._data / key)
@@ -197,11 +197,11 @@ class Baseline:
 
     @property
     def is_abandoned(self) -> bool:
-        """Between publishes, whether one that never finished its part has left something for `rewind` to undo."""
+        """Whether an unfinished publish has left changes for `rewind` to undo. Call it between publishes."""
         return not self.pending.attempt and (lookup.exists(self.folder / "undo-across") or lookup.exists(self.scratch))
 
     def confirm(self, attempt: bytes) -> None:
-        """Make the pending part final if it belongs to the committed version with this publish id."""
+        """Make the pending part final if it belongs to the committed version with this publish ID."""
         if attempt and self.pending.attempt == attempt:
             self._clear_undo()
             with contextlib.suppress(FileNotFoundError):
@@ -215,7 +215,7 @@ class Baseline:
             self.committed = self._write("committed", state, None)
 
     def reader(self, attempt: bytes) -> ShareReader | None:
-        """Return a reader of the version with this publish id, if the batches hold it and their extents are known."""
+        """Return a reader of the version with this publish ID, if the batches hold it and their extents are known."""
         state = next((each for each in (self.pending, self.committed) if each.attempt == attempt), None)
         if state is None:
             return None
@@ -285,7 +285,7 @@ class Baseline:
         self._undo.append(checksum(body) + body)
 
     def log_across(self, keys: list[str], sizes: list[int], undo: Undo) -> None:
-        """Do what `log` does, for ranges that begin with a batch's number in `keys`."""
+        """Like `log`, but each range begins with a batch's number in `keys`."""
         parts = _ARRAY_OF_THREE, msgspec.msgpack.encode(keys), msgspec.msgpack.encode(sizes), *undo.encoded()
         hasher = xxhash.xxh3_128()
         for part in parts:

@@ -43,7 +43,7 @@ class PlacedBatch:
     """A batch's extents, by region number."""
 
     key: str
-    """Equal in two versions only if receivers match all its regions between them."""
+    """Identifies the batch across versions. It stays equal only if receivers match all of the batch's regions."""
     size: int
     extents: dict[int, PlacedExtent]
 

@@ -192,7 +192,10 @@ class ShareEncoder:
         self._turns: threading.Semaphore | None = None
 
     def limit_open_chunks(self, count: int) -> None:
-        """Let only so many threads fill chunks. Any others take over the ranks' buffers while those verify theirs."""
+        """Let only `count` threads fill chunks at a time.
+
+        Other threads take their place while they verify their chunks.
+        """
         self._turns = self._turns or threading.Semaphore(count)
 
     def add(self, batch: PlacedBatch, new: Bytes) -> None:

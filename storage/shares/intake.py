@@ -113,7 +113,7 @@ class Work(NamedTuple):
     apart: NDArray[np.int64]
     """The APART batches of the run, for which the share has no intact bytes."""
     saved: NDArray[np.int64]
-    """What `_copy_ends` has kept of the events."""
+    """The parts of the events that `_copy_ends` has saved."""
     run: NDArray[np.int64]
     values: NDArray[np.uint32]
     leaf_sum: NDArray[np.uint64]
@@ -133,7 +133,7 @@ class Work(NamedTuple):
 
 @leaf_kernel
 def _claim_buffers(share: Any, cursor: Any, change: int) -> Any:
-    """Add `change` to the claims on the request's buffers, and return how many there were before."""
+    """Add `change` to the claim counts of the request's buffers, and return the earlier count."""
     before = 0
     for buffer in range(cursor[BUFFER], cursor[BUFFER] + cursor[COUNT]):
         before += fetch_add(start_of(share.busy[cursor[RANK]][buffer:]), change)
@@ -192,7 +192,7 @@ def _scan(share: Any, work: Any, events: Any, number: int, new: int) -> Any:
 
 @leaf_kernel
 def _copy_ends(events: Any, saved: int, is_back: bool) -> None:
-    """Copy all that a scan may overwrite of the earlier events to the address `saved`, or back from there."""
+    """Save the parts of earlier events that a scan may overwrite to the address `saved`, or restore them from there."""
     counts = events.counts
     for number in range(4):  # the counts go first, because they say which rows are the last
         ends = counts, events.elements, events.pieces[max(counts[PIECES] - 1, 0)], events.left[max(counts[LEFT] - 1, 0)]

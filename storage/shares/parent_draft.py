@@ -75,7 +75,7 @@ class Window:
             self.data[key][at : at + size] = data[start : start + size]
 
     def write_block(self, number: int, data: memoryview) -> None:
-        """Do `write` for a block."""
+        """Call `write` for a block."""
         self.write(0, number * BLOCK_BYTES, data)
 
     def drop(self, extents: Iterable[Extent] = (), blocks: Iterable[int] = ()) -> None:
@@ -113,7 +113,7 @@ class ParentDraft:
         self.made: dict[str, bytes] = {}
         """The checksums of the batches that have been made, by key."""
         self.unverified: dict[str, PlacedBatch] = {}
-        """Those of them that have yet to be compared with the signed digests."""
+        """The batches in `made` that have yet to be compared with the signed digests."""
         self._weights: dict[str, bytes] = {}
         self._made_folder, self._weights_folder = baseline.scratch / "made", baseline.scratch / "weights"
         self._unowned = list(baseline.committed.checksums.keys() - {batch.key for batch in batches})
@@ -180,7 +180,7 @@ class ParentDraft:
         return {key: self.made.pop(key) for key in doubted}
 
     def blocks_needed(self, window: Window, doubted: dict[str, bytes], wrong: set[int]) -> list[int]:
-        """Load the batches that `judge` took back, and return the blocks with which the window is complete."""
+        """Load the batches that `judge` rejected into the window, and return the blocks that it still needs."""
         needed: set[int] = set()
         for batch in window.batches:
             if (data := self._read(batch.key, doubted)) is None:
@@ -191,7 +191,7 @@ class ParentDraft:
         return sorted(needed)
 
     def install(self, attempt: bytes, index: ExtentIndex) -> None:
-        """Move the verified batches into the share, which then is one of the version with this publish id."""
+        """Move the verified batches into the share, which then holds the version with this publish ID."""
         verified = {key: each for key, each in self.made.items() if key not in self.unverified}
         self._baseline.adopt(attempt, self._made_folder, verified, index)
 
@@ -207,7 +207,7 @@ class ParentDraft:
         return room >= self._threads * batch.size
 
     def _make_room(self, batch: PlacedBatch) -> None:
-        """Delete what the batches so far were made from, and then the batches that have gone to other nodes."""
+        """Free space for a batch. Delete the sources of finished batches first, then batches of other nodes."""
         with self._lock:
             self._replaced.append(batch.key)
             while (keys := self._replaced or self._unowned) and not self._has_room(batch):

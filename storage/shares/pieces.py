@@ -52,7 +52,7 @@ class ExtentIndex:
 
     @classmethod
     def decode(cls, data: bytes) -> ExtentIndex:
-        """Return the index that `encode` gave these bytes for."""
+        """Parse the bytes that `encode` returned."""
         keys, rows = msgspec.msgpack.decode(data, type=tuple[list[str], bytes])
         return cls(keys, np.frombuffer(rows, "<i8").reshape(-1, 4))
 

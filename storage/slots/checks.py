@@ -1,7 +1,7 @@
 """Find out whether a slot still holds what was committed: `Auditor` from file metadata, `SlotVerifier` by hashing.
 
 Invariants: a slot whose fingerprint has changed is suspect, and is not served until it has been verified again. A slot
-becomes proven only if its fingerprint is the same after the hashing as before it.
+counts as verified only if its fingerprint is the same after the hashing as before it.
 
 Locking: any thread may call these classes. The methods that take a `Directory` need the stream's slot lock, as do
 `promote_twin` and `drop_damaged`. The others take it, but not while they hash. A verification holds its slot for one
@@ -238,7 +238,10 @@ class SlotVerifier:
             return shown(found)
 
     def prove(self, slot: Slot, matches: Callable[[MappedFiles], bool]) -> bool:
-        """Mark a served slot as proven if `matches` accepts its bytes, and return that. Raises SlotGoneError."""
+        """Mark a served slot as verified if `matches` accepts its bytes, and return whether it did.
+
+        Raises SlotGoneError.
+        """
         with self._inventory.reading(slot) as mapped:
             good = matches(mapped)
             mapped.check()

@@ -37,7 +37,7 @@ _page_bytes = types.ExternalFunction("getpagesize", types.int32())  # a constant
 
 
 class Decoder(NamedTuple):
-    """What one call of `write_chunk` needs for itself."""
+    """The scratch space for one call of `write_chunk`."""
 
     scratch: NDArray[np.uint8]
     expander: Callback
@@ -56,7 +56,7 @@ def region_rows(layout: Layout) -> NDArray[np.int64]:
 
 @leaf_kernel
 def prefault_ranges(addresses: Any, segments: Any) -> None:
-    """Do what `memory_map.prefault` does for each large run of adjacent rows. Their third column is the size."""
+    """Like `memory_map.prefault`, for each large run of adjacent rows. Their third column is the size."""
     start = 0
     for each in range(len(addresses)):
         start, end = start or addresses[each], addresses[each] + segments[each, 2]

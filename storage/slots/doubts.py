@@ -126,7 +126,7 @@ class DoubtLog:
         return next((each for each in self.all if each.covers(order) and each.id not in after), None)
 
     def about_patch(self, order: Order) -> Doubt | None:
-        """Return a doubt about the patch to a version. Doubts from a damaged slot start at (0, 0), and are skipped."""
+        """Return a doubt about the patch to a version. Doubts from a damaged slot start at (0, 0), and are ignored."""
         return next((each for each in self.all if each.covers(order) and each.first != (0, 0)), None)
 
 
@@ -135,7 +135,7 @@ class _Findings(msgspec.Struct, frozen=True):
 
     mismatch: Damage | None = None
     suspects: tuple[tuple[bytes, bool, Damage], ...] = ()
-    """For each slot that must be verified: its manifest, whether it is `misread`, and what was found."""
+    """For each slot that must be verified: its manifest, whether it is `misread`, and the damage that was found."""
 
 
 class Exposure:
@@ -165,7 +165,7 @@ class Exposure:
         self._is_flagged = False
         self._has_lost = False  # a finding of an earlier process, which cannot be verified any more
         self.suspected: dict[Directory, Damage] = {}
-        """What was found in slots that await their verification."""
+        """The damage that was found in slots that await their verification."""
         self.mismatch: Damage | None = None
         """Wrong bytes that a build has found in a spare slot that readers have used.
 
@@ -192,7 +192,11 @@ class Exposure:
         """
         if self._has_lost:
             self._has_lost = False
-            self._doubts.add((0, 0), max(self._highest(), self._ahead), "wrong bytes were found before a restart")
+            self._doubts.add(
+                (0, 0),
+                max(self._highest(), self._ahead),
+                "damaged weights were found before a restart, which lost the details",
+            )
 
     def save(self) -> None:
         """Save the doubts and the unconfirmed findings to the catalog, if they have changed."""
@@ -219,7 +223,7 @@ class Exposure:
         self._ahead = max(self._ahead, order)
 
     def doubt_deltas(self, orders: Collection[Order], reason: str, damage: Damage = ANYWHERE) -> None:
-        """Cast a doubt on the deltas to these versions, and on those that followed them. `save` keeps it."""
+        """Record a doubt about the deltas to these versions and all later ones. `save` makes it durable."""
         if new := [order for order in orders if not self._doubts.about_patch(order)]:
             self._doubts.note(min(new), max(*new, self._ahead), reason, damage)
 
@@ -232,7 +236,7 @@ class Exposure:
         return found.exposed or (unhashed and self._ahead > (0, 0))
 
     def doubt_all(self, found: Directory, reason: str, damage: Damage = ANYWHERE) -> None:
-        """Cast a doubt on everything that was handed out, since any of it may descend from a damaged directory."""
+        """Record a doubt about every version that readers got, since any may derive from a damaged directory."""
         found.exposed = found.misread = False
         self._doubts.add((0, 0), max(self._highest(), self._ahead), reason, damage.joined(self.mismatch))
         self.mismatch = None

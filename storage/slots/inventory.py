@@ -45,9 +45,9 @@ class Slot:
     twin: bool
     """Whether this is the standby slot: a hidden copy that takes the next patch and is never served."""
     withdrawn: bool
-    """Holds a wrong block: not served until repaired."""
+    """Whether the slot holds a wrong block. It is not served until it is repaired."""
     suspect: bool
-    """Written before the last boot, or changed by another process: not served until it is verified again."""
+    """Whether the slot predates the last boot or was changed by another process. It is not served until verified."""
 
     @property
     def order(self) -> tuple[int, int]:

@@ -36,7 +36,7 @@ class LeaseState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """One lease in the book."""
+    """One lease in a `LeaseBook`."""
 
     id: str
     epoch: int
@@ -136,7 +136,7 @@ class LeaseBook:
                 self._keep(replace(held, epoch=epoch, version=version, manifest=manifest))
 
     def void(self, epoch: int, version: int) -> None:
-        """End all leases on a version that must not be read any more. `save` keeps that."""
+        """End all leases on a version that must not be read any more. `save` makes that durable."""
         with self._lock:
             for held in self._on(epoch, version):
                 if held.state is LeaseState.HELD:

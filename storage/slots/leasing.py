@@ -73,7 +73,7 @@ class Leases:
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
         self._ready = self._lock.lookup(lambda: tuple(shown(each) for each in self._directories.all if each.is_ready))
         self.hash_on_read = False
-        """Whether only proven slots can be leased. `SlotVerifier.prove` hashes a slot and marks it as proven."""
+        """Whether only verified slots can be leased. `SlotVerifier.prove` hashes a slot and marks it as verified."""
 
     def restore(self) -> None:
         """Match the leases of an earlier process with the directories that were found. Needs the lock."""
@@ -110,7 +110,7 @@ class Leases:
                     self._flag_unsaved_leases()
                     return _lease(held, shown(each))
             name = "a version" if version is None else f"version {version}"
-            raise SlotGoneError(f"{self._stream} does not serve {name} now: ask for its current one")
+            raise SlotGoneError(f"{self._stream} does not serve {name} now: request its current version")
 
     def try_take(self, version: int | None, ttl_s: float, now: float, *, durable: bool = True) -> Lease | None:
         """Like `take`, but return None instead of waiting for another thread or auditing many files."""
@@ -127,7 +127,10 @@ class Leases:
             self._lock.release()
 
     def renew(self, id: str, ttl_s: float, now: float) -> Lease:  # noqa: A002 - the API's own word
-        """Extend a lease to `ttl_s` seconds from `now`. `save` keeps that. Raises UnknownLeaseError, LeaseGoneError."""
+        """Extend a lease to `ttl_s` seconds from `now`, in memory until `save`.
+
+        Raises UnknownLeaseError, LeaseGoneError.
+        """
         held = self._book.renew(id, now + ttl_s, now)
         for each in self._ready():
             if each.order == (held.epoch, held.version):

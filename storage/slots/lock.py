@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class SlotLock:
-    """A reentrant lock. While one thread holds it, the others' lookups give what they gave when it was taken."""
+    """A reentrant lock. While one thread holds it, lookups by other threads return their values from before that."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -22,7 +22,7 @@ class SlotLock:
         self._afterwards: list[Callable[[], object]] = []
 
     def lookup(self, read: Callable[[], T]) -> Callable[[], T]:
-        """Return a `read` that needs no lock. It must be quick, use only memory, and return an immutable value."""
+        """Wrap `read` as a lock-free lookup. It must be quick, use only memory, and return an immutable value."""
         number = len(self._reads)
         self._reads.append(read)
 
@@ -33,7 +33,7 @@ class SlotLock:
         return answer
 
     def afterwards(self, call: Callable[[], object]) -> None:
-        """Call `call` when the caller releases the lock, so that whoever it wakes looks up the new state."""
+        """Call `call` when the caller releases the lock, so that any thread that it wakes sees the new state."""
         self._afterwards.append(call)
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:

@@ -129,7 +129,7 @@ class StreamSlots(SlotTable):
 
     @property
     def lacks_second(self) -> bool:
-        """Whether the next version has to overwrite the only slot, for want of room or by the configuration."""
+        """Whether the next version must overwrite the only slot, for lack of space or by configuration."""
         if self.count == 1 or not self.prefers_one:
             return self.count == 1
         slots = self.slots()
@@ -196,7 +196,10 @@ class StreamSlots(SlotTable):
             return next((shown(each) for each in found if each.is_ready and each.state.manifest == manifest), None)
 
     def retry_rollback(self) -> bool:
-        """After an I/O error, roll back the only slot or name a committed one. Returns whether it had to."""
+        """After an I/O error, retry the rollback of the only slot or the rename of a committed one.
+
+        Returns whether it did.
+        """
         with self._lock:
             is_due = self.is_updating_in_place or any(each.is_ready for each in self._directories.pending)
             if self._building is not None or self._recovering or not is_due:
@@ -525,7 +528,7 @@ class StreamSlots(SlotTable):
             withdrawn=False,
         )
         if damage := (building.damage if found.exposed else None) or self.exposure.mismatch:
-            reason = f"the slot in which version {version} was built had wrong bytes before"
+            reason = f"the slot in which version {version} was built had wrong bytes before that update"
             self.exposure.doubt_all(found, reason, damage)
         self._directories.settle(found, state, building.mapped)
         if proven and not (building.keep_old and self._exclusive):

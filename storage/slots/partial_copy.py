@@ -84,7 +84,7 @@ class PartialCopy:
         return [*self.missing_files(), *others[:limit].tolist()][:limit]
 
     def missing_files(self) -> list[int]:
-        """Return the missing blocks that are whole files. They are urgent, since steps replace such files."""
+        """Return the missing blocks that are whole files. They are urgent, since patches replace such files."""
         return [*np.flatnonzero(~self._present & self.layout.derived(_is_whole_file)).tolist()]
 
     def matching(self) -> NDArray[np.bool_]:

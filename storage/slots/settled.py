@@ -51,7 +51,7 @@ class SettledBlocks:
         settle(ranges, addresses, self.firsts, self.blocks, self.states, MODES[hash_block])
 
     def count(self, ranges: NDArray[np.int64]) -> None:
-        """Do what `add` does, but hash nothing."""
+        """Like `add`, but without hashing."""
         settle(ranges, np.zeros(len(ranges), np.int64), self.firsts, self.blocks, self.states, NO_HASH)
 
     def written(self, file: int, offset: int, size: int) -> list[int]:
@@ -119,7 +119,7 @@ def _hash(address: int, size: int, mode: int, scratch: Any, state: Any) -> None:
 
 @kernel
 def settle(ranges: Any, addresses: Any, firsts: Any, blocks: Any, states: Any, mode: int) -> None:
-    """Do what `SettledBlocks.add` describes. The ranges must lie inside their files."""
+    """The kernel of `SettledBlocks.add`. The ranges must lie inside their files."""
     scratch = np.empty(_SCRATCH_BYTES, np.uint8)
     for each in range(len(ranges)):
         at, end = ranges[each, 1], ranges[each, 1] + ranges[each, 2]

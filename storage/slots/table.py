@@ -100,7 +100,7 @@ class SlotTable:
         return self._directories.is_durable
 
     def set_pending(self, *, has_pending: bool) -> None:
-        """Note whether committed steps lead on from the newest slot. It then lags as with `on_demand`."""
+        """Record whether pending versions follow the newest slot. The slot then lags, as it does with `on_demand`."""
         self._directories.has_pending = has_pending
 
     def open(self) -> None:

@@ -92,7 +92,7 @@ class WriteBuffer(MappedFiles):
 
     @property
     def memory(self) -> MappedFiles:
-        """What takes the writes until the next `hold`: the files, or this buffer, whose addresses never change."""
+        """The target of writes until the next `hold`: the files, or this buffer, whose addresses never change."""
         return self._target if self._is_bypassed else self
 
     def writable(self, file: int) -> Bytes:
@@ -123,7 +123,7 @@ class WriteBuffer(MappedFiles):
         self._held -= held
 
     def close(self) -> None:
-        """Free the memory, and lose what was not flushed."""
+        """Free the memory, and discard the changes that were not flushed."""
         if self._most_blocks:
             self._memory.madvise(mmap.MADV_DONTNEED)
         self._held.clear()

@@ -83,7 +83,7 @@ class SlotWriter:
         self.scanned = False
         """Whether decoding found some positions by scanning the slot's old values. Only a hash can confirm those."""
         self.damage: Damage | None = None
-        """Where the slot's old bytes, or the result, were not what a patch expected."""
+        """The tensors and files in which the slot's old bytes, or the result, differed from what a patch expected."""
         self.on_mismatch: Callable[[Damage], object] = lambda _damage: None
         self.left: list[Touched] | None = None
         """The ranges that an abort must still restore after `revert`. None means every range in the journal."""
@@ -296,7 +296,7 @@ class SlotWriter:
         return self.mapped.region(number, offset, size)
 
     def read(self, file: int, offset: int, size: int) -> Bytes:
-        """Do the same as `view`, under the name that `ByteSource` requires."""
+        """The same as `view`, under the name that `ByteSource` requires."""
         return self.view(file, offset, size)
 
     def advance(self, layout: Layout) -> None:

@@ -19,7 +19,7 @@ from .. import console, options
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @click.option(
-    "--small", is_flag=True, help="Leave the records of old versions to the peers and the mirror, to fit into a Secret."
+    "--small", is_flag=True, help="Omit the records of old versions, so that the backup fits a Kubernetes Secret."
 )
 @options.home
 @options.json

@@ -22,7 +22,7 @@ from .. import options, sections
 @click.option("--secrets", "prefix", required=True, metavar="NAME", help="Fill NAME-head, NAME-join and NAME-publish.")
 @click.option("--pod", required=True, metavar="UID", help="This pod's UID. Only a new pod takes over from another.")
 @options.stream
-@click.option("--trust-hosts", is_flag=True, help="Do as 'vouch grant' for the join token.")
+@click.option("--trust-hosts", is_flag=True, help="Run 'vouch grant' for the join token.")
 @click.option("--mirror", default="", metavar="URL", help="Bucket or directory for a fenced mirror.")
 @click.option("--no-fence", is_flag=True, help="Do not claim version numbers in that mirror.")
 @click.option("--keep-copy", is_flag=True, help="Keep a copy of the stream, which outlasts the trainer and the hosts.")
@@ -34,7 +34,7 @@ from .. import options, sections
 def head(*, home: Home, prefix: str, as_json: bool, **given: Any) -> None:
     """Run the head in a pod of the Helm chart.
 
-    It creates or restores the home, applies these options to it, and runs the daemon. That keeps its backup, a join
+    Creates or restores the home, applies these options, and runs the daemon. The daemon keeps a backup, a join
     token and a publish token in three Secrets, which must exist.
     """
     import asyncio

@@ -27,11 +27,11 @@ from ...trainer.outage import HEAD_S, RETRY_S, outage_limit_s
 _log: Final = structlog.get_logger(__name__)
 
 _TOKEN_ADDRESSES: Final = 4
-"""A token names its head first. Its other issuers must not displace what --address has given."""
+"""How many of a token's addresses are used. The head comes first, and other issuers must not displace --address."""
 _LOCKED_S: Final = 120.0
 """How long another command may take to join with the same home."""
 _MARGIN: Final = dt.timedelta(minutes=10)
-"""A certificate with less time left may end before the daemon has renewed it."""
+"""A certificate with less time left than this may expire before the daemon has renewed it."""
 
 
 def head_limit_s(home: Home) -> float:
@@ -81,7 +81,10 @@ def refresh(
 
 
 def adopt_right(home: Home, token: Token) -> None:
-    """Rejoin with a publish token if a router has joined with another one, since the right belongs to the invite."""
+    """Rejoin with a publish token if the router joined with a different token.
+
+    The right to publish comes with the invite.
+    """
 
     def has_it() -> bool:
         return invite_of(Identity.load(home).membership) == token.invite
@@ -89,7 +92,10 @@ def adopt_right(home: Home, token: Token) -> None:
     try:
         _repeat(lambda: _rejoin(home, token), has_it, HEAD_S, _LOCKED_S / 8)
     except (RefusedError, UnreachableError, InUseError) as error:  # requests need no right
-        _log.warning("control calls depend on the earlier token until the next start", reason=str(error))
+        _log.warning(
+            "could not rejoin with the new token; control calls use the old token's rights until the next start",
+            reason=str(error),
+        )
 
 
 def _own_token(home: Home, text: str | None) -> Token | None:

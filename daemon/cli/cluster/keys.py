@@ -41,7 +41,7 @@ def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None
     own = Identity.load(home)
     name = node_id(node, revocation.known_nodes(home))
     if name == own.node_id:
-        raise BadInputError("this is the node itself: run the command on another one with an issuing key")
+        raise BadInputError("a node cannot revoke itself: run the command on another node that has an issuing key")
     data = revocation.revocation(own, name, ca_dir)
     told = distribute(home, "revocation", data)
     mirror_change(home)
@@ -92,9 +92,9 @@ def publisher() -> None:
 @options.home
 @options.json
 def confirm(*, home: Home, as_json: bool) -> None:
-    """Force a restored head to sign without evidence.
+    """Let a restored head sign before it knows the latest versions.
 
-    If a host has a later version than the head knows, its number is used twice. The daemon may be running.
+    If a host has a later version, its number is used twice. The daemon may be running.
     """
     from ...config.home import RESTORED, sync_folder
 
@@ -102,7 +102,7 @@ def confirm(*, home: Home, as_json: bool) -> None:
     if was_restored := lookup.exists(marker := home.root / RESTORED):
         marker.unlink(missing_ok=True)
         sync_folder(home.root)
-    text = "this head goes on from the versions that it knows" if was_restored else "nothing to confirm"
+    text = "this head continues from the latest version that it knows" if was_restored else "nothing to confirm"
     console.print_result({"confirmed": was_restored}, text, as_json=as_json)
 
 
@@ -112,7 +112,7 @@ def confirm(*, home: Home, as_json: bool) -> None:
 @ca_dir
 @options.json
 def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> None:
-    """Make this node the publisher of STREAM, in a new epoch. That includes its formats.
+    """Make this node the publisher of STREAM and its formats, in a new epoch.
 
     Use it after losing the head, or to create a stream while the CA is offline.
     Publishing continues from the latest version on this node.
@@ -170,7 +170,7 @@ def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
 
 
 def node_id(text: str, known: Iterable[bytes]) -> bytes:
-    """Return a full ID, or the one in `known` that `text` begins. Raises BadInputError."""
+    """Return `text` as a full node ID, or the ID in `known` that has this prefix. Raises BadInputError."""
     digits = text.lower()
     if len(digits) > 64 or len(digits) < _MIN_PREFIX or set(digits) - set("0123456789abcdef"):
         raise BadInputError(f"{text!r} is not a node ID: give its 64 hex digits, or the first {_MIN_PREFIX} at least")
@@ -184,7 +184,7 @@ def node_id(text: str, known: Iterable[bytes]) -> bytes:
 
 
 def mirror_change(home: Home, *, is_token: bool = False) -> None:
-    """Have a head's daemon mirror a change. With `mirror.fence`, or for a new token, warn if that has not happened."""
+    """Ask the head's daemon to save a change to the mirror. If that fails, warn for a fenced mirror or a new token."""
     from ...config.mirror_url import is_writable
     from ...config.schema import Config
     from ...ipc.errors import LocalError, UnavailableError
@@ -202,7 +202,7 @@ def mirror_change(home: Home, *, is_token: bool = False) -> None:
     except UnavailableError as error:
         warning = str(error)
     except LocalError:
-        warning = "a replacement would forget this change until this head's daemon has run"
+        warning = "this change is not mirrored until this head's daemon has run, so a replacement would forget it"
     else:
         return
     if is_token:

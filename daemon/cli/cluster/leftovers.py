@@ -1,4 +1,4 @@
-"""Recognize what a cleaner of temporary files has left of an idle home, and make way for a new one."""
+"""Detect a home that a cleaner of temporary files has partly deleted, and move it aside."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _NEEDED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "ke
 
 
 def is_half_deleted(home: Home) -> bool:
-    """Return whether a folder was a home, and lacks a file without which no daemon starts. Raises OSError."""
+    """Return whether a folder was a home, but lacks a file that the daemon needs to start. Raises OSError."""
 
     def has(name: str) -> bool:
         return lookup.exists(home.root / name)

@@ -28,7 +28,7 @@ _KEYS: Final = {
     "status_page": ("local", "tcp"),
     "socket": ("local", "socket"),
 }
-"""By option, its section and key in config.toml."""
+"""The section and key in config.toml of each option."""
 
 
 def changes_for(

@@ -106,7 +106,7 @@ def init(
 @click.argument("token", envvar=f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN")
 @options.address_list(
     "--address",
-    help="Where a head that has moved is, or another issuer; repeatable. It also applies to a home that has joined.",
+    help="Address of a moved head, or of another issuer; repeatable. It also applies to a home that has joined.",
 )
 @options.home
 @_site
@@ -142,7 +142,7 @@ def join(*, token: str, home: Home, as_json: bool, reconfigure: bool = False, **
     """Enroll this host in a cluster.
 
     TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input. Then run 'patchswarm daemon'.
-    'patchswarm serve' does both by itself. A home whose certificate has expired rejoins, and keeps its weights.
+    'patchswarm serve' does both. A home whose certificate has expired rejoins, and keeps its weights.
     With --reconfigure, it can run before every start of the daemon, and it waits for the head as 'serve' does.
     """
     from ...config.schema import Config
@@ -258,7 +258,7 @@ def _local(socket: Path | None, status_page: str | None) -> dict[str, object]:
 
 
 def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool, how: str = "created") -> None:
-    """Say what a new home is, and what to do next."""
+    """Print a summary of a new home, and the command to run next."""
     if as_json:
         console.print_json(
             {
@@ -279,9 +279,9 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool, how
     elif config.storage.slots == 1:
         click.echo("set storage.slots = 1, because two slots do not fit; updates are applied in place")
     if config.node.addresses:
-        click.echo(f"others reach it at {', '.join(config.node.addresses)}")
+        click.echo(f"other nodes reach it at {', '.join(config.node.addresses)}")
     else:
-        click.echo("others cannot dial it; set node.advertise in its config.toml if they should")
+        click.echo("other nodes cannot dial it; to allow that, set node.advertise in its config.toml")
     click.echo(f"start it: patchswarm daemon --home {home.root}")
     if config.local.tcp:
         click.echo(f"for the link to its status page: patchswarm status-page --home {home.root}")
@@ -377,7 +377,8 @@ def invite(
         click.echo(f"on the new host, within {format_duration(ttl_s)}: {line}", err=True)
         if not publish:
             click.echo(
-                "if you trust its hosts, spare later engines a second load: patchswarm vouch grant TOKEN", err=True
+                "to let later engines skip their delta check, trust this token's hosts: patchswarm vouch grant TOKEN",
+                err=True,
             )
 
 
@@ -406,7 +407,7 @@ def _withdraw(home: Home, text: str) -> str:
 @click.option(
     "--force",
     is_flag=True,
-    help="Leave even if the weights are in use, this is the head, or it has the only copy of a version.",
+    help="Leave even if this node is the head, has the only copy of a version, or has weights in use.",
 )
 @options.json
 def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
@@ -420,7 +421,7 @@ def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
     console.confirm(f"Leave the cluster and delete the keys and weights of {home.root}?", yes=yes)
     node_id, announced = decommission.leave(home, force=force)
     if not announced:
-        click.echo("warning: no other node could be told; they list this one as offline for a day", err=True)
+        click.echo("warning: no other node could be notified, so they list this node as offline for a day", err=True)
     text = f"node {node_id.hex()} left the cluster; its keys and weights are deleted"
     console.print_result({"node": node_id.hex(), "announced": announced}, text, as_json=as_json)
 
@@ -464,7 +465,7 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
 def daemon(*, home: Home, as_json: bool, bases: dict[str, Path], restore: Path | None = None, **moved: Any) -> None:
     """Run this node's daemon, which sends and receives the weights.
 
-    It runs until SIGTERM or Ctrl-C. 'serve' and 'train' start one by themselves.
+    It runs until SIGTERM or Ctrl-C. 'serve' and 'train' start their own.
     """
     from ...node.main import run
     from ...node.pki import term

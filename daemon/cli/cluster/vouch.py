@@ -35,7 +35,7 @@ def vouch() -> None:
 @options.home
 @options.socket
 def list_vouches(*, as_json: bool, home: Home, socket: Path | None) -> None:
-    """List the trusted results, and this node's witnesses."""
+    """List trusted check results, and this node's witnesses."""
     from ...client.fleet import vouches_call
 
     found = client_of(home, socket)._ask(vouches_call())  # noqa: SLF001

@@ -23,7 +23,7 @@ _HEADERS = (
     *("RTT", "IN", "OUT", "TUNNEL", "CONTACT", "STATE"),
 )
 _SHOW_S = 2.0
-"""On a terminal, `wait` asks in turns of this length, because each timeout names the stragglers."""
+"""On a terminal, `wait` repeats its request with this timeout, because each timeout names the stragglers."""
 
 
 @click.command()
@@ -39,7 +39,7 @@ def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> Non
     of a multi-node engine, a router's node, and hosts that serve other streams.
 
     RTT is the round trip between a host and the router. IN and OUT are the bytes of its rollouts since its daemon
-    started. TUNNEL is what has crossed the link in its tunnels, in both directions and after compression.
+    started. TUNNEL is what has passed through its tunnels, in both directions and after compression.
 
     A stream with formats also gets the column FORMAT, and a line for each format.
     """

@@ -32,9 +32,9 @@ _SMALL_FLEET = 32
 def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
     """Show this node's streams, their lag, and its peers.
 
-    VERSION is the newest that this node can make without the network. PROVEN means that all its bytes matched the
-    publisher's signed hashes. It says 'on demand' if the files stay behind until something reads them, as is usual
-    under 'serve'. 'patchswarm peers --help' explains the other table.
+    VERSION is the newest that this node can make without the network. PROVEN means that all its bytes were verified. It
+    says 'on demand' if the files stay behind until something reads them, as is usual under 'serve'. 'patchswarm peers
+    --help' explains the other table.
     """
     client = client_of(home, socket)
     if watching:
@@ -110,7 +110,7 @@ def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
     """List the other nodes of the cluster.
 
     SENDING is the rate at which published chunks go to a peer now; blocks copied from this node's files do not count.
-    LAST DOWNLOAD is the speed of the latest chunks from it, which estimates the link and stays while that is idle.
+    LAST DOWNLOAD is the speed of the latest chunks from it, which stays while the link is idle.
     CONNS counts data connections. STRIKES counts a peer's recent late, corrupt or missing chunks.
     """
     client = client_of(home, socket)

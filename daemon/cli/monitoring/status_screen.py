@@ -29,7 +29,7 @@ _TONES: Final = {"current": "green", "error": "bold red"}
 
 
 def watch(client: Client, *, as_json: bool, sleep: Callable[[float], None] = time.sleep) -> None:
-    """Show the node until interrupted: on a terminal in place, else, or with `as_json`, one JSON line a second."""
+    """Show the node's status until interrupted. It is redrawn on a terminal, and otherwise printed as JSON lines."""
     from ...errors import Exit
 
     display = Console()
@@ -48,7 +48,7 @@ def watch(client: Client, *, as_json: bool, sleep: Callable[[float], None] = tim
 
 
 def look(client: Client) -> tuple[list[StreamStatus], list[PeerStatus], list[str]]:
-    """Streams, peers and problems, as they are now."""
+    """Fetch the node's current streams, peers and problems."""
     return client.streams(), client.peers(), client.node().problems
 
 
@@ -69,7 +69,7 @@ def picture(
     warnings: Sequence[str] = (),
     fence: str = "",
 ) -> RenderableType:
-    """Streams with their progress, then peers by site."""
+    """Render the streams with their progress, and then the peers by site."""
     parts: list[RenderableType] = [
         Text(f"problem: {console.printable(problem)}", style="bold red") for problem in problems
     ]

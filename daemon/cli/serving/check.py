@@ -63,7 +63,7 @@ def check(
         command = EngineCommand.of(engine, engine_env, arguments, name="check", adapters=False)
     except BadInputError as error:
         if error.remedy in OWN_REMEDIES:
-            error.remedy = "check gives the engine its MODEL and a plain HTTP address itself"
+            error.remedy = "'check' itself sets the engine's model and its plain HTTP address"
         raise
     if command.placement.count > 1:
         remedy = "leave out --nnodes, and check a model of the same family and precision that fits on one"

@@ -39,7 +39,7 @@ def _shared(command: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option("--version", required=True, type=click.IntRange(0, 2**63 - 1), metavar="N", help="The version to serve.")
 @click.option("--force", is_flag=True, help="Hold it even if no host is left for training.")
-@click.option("--future", is_flag=True, help="The version may be yet to be published. The host follows up to it.")
+@click.option("--future", is_flag=True, help="Allow an unpublished version. The host follows up to it.")
 @_shared
 def hold(**given: Any) -> None:
     """Keep a host on one version while training goes on.

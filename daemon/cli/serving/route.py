@@ -64,7 +64,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
     "--balance",
     type=click.Choice(["load", "leastconn", "roundrobin"]),
     default="load",
-    help="load: requests wait in the router while every engine is full. The others send them on at once.",
+    help="load: requests wait in the router while every engine is full. Others forward them at once.",
 )
 @click.option(
     "--session-header",

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from ...serve.nodes.group_token import GroupToken
 
 _HUNG_STALLS: Final = 12
-"""An engine is restarted after this many times --stall-timeout. A kernel that compiles must not cost a whole start."""
+"""An engine that serves nothing restarts after this multiple of --stall-timeout. That allows for slow compiling."""
 
 
 def _borrowed(command: click.Command, *, without: set[str], prefixed: frozenset[str] = frozenset()) -> list[Any]:
@@ -54,7 +54,7 @@ _GATEWAY: Final = _borrowed(
 
 class _Serve(sections.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Say where an option that `serve` does not know may belong."""
+        """Parse the arguments, and add to a usage error that the engine's options go after '--'."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
@@ -188,7 +188,7 @@ def serve(
         section = section_of(Gateway() if config.gateway.listen else config.gateway, given)
         if section.group:
             raise BadInputError(
-                "serve finds the other nodes by the engine's --nnodes",
+                "'serve' does not use gateway.group: it takes the nodes from the engine's --nnodes",
                 remedy=f"remove gateway.group from {home.config}",
             )
         made = configured(section, daemon)
@@ -213,7 +213,7 @@ def serve(
             require_free(nodes.listen_host, group_port, "--group-port")
         if not (os.access(home.keys, os.R_OK) if home.is_initialised() else token):
             raise HomeError(
-                f"{home.root}: the nodes of an engine need a home whose keys they can read",
+                f"{home.root}: cannot read this home's keys, which an engine on several nodes needs",
                 remedy="give --join TOKEN, or run as the home's owner",
             )
     group_token = GroupToken.from_environment() if nodes.count > 1 else None
@@ -277,7 +277,7 @@ def _group(
 
 
 def _report_support(command: EngineCommand) -> None:
-    """Say what will not work with the engine's release. Raises BadInputError if nothing will."""
+    """Warn of features that the engine's release does not support. Raises BadInputError if no update can work."""
     import structlog
 
     support, log = command.support(), structlog.get_logger()
@@ -288,7 +288,7 @@ def _report_support(command: EngineCommand) -> None:
 
 
 def _choose_rebuild(home: Home, slot_dir: Path | None, command: EngineCommand, update: str) -> str:
-    """Return `storage.rebuild` for a new home: on demand, if that spares a disk and the engine can do without files."""
+    """Return `storage.rebuild` for a new home: on demand if the slots are on disk and the engine takes deltas."""
     from ...config.sizing import is_on_disk
 
     spares = update != "full" and is_on_disk(setup.slot_directory(home, slot_dir)) and command.has_plugin()
@@ -344,7 +344,7 @@ def _to_follow(config: Config, gateway: GatewayConfig) -> list[str]:
 def _refuse_trainer_home(home: Home, config: Config, gateway: GatewayConfig) -> dict[str, HomeError]:
     """Raise HomeError if the home's daemon would never download one of the gateway's streams.
 
-    Return the errors of those for which that holds only if they are formats of the token's stream.
+    For a stream that is affected only if it is a format of the token's stream, return the error instead of raising it.
     """
     from ....protocol.gossip.formats import format_stream, named_main
     from ...node.pki.identity import Identity

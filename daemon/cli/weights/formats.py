@@ -1,4 +1,4 @@
-"""Let a command that reads one format of a stream take its name."""
+"""Resolve the --format option of the commands that read one format of a stream."""
 
 from __future__ import annotations
 
@@ -52,7 +52,9 @@ def chosen_stream(client: Client, stream: str, name: str | None) -> str:
     if name is None:
         here = followed_formats(client, stream)
         if here and stream not in here.values():
-            raise BadInputError(f"this node has {stream} only as {', '.join(here)}", remedy="name that with --format")
+            raise BadInputError(
+                f"this node has {stream} only as {', '.join(here)}", remedy="choose the format with --format"
+            )
         return stream
     streams = {each.name: each.stream for each in formats_in(client.cluster_streams(), stream) if each.name}
     if (name := format_name(name)) not in streams:

@@ -100,9 +100,9 @@ def inspect(
     if bool(directories) == (stream is not None):
         raise click.UsageError("give either --dirs OLD NEW or --stream NAME")
     if stream is None and (numbers or start is not None):
-        raise click.UsageError("--version and --from go with --stream")
+        raise click.UsageError("--version and --from need --stream")
     if start is not None and len(numbers) > 1:
-        raise click.UsageError("--from goes with one --version only")
+        raise click.UsageError("--from cannot be used with more than one --version")
     draw = _drawing(plot) if plot is not None else None
     with contextlib.ExitStack() as held:
         if stream is None:
@@ -123,7 +123,7 @@ def inspect(
 
 @contextlib.contextmanager
 def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | None) -> Iterator[list[Pair]]:
-    """The versions to compare, under leases until the end. Raises UnknownVersionError for one that is not held here."""
+    """Yield the versions to compare, and lease them meanwhile. Raises UnknownVersionError if one is not held here."""
     from ...ipc.errors import UnknownVersionError, require_published
 
     known = client.versions(stream)
@@ -158,7 +158,7 @@ def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | No
 
 
 def _before(known: Sequence[VersionInfo], number: int) -> int:
-    """The version that was committed before `number`; `number` itself when none is known."""
+    """Return the version that was committed before `number`, or `number` itself if none is known."""
     numbers = [version.version for version in known]
     if number not in numbers:
         return number
@@ -166,7 +166,7 @@ def _before(known: Sequence[VersionInfo], number: int) -> int:
 
 
 def _not_held(stream: str, held: Sequence[int], steps: Sequence[tuple[int, int]]) -> UnknownVersionError:
-    """Why these steps cannot be compared: one line that names what is missing and what is here."""
+    """Return the error for versions that cannot be compared. It names the missing version and the available ones."""
     from ...ipc.errors import UnknownVersionError
 
     here = f"it has {', '.join(map(str, sorted(held)))}" if held else "it has none"
@@ -188,7 +188,7 @@ def _not_held(stream: str, held: Sequence[int], steps: Sequence[tuple[int, int]]
 
 
 def _compare(pair: Pair, *, quiet: bool) -> ChangeStats:
-    """Compare, and show how far it has come. Raises BadInputError."""
+    """Compare the checkpoints, and show the progress. Raises BadInputError."""
     from ....protocol.codec.chunk import CodecOptions
     from ....storage.checkpoint import reader
     from ....storage.errors import NotACheckpointError, NotComparableError, SourceChangedError
@@ -221,9 +221,7 @@ def _print(pair: Pair, found: ChangeStats) -> None:
     click.echo(f"  changed  {found.changed_fraction:.3%} ({found.changed:,} of {found.elements:,} elements)")
     click.echo(f"  patch    {format_size(found.patch_bytes)} of {format_size(found.full_bytes)}, {ratio}")
     if found.patch_bytes:
-        click.echo(
-            f"           {format_size(found.one_band_patch_bytes)} in the quick form, which hosts under 'serve' get"
-        )
+        click.echo(f"           {format_size(found.one_band_patch_bytes)} with one band, as hosts under 'serve' get it")
     click.echo(
         f"  bound    {format_size(found.bound_bytes)} for the tensors, which take "
         f"{format_size(found.tensor_patch_bytes)}: {found.bound_reached:.1%} of it reached"

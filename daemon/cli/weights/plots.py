@@ -27,7 +27,7 @@ _MOST_VERSIONS: Final = 8
 def check(path: Path) -> None:
     """Raise BadInputError unless a picture can be drawn into `path`."""
     if path.suffix.lower() not in _SUFFIXES:
-        raise BadInputError(f"{path}: name a picture that ends in {', '.join(_SUFFIXES)}")
+        raise BadInputError(f"{path}: the file name must end in {', '.join(_SUFFIXES)}")
     if not path.absolute().parent.is_dir():
         raise BadInputError(f"{path.absolute().parent} is not a directory: make it first")
     if importlib.util.find_spec("matplotlib") is None:
@@ -35,7 +35,7 @@ def check(path: Path) -> None:
 
 
 def draw(path: Path, found: Found) -> None:
-    """Draw what was found, one line or bar per version. Raises BadInputError when `path` cannot be written."""
+    """Plot the statistics, with one line or bar per version. Raises BadInputError if `path` cannot be written."""
     from matplotlib.figure import Figure
 
     several = len(found) > 1
@@ -59,7 +59,7 @@ def draw(path: Path, found: Found) -> None:
 
 
 def _groups(axes: Any, groups: Sequence[Part]) -> None:
-    """Bars of the groups with the most changed elements, in the order of the checkpoint."""
+    """Draw bars for the groups with the most changed elements, in the order of the checkpoint."""
     most = sorted(groups, key=lambda part: part.changed, reverse=True)[:_MOST_GROUPS]
     shown = [part for part in groups if part in most]
     axes.barh([part.name for part in shown], [100 * part.changed_fraction for part in shown])
@@ -71,7 +71,7 @@ def _groups(axes: Any, groups: Sequence[Part]) -> None:
 
 
 def _exponents(axes: Any, shown: Found) -> None:
-    """A line per version and dtype; an exponent that nothing changed at leaves a gap."""
+    """Draw one line per version and dtype. An exponent without changes leaves a gap."""
     for _, new, stillness in shown:
         for dtype in dict.fromkeys(part.dtype for part in stillness.exponents):
             parts = [part for part in stillness.exponents if part.dtype == dtype and part.changed]
@@ -91,7 +91,7 @@ def _exponents(axes: Any, shown: Found) -> None:
 
 
 def _distances(axes: Any, shown: Found) -> None:
-    """Bars side by side, one colour per version."""
+    """Draw how far the changed elements moved, as bars with one colour per version."""
     classes = max((stillness.distances for _, _, stillness in shown), key=len)
     width = 0.8 / len(shown)
     for number, (_, new, stillness) in enumerate(shown):
@@ -112,7 +112,7 @@ def _distances(axes: Any, shown: Found) -> None:
 
 
 def _versions(axes: Any, found: Found) -> None:
-    """Changed share and patch size, version by version."""
+    """Draw the changed share and the patch size of each version."""
     names = [new for _, new, _ in found]
     places = range(len(names))
     axes.plot(places, [100 * stillness.changed_fraction for *_, stillness in found], marker="o", label="changed, %")

@@ -18,7 +18,7 @@ from .. import options, sections
 from ..cluster import leftovers, setup
 
 _PORTS: Final = range(20_000, 29_000)
-"""Below the ports of outgoing connections and of torchrun."""
+"""The range for port 0. It lies below the ports of outgoing connections and of torchrun."""
 _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
 
 
@@ -159,7 +159,7 @@ def _changes(home: Home, given: dict[str, Any], head_site: str, *, reconfigure: 
 
 
 def _is_usable(home: Home) -> bool:
-    """Return False for a home that is damaged, or that another daemon has, or whose port is taken."""
+    """Return False if a home is damaged or in use by another daemon, or if its port is taken."""
     from ...config.schema import Config
     from ...node.pki.identity import Identity
 
@@ -176,7 +176,7 @@ def _is_usable(home: Home) -> bool:
 
 
 def _with_port(listen: str) -> str:
-    """Replace port 0. Raises InUseError, before a use of the token is spent."""
+    """Replace port 0 with a free port. Raises InUseError early, so that no use of the token is wasted."""
     import secrets
 
     from ...node.net.listener import bind

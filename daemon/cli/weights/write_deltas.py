@@ -26,7 +26,7 @@ _AGAIN_S: Final = 2.0
 
 
 class _EndedError(BaseException):
-    """The process was asked to end: unwinds from wherever it is."""
+    """Raised by the signal handler to interrupt the current operation and end the process."""
 
 
 class _Ending:

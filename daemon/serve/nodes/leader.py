@@ -79,7 +79,7 @@ class Seat(Member):
 
     @property
     def silent_s(self) -> float:
-        """Seconds since its last report."""
+        """Seconds since the member's last report."""
         return time.monotonic() - self._heard_s
 
     @property
@@ -91,7 +91,7 @@ class Seat(Member):
 
     @property
     def state(self) -> str:
-        """Why it does not have the latest version, or ""."""
+        """Why the member does not have the latest version, or ""."""
         return self.report.state if self.report else ""
 
     @property
@@ -129,7 +129,7 @@ class Seat(Member):
 
     @property
     def absence(self) -> str:
-        """Why nothing can start on the member, or ""."""
+        """Why the member cannot take part in a start, or ""."""
         if self.report is None or self.silence:
             new = f"has not joined with --node-rank {self.rank} and this node's --group-port"
             return f"{self.name} {self.refusal}" if self.refusal else self.silence or f"{self.name} {new}"
@@ -147,7 +147,7 @@ class Seat(Member):
 
 
 async def _refuses(address: str, port: int) -> bool:
-    """Return whether a host says that nothing listens on a port. A cut link or a frozen process does not."""
+    """Return whether a host refuses connections to a port. A cut network link or a frozen process gives False."""
     try:
         async with asyncio.timeout(_QUIET_S):
             (await asyncio.open_connection(address, port))[1].close()
@@ -208,7 +208,7 @@ class Leader(OtherNodes):
             try:
                 report = msgspec.json.decode(await request.read(), type=Report)
             except msgspec.DecodeError as error:
-                answer = Refusal(f"it cannot read this node's report: {error}"[:MAX_TEXT], final=True)
+                answer = Refusal(f"it cannot decode this node's report: {error}"[:MAX_TEXT], final=True)
             else:
                 answer = self._admit(node, report, (request.remote or "").removeprefix("::ffff:"))
         return web.Response(status=200 if isinstance(answer, Order) else 409, body=msgspec.json.encode(answer))
@@ -227,7 +227,7 @@ class Leader(OtherNodes):
         if seat is None:
             return Refusal(f"the engine has no other node of rank {report.rank}", final=True)
         if not seat.is_open_to(node, report):
-            return Refusal(f"{seat.name} has this --node-rank")
+            return Refusal(f"{seat.name} already has this --node-rank")
         seat.hear(node, report, address)
         order = self._order if self._lives.get(seat.rank) == report.life else Order()
         seat.ordered = order.start
@@ -256,7 +256,7 @@ class Leader(OtherNodes):
 
     @property
     def fixed(self) -> frozenset[str]:
-        """The engine settings and limits on adapters that some member would not add."""
+        """The names of the engine settings and adapter limits that at least one member would not apply."""
         reports = [seat.report for seat in self.seats if seat.report]
         settings = frozenset(name for each in reports for name in (SETTINGS if each.fixed is None else each.fixed))
         return settings if all(each.adds_room for each in reports) else settings.union(adapter_room.OPTIONS)
@@ -326,7 +326,7 @@ class Leader(OtherNodes):
 
     @contextlib.asynccontextmanager
     async def beside(self, own: AbstractAsyncContextManager[Process], lease: AsyncLease) -> AsyncIterator[Process]:
-        """Order the members to start, and at the end to stop. All nodes stop at the same time."""
+        """Return a context that has the members start their processes on entry, and stops all nodes at once on exit."""
         try:
             async with own as process:
                 self._order = Order(

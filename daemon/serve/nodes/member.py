@@ -198,7 +198,7 @@ class MemberNode:
                 if not await self._roster.has(response.node):
                     return Refusal(f"that node {self._roster.why_not(response.node)}")
                 if (response.content_length or _ANSWER_BYTES) >= _ANSWER_BYTES:
-                    return Refusal("it is no node of an engine")
+                    return Refusal("the server at that port is not a node of an engine")
                 body = await response.read()
                 return msgspec.json.decode(body, type=Order if response.status == 200 else Refusal)
         except aiohttp.ClientSSLError:

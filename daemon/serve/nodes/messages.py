@@ -27,7 +27,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     rank: int
     life: _Word
-    """Random ID of its `serve` process."""
+    """Random ID of the member's `serve` process."""
     host: _Word
     settings: dict[_Word, _Word]
     """The options that must be equal on all nodes, keyed by the names that the user knows."""
@@ -38,9 +38,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     version: Version | None = None
     """The newest version that the member has committed."""
     files: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] | None = None
-    """The version of its files, if it rebuilds them on demand."""
+    """The version of the member's files, if it rebuilds them on demand."""
     state: _Text = ""
-    """Why it does not have the latest version, or ""."""
+    """Why the member does not have the latest version, or ""."""
     start: _Word = ""
     """The `Order.start` of the engine process that the member runs, or ran last."""
     running: bool = False
@@ -48,13 +48,13 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The exit code of that process, if it has ended by itself."""
     cause: _Text = ""
     leaving: bool = False
-    """It was told to stop, and waits for the leader to drain the engine."""
+    """The member was told to stop, and waits for the leader to drain the engine."""
     proof: _Word = ""
     """The member's `GroupToken.proof`."""
     fixed: list[_Word] | None = None
-    """The engine settings that its own options decide. None up to 0.4.0, which adds no declared setting."""
+    """The engine settings that the member's options decide. None from releases up to 0.4.0, which add none."""
     adds_room: bool = False
-    """Whether it takes `Order.adapter_room`."""
+    """Whether the member applies `Order.adapter_room`."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):

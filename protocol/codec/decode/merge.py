@@ -167,7 +167,7 @@ def _join_nibbles(runs: Any, first: Any, end: Any, indices: Any, values: Any, li
 
 @helper
 def _lane(run: Any, positions: Any, event: Any) -> Any:
-    """Return where an event's step belongs in its tensor, in bits, and the step."""
+    """Return the bit offset of an event's step within its tensor, and the step."""
     bits = run[ELEMENT_BITS]
     width = max(bits >> 3, 1)
     position = (np.int64(positions[event]) if run[POSITIONS] else event) - run[ORIGIN]

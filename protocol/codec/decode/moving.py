@@ -1,4 +1,4 @@
-"""Take the steps of many chunks straight to some parts of a version, without the GIL.
+"""Apply the ULP steps of many chunks directly to some parts of a version, without the GIL.
 
 Bytes are named by *addresses* that the caller gives to the regions. Memory is reached only through `parts` (n, 3): the
 rising, disjoint ranges of addresses that are held, each with a pointer to its writable bytes. An element moves only if
@@ -164,7 +164,7 @@ def _move_wide(elements: Any, first: Any, ranks: Any, steps: Any, flip: Any, sig
 
 @leaf_kernel
 def _empty_queue(head: Any, queue: Any) -> None:
-    """Take the steps in a queue."""
+    """Apply the steps in a queue."""
     entries, bits, flip = queue[: head[_FILL]], _BITS[head[_KIND]], _FLIPS[head[_KIND]]
     octets, words = array_at(head[_POINTER], 0, np.uint8), array_at(head[_POINTER], 0, np.uint16)
     head[_FILL] = 0
@@ -196,7 +196,7 @@ def _empty_queue(head: Any, queue: Any) -> None:
 
 @leaf_kernel
 def empty_queues(heads: Any, queues: Any) -> None:
-    """Take the steps that `move_sparse` and `move_dense` have left in the queues."""
+    """Apply the steps that `move_sparse` and `move_dense` have left in the queues."""
     for number in range(QUEUES):
         _empty_queue(heads[number], queues[number])
 
@@ -250,7 +250,9 @@ def _move_segment(parts: Any, segment: Any, kind: Any, sign: Any, events: Any, s
 
 @leaf_kernel
 def move_sparse(chunks: Any, listed: Any, parts: Any, stream: Any, table: Any, scratch: Any) -> Any:
-    """Take the steps of the `listed` sparse records, best in order of LOW. Return False if some streams do not decode.
+    """Apply the steps of the `listed` sparse records, ideally sorted by LOW.
+
+    Return False if some streams do not decode.
 
     `stream` needs room for the longest record and STREAM_PADDING, and `table` (1, 4096) for a code table. `scratch` has
     ranks (uint32) and steps (uint64) with room for the changes of any one record, heads (QUEUES, HEAD_COLUMNS) that
@@ -276,7 +278,7 @@ def move_sparse(chunks: Any, listed: Any, parts: Any, stream: Any, table: Any, s
 
 @leaf_kernel
 def move_dense(chunk: Any, number: Any, source: Any, parts: Any, scratch: Any) -> None:
-    """Take the steps of a dense record. `source` must point to one for each element, as `dense_steps` returns them.
+    """Apply the steps of a dense record. `source` must point to one for each element, as `dense_steps` returns them.
 
     `scratch` is as for `move_sparse`, with room for DENSE_EVENTS.
     """

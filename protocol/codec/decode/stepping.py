@@ -1,4 +1,4 @@
-"""Move elements by the steps of a relative delta, and find how that moves each tensor's element sum.
+"""Apply the steps of a relative delta to elements, and compute the change of each tensor's element sum.
 
 An element of a delta has one or more lanes of `BITS[kind]` bits, lowest first. Each lane of a step holds a distance in
 the order of `format.ulp`, modulo the lane's size. Lane j of index i is element number `i * lanes + j` in the sums.
@@ -110,9 +110,9 @@ def take_steps(rows: NDArray[np.int64]) -> NDArray[np.uint64]:
 
 
 def stepped(kind: int, indices: NDArray[Any], steps: NDArray[Any], old: NDArray[Any]) -> tuple[NDArray[Any], int]:
-    """Do what `take_steps` does for (k,) arrays of one tensor. Returns the new values and the difference of the sum."""
+    """Like `take_steps`, for (k,) arrays of one tensor. Returns the new values and the difference of the sum."""
     if not indices.size == steps.size == old.size or old.itemsize != steps.itemsize:
-        raise ValueError("indices, steps and old values do not belong together")
+        raise ValueError("indices, steps and old values differ in length, or steps and old values differ in width")
     arrays = *map(np.ascontiguousarray, (indices, steps, old)), np.empty(old.size, f"u{old.itemsize}")
     row = Kind(kind), old.size, indices.itemsize, old.itemsize, *map(address_of, arrays)
     return arrays[-1], int(take_steps(np.array([row], np.int64))[0])

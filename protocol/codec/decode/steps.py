@@ -1,7 +1,7 @@
 """Decode a chunk into positions and steps, without the old values.
 
 Sparse records with one band and STEPS records allow that. Their checksums are over values, so they cannot be checked
-here: whoever takes the steps checks the element sums instead.
+here: the code that applies the steps checks the element sums instead.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def _on_heap(size_bytes: int) -> NDArray[np.uint8]:
 
 
 class NeedsValuesError(CodecError):
-    """A valid record does not give positions and steps. The message continues a sentence about the patch."""
+    """A valid record cannot be decoded without old values. The message completes a sentence about the patch."""
 
 
 def index_steps(contents: bytes | bytearray | memoryview, regions: NDArray[np.int64]) -> ChunkIndex:
@@ -65,9 +65,11 @@ def index_steps(contents: bytes | bytearray | memoryview, regions: NDArray[np.in
     index = index_chunk(contents)
     kept = keep_steps(index.records, index.segments, np.ascontiguousarray(regions))
     if kept == _NO_REGION:
-        raise CodecError(f"a record names region {index.segments[:, 0].max()} of {len(regions)}")
+        raise CodecError(
+            f"a record names region {index.segments[:, 0].max()}, but the layout has {len(regions)} regions"
+        )
     if kept == _MISFIT:
-        raise CodecError("a record does not have the kind or the size of its region")
+        raise CodecError("a record does not match the element kind or the size of its region")
     if kept == _BANDED:
         raise NeedsValuesError("has several bands, which `bands = 1` on the head would avoid")
     if kept == _REPLACED:

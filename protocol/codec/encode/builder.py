@@ -31,7 +31,7 @@ from .sparse import (
 )
 
 GROUP_BYTES: Final = 4 << 20
-"""The most input with old bytes for which `add_left` chooses between sparse and dense records at once."""
+"""The largest group of spans with old bytes for which `add_left` makes one choice between sparse and dense records."""
 
 _ALWAYS_SPARSE: Final = 0.04  # the share of changed elements up to which no dense record is considered
 _DENSER: Final = 1.25  # how much denser than its group a part must be to be considered again
@@ -88,7 +88,9 @@ class ChunkBuilder:
                 or new.nbytes % width_bytes(span.kind)
                 or not (old.flags.c_contiguous and new.flags.c_contiguous)
             ):
-                raise ValueError(f"the old and new bytes of region {span.region} are not the same contiguous elements")
+                raise ValueError(
+                    f"the old and new bytes of region {span.region} must be contiguous and hold equally many elements"
+                )
         self.add_left([*(span for span in spans if span.old is None), *self._add_sparse(spans)])
 
     def add_ranges(self, ranges: NDArray[np.int64]) -> list[tuple[int, int, int]]:
@@ -193,7 +195,7 @@ class ChunkBuilder:
         self._others = []
 
     def _pack(self, since: NDArray[np.int64], others: int) -> list[EncodedChunk]:
-        """Return the open chunk's records after those that `since` and `others` count, unless there are none."""
+        """Return the open chunk's records that were added after the counts `since` and `others`, if there are any."""
         counts, new = self.open.counts, (self.open.counts - since).tolist()
         if not new[RECORDS]:
             return []

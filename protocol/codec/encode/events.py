@@ -22,7 +22,7 @@ FEW_EVENTS: Final = 4096
 """A tile with at most this many changes is always tried as a sparse record, however small it is."""
 
 NEVER_SPARSE: Final = 4
-"""Beyond that, a tile is left to a dense record if more than one element in this many changed."""
+"""A tile with more than FEW_EVENTS changes gets a dense record if more than one element in this many changed."""
 
 MANY_EVENTS: Final = 1 << 17
 """A batch ends early once it has this many events, which bounds the memory that a dense step takes."""

@@ -279,7 +279,10 @@ def _put_weights(out: Any, at: int, row: Any) -> int:
 
 @helper
 def _plan_cuts(chunk: Any, pieces: Any, values: Any, kind: Any, found: Any, covered: Any) -> Any:
-    """Return the cuts for a record. They move when the evidence has tripled or aged, since new cuts cost a table."""
+    """Return the band cuts for a record.
+
+    New cuts cost a table, so they change only once the sample has tripled or aged.
+    """
     plan, cuts = chunk.plans[kind], chunk.cuts[kind]
     if cuts.size > 1 and found >= _LEAST_EVIDENCE and (found >= 3 * plan[_EVIDENCE] or plan[_AGE] >= _REPLAN_BYTES):
         present, changed, levels = np.zeros(LEVELS), np.zeros(LEVELS), np.empty(cuts.size, np.int64)

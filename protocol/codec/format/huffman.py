@@ -248,7 +248,7 @@ def unpack_weights(data: memoryview, at: int, size: int) -> tuple[NDArray[np.uin
         raise CodecError("a code table is truncated")
     first, count = data[at], data[at + 1]
     if first + count > size:
-        raise CodecError(f"a code table names entry {first + count - 1} of {size}")
+        raise CodecError(f"a code table names entry {first + count - 1}, but has only {size} entries")
     at += 2
     half = 0
 
@@ -266,7 +266,7 @@ def unpack_weights(data: memoryview, at: int, size: int) -> tuple[NDArray[np.uin
         value = nibble()
         previous = previous + value - 7 if value < 15 else nibble() | nibble() << 4
         if not 0 <= previous <= 126:
-            raise CodecError(f"a code table holds weight {previous}")
+            raise CodecError(f"a code table holds weight {previous}, outside 0 to 126")
         row[i] = previous
     return row, at + (half + 1) // 2
 

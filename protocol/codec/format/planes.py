@@ -23,8 +23,8 @@ LONGEST: Final = 11  # bits of the longest code; five codes fit the 57 bits that
 HEAD_BYTES: Final = 128 + 4 * STREAMS
 BODY_ERRORS: Final = {
     1: "a plane's code is cut short",
-    2: "a plane's code lengths are those of no code",
-    3: "a plane's streams do not fill it",
+    2: "a plane's code lengths do not form a prefix code",
+    3: "a plane's stream sizes do not match the size of its body",
     4: "a plane's streams do not decode",
 }
 """The message for each error code of `read_body`."""

@@ -196,7 +196,7 @@ class Reader:
         self.byte()
         count = self.byte()
         if not 1 <= count <= MAX_BANDS:
-            raise CodecError(f"a table has {count} bands")
+            raise CodecError(f"a code table has an invalid number of bands: {count}")
         self.take(count - 1)
         self.take(weights_length(self._data[self._at :], 2 * count))
         return _parse_table(bytes(self._data[start : self._at]))
@@ -210,7 +210,7 @@ class Reader:
             raise CodecError(f"chunk format {version} is not supported; this release reads format {VERSION}")
         count = self.varint()
         if count > MAX_TABLES:
-            raise CodecError(f"a chunk names {count} tables")
+            raise CodecError(f"a chunk names {count} tables, over the limit")
         return tuple(self.table() for _ in range(count))
 
     def segments(self, kind: Kind) -> tuple[Segment, ...]:
@@ -249,7 +249,7 @@ class Reader:
         if kind_of_record == SPARSE:
             index = self.varint()
             if index >= len(tables):
-                raise CodecError(f"a record names table {index} of {len(tables)}")
+                raise CodecError(f"a record names table {index}, but its chunk has {len(tables)} tables")
             table = tables[index]
             segments = self.segments(table.kind)
             counts = tuple(self.varint() for _ in table.bands)

@@ -1,4 +1,4 @@
-"""Decode a run of events of fewer than 32 bits each, which is nearly all that a training step has.
+"""Decode runs of events of fewer than 32 bits each. Nearly all events of a training step are that short.
 
 Only the search for each event's start is serial. Gaps and steps are then cut out of many events at once. A *group* is a
 uint32 array with the bits of up to _GROUP_EVENTS events in its first half, and their table entries in its second.

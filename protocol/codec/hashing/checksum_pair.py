@@ -39,7 +39,7 @@ def begin_pair(pair: Any, new: int, old: int, size: int) -> None:
 
 @leaf_kernel
 def advance_pair(pair: Any, end: int) -> None:
-    """Hash about up to the address `end` of the new bytes. Those before it must not change any more."""
+    """Hash the new bytes up to about the address `end`. The bytes before it must not change any more."""
     size = min(end - pair[_NEW], pair[_SIZE] - 1) // GROUP_BYTES * GROUP_BYTES - pair[_DONE]
     if size > 0:
         for side in range(2):

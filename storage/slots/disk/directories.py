@@ -4,15 +4,15 @@ Under `<slot_dir>/<stream>/`, `v<N>` is a committed version, `.twin-<N>` its sta
 written and `.trash-<N>` one being deleted. The state file, not the name, says what a directory holds. A crash may
 follow any step; the right column shows how the next start recovers:
 
-    take      rename to .building          state still READY or TWIN: opening renames it back
+    take      rename to .building          state still READY or TWIN: `open` renames it back
               state BUILDING or UNDO       journal empty: nothing was touched
     write     journal entry, then bytes    BUILDING: copied back from a slot with the same manifest, else dropped;
                                            UNDO: old bytes written back
     settle    half-made files removed
-              layout file, state READY     the version counts as committed: opening renames the directory
+              layout file, state READY     the version counts as committed: `open` renames the directory
               journal removed
               rename to v<N> or .twin-<N>
-    drop      rename to .trash-…           opening removes it
+    drop      rename to .trash-…           `open` removes it
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ _OURS: Final = re.compile(r"v[0-9]+|\.twin-[0-9]+|\.building(-beside)?")
 
 
 class _StoppedError(Exception):
-    """A rollback was stopped. It is no StorageError, for which the directory would be dropped."""
+    """A rollback was stopped. It is not a StorageError, because that would cause the directory to be dropped."""
 
 
 @dataclass(slots=True, eq=False)
@@ -81,11 +81,11 @@ class Directory:
     misread: bool = False
     """Whether a reader may have seen the change that made it suspect. Dropping it unverified then records a doubt."""
     cached: bool = True
-    """Its pages may be in memory."""
+    """Whether the directory's pages may be in the page cache."""
     proven_s: float = -math.inf
-    """The monotonic time at which it became `proven`."""
+    """The monotonic time at which the directory was marked as verified."""
     synced: SlotState | None = None
-    """Its state when all of it was last made durable."""
+    """The directory's state when all of it was last made durable."""
 
     @property
     def path(self) -> Path:
@@ -124,11 +124,11 @@ class Directories:
         self.on_demand = False
         """Whether the slots are rebuilt on demand."""
         self.has_pending = False
-        """Whether committed steps lead on from the newest slot, which a head also allows."""
+        """Whether pending versions follow the newest slot. A head allows this even if it does not rebuild on demand."""
         self.is_only_copy = False
         """Whether nothing else would restore the newest slot."""
         self.skips_standby = False
-        """Whether the newest slot is updated in place although the slots are not rebuilt on demand."""
+        """Whether the newest slot is updated in place even though the slots are not rebuilt on demand."""
         self.is_stopped = False
         """Any thread may set this to end a rollback. As after a crash, the next `open` repeats it."""
         self.folder = RamFolder(root)
@@ -261,7 +261,7 @@ class Directories:
         return sorted(found, key=lambda each: each.state.phase)
 
     def vanished(self) -> list[Directory]:
-        """Directories that are no longer there: somebody removed them, or mounted something over them."""
+        """Return the directories that are gone, because they were removed or something was mounted over them."""
         return [each for each in self.all if not self._is_there(each)]
 
     def _is_there(self, found: Directory) -> bool:
@@ -351,7 +351,7 @@ class Directories:
     def bring_back(
         self, found: Directory, good: Sequence[Directory], left: list[Touched] | None = None
     ) -> SlotState | None:
-        """Do the slow half of `give_back`: restore the old bytes from the undo journal, or from the `good` copies.
+        """The slow half of `give_back`: restore the old bytes from the undo journal, or from the `good` copies.
 
         Only this directory is written, so no lock is needed while `good` stays unchanged. Returns the restored state,
         or None if the directory is unusable. `left` lists the ranges to copy, in place of a spare's journal.

@@ -25,7 +25,7 @@ _PIECE_BYTES: Final = 16 * BLOCK_BYTES
 _PAGE: Final = 4096
 
 _Piece = tuple[Path, int, int, int, int]
-"""Target, offset in it, source file, offset in that, and size."""
+"""A copy to make: target file, offset in the target, source file, offset in the source, and size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class RelayoutPlan:
 
 
 def plan(old: Layout | None, new: Layout, *, same_bytes: bool) -> RelayoutPlan:
-    """The plan for a directory of layout `old` (None: empty).
+    """Return the plan that converts a directory from layout `old`, or from empty if that is None, to `new`.
 
     With `same_bytes`, the directory holds the patch's base version, so a file is kept only if none of its regions has
     moved. Otherwise any file with the right path and size is kept, to be overwritten.
@@ -84,7 +84,7 @@ def plan(old: Layout | None, new: Layout, *, same_bytes: bool) -> RelayoutPlan:
 
 
 def _unmoved(old: Layout, new: Layout) -> set[int]:
-    """Return the numbers of the files of `new` whose regions all have their base at the same place in `old`."""
+    """Return the numbers of the files of `new` whose regions all match a region at the same place in `old`."""
     starts = np.cumsum([0] + [len(file.regions) for file in old.files])
     before = {file.path: number for number, file in enumerate(old.files)}
     match = match_regions(old, new)

@@ -56,7 +56,7 @@ class SlotDirectory:
     path: Path
     found: Found
     in_memory: bool
-    """On tmpfs: gone after a reboot."""
+    """Whether the directory is on tmpfs, and so is lost at a reboot."""
 
 
 def open_slot_dir(path: Path, catalog: Catalog, files: Files | None = None) -> SlotDirectory:
@@ -89,7 +89,7 @@ def open_slot_dir(path: Path, catalog: Catalog, files: Files | None = None) -> S
 
 
 def home_of(path: Path, files: Files | None = None) -> bytes | None:
-    """The id of the home that a slot directory belongs to, to be put into a rebuilt catalog. Raises HomeError."""
+    """Return the ID of the home that owns a slot directory, for a rebuilt catalog. Raises HomeError."""
     marker = _read_marker(files or Files(), path)
     return marker.home if marker else None
 
@@ -100,7 +100,7 @@ def _read_marker(files: Files, path: Path) -> Marker | None:
     try:
         return decode_marker(read_file(files, path / MARKER_NAME, limit=1024), path / MARKER_NAME)
     except ValueError:
-        raise HomeError(f"{path / MARKER_NAME} is damaged: remove it if the slots are yours") from None
+        raise HomeError(f"{path / MARKER_NAME} is damaged: remove it if the slots belong to this home") from None
 
 
 def encode_marker(marker: Marker) -> bytes:
@@ -111,11 +111,11 @@ def encode_marker(marker: Marker) -> bytes:
 def decode_marker(data: bytes, path: Path) -> Marker:
     """The marker in a marker file's bytes. Raises HomeError."""
     if data[: len(_MAGIC)] != _MAGIC:
-        raise HomeError(f"{path} is damaged or of a later version: remove it if the slots are yours")
+        raise HomeError(f"{path} is damaged or of a later version: remove it if the slots belong to this home")
     try:
         return unpack_as(data[len(_MAGIC) :], Marker)
     except MessageError:
-        raise HomeError(f"{path} is damaged: remove it if the slots are yours") from None
+        raise HomeError(f"{path} is damaged: remove it if the slots belong to this home") from None
 
 
 def slot_count(slots: int, *, is_head: bool) -> int:

@@ -38,7 +38,7 @@ def test_init_makes_a_home_and_says_what_to_do_next(run, tmp_path):
     home, listen = tmp_path / "new", f"127.0.0.1:{free_port()}"
     result = run("init", "--site", "us-east/a", "--listen", listen, home=home)
     assert re.search(rf"us-east/a .*{home}$", result.stdout.splitlines()[0])
-    assert f"others reach it at {listen}" in result.stdout
+    assert f"other nodes reach it at {listen}" in result.stdout
     assert f"patchswarm daemon --home {home}" in result.stdout
     assert Config.load(Home.at(home)).node.site == "us-east/a"
 

@@ -116,7 +116,7 @@ def test_a_long_list_is_cut_into_chunks_and_opens_only_in_order(monkeypatch):
     assert len(pieces) > 2
     assert open_blob(ref, pieces) == data
     for wrong in (pieces[::-1], pieces[:-1], [], [*pieces, pieces[0]]):
-        with pytest.raises(SealError, match=r"does not open|opens to other contents"):
+        with pytest.raises(SealError, match=r"cannot be de(crypted|compressed)|does not match its signed"):
             open_blob(ref, wrong)
 
 
@@ -125,7 +125,7 @@ def test_a_list_with_any_changed_byte_does_not_open(data):
     ref, (piece,) = seal_blob(b"the list" * 20, KEY)
     changed = bytearray(piece)
     changed[data.draw(st.integers(0, len(changed) - 1))] ^= data.draw(st.integers(1, 255))
-    with pytest.raises(SealError, match="does not open"):
+    with pytest.raises(SealError, match="cannot be decrypted"):
         open_blob(ref, [bytes(changed)])
 
 
@@ -138,14 +138,14 @@ def blob_of(packed, *, size, root):
 def test_a_list_that_unpacks_to_more_than_it_says_stops_there():
     bomb = zstandard.ZstdCompressor().compress(bytes(64 * 1024 * 1024))
     assert len(bomb) < 10_000
-    with pytest.raises(SealError, match="opens to other contents"):
+    with pytest.raises(SealError, match="does not match its signed size or hash"):
         open_blob(*blob_of(bomb, size=100, root=digest(bytes(64 * 1024 * 1024))))
 
 
 def test_a_list_that_says_the_wrong_size_is_refused():
     packed = zstandard.compress(b"four")
     for size in (0, 3, 5, 1000):
-        with pytest.raises(SealError, match="opens to other contents"):
+        with pytest.raises(SealError, match="does not match its signed size or hash"):
             open_blob(*blob_of(packed, size=size, root=digest(b"four")))
 
 
@@ -158,12 +158,12 @@ def test_a_list_with_a_huge_window_is_refused():
     parameters = zstandard.ZstdCompressionParameters(window_log=27, enable_ldm=False)
     compressor = zstandard.ZstdCompressor(compression_params=parameters).compressobj()
     packed = compressor.compress(bytes(1000)) + compressor.flush()
-    with pytest.raises(SealError, match="does not open"):
+    with pytest.raises(SealError, match="cannot be decompressed"):
         open_blob(*blob_of(packed, size=1000, root=digest(bytes(1000))))
 
 
 def test_a_list_that_is_not_compressed_data_is_refused():
-    with pytest.raises(SealError, match="does not open"):
+    with pytest.raises(SealError, match="cannot be decompressed"):
         open_blob(*blob_of(b"not zstd", size=8, root=digest(b"not zstd")))
 
 
@@ -194,5 +194,5 @@ def test_a_trailer_comes_back_and_leaves_the_blob_as_it_is(data, size):
 
 def test_a_trailer_is_taken_only_from_the_chunks_that_were_signed():
     ref, _ = seal_blob(b"digests", bytes(32), b"signed")
-    with pytest.raises(SealError, match="other chunks"):
+    with pytest.raises(SealError, match="chunks that do not match"):
         open_trailer(ref, seal_blob(b"digests", bytes(32), b"forged")[1])

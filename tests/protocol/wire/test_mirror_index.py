@@ -58,14 +58,14 @@ def test_a_list_shows_no_name_and_no_key():
 
 def test_a_list_opens_for_nobody_without_the_key():
     other = MirrorRecord("qwen", 1, 0, RECORD.place, bytes([1] * 32))
-    with pytest.raises(SealError, match="does not open"):
+    with pytest.raises(SealError, match="cannot be decrypted"):
         open_list(seal_list(objects(), RECORD, NONCE), other)
 
 
 def test_a_list_of_another_place_is_refused():
     """Else a mirror could pass one stream's list off as another's."""
     other = MirrorRecord("qwen", 1, 0, bytes(16), RECORD.key)
-    with pytest.raises(SealError, match="does not open"):
+    with pytest.raises(SealError, match="cannot be decrypted"):
         open_list(seal_list(objects(), RECORD, NONCE), other)
 
 
