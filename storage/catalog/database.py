@@ -300,7 +300,8 @@ class Catalog:
                 if (epoch, version) <= (mark.epoch, mark.version):
                     raise NotNewerError(
                         f"{stream} version {version} (epoch {epoch}, manifest {short(manifest)}) is not newer than "
-                        f"version {mark.version} (epoch {mark.epoch}, manifest {short(mark.manifest)}): raise the version"
+                        f"version {mark.version} (epoch {mark.epoch}, manifest {short(mark.manifest)}): "
+                        "use a higher version number"
                     )
             database.execute(
                 "INSERT INTO marks VALUES (?, ?, ?, ?) ON CONFLICT (stream) DO UPDATE SET "
