@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 MAGIC: Final = b"PSDELTA2"
-"""As the length of a safetensors header, this would be impossible."""
+"""The first bytes of a mapped delta. No safetensors file begins with them, since the header would be too long."""
 
 PREFIX: Final = struct.Struct("<8sQQ")
 

@@ -19,7 +19,7 @@ from .dtypes import SAFETENSORS_DTYPES
 
 LENGTH_BYTES: Final = 8
 MAX_HEADER_BYTES: Final = 100_000_000
-"""The library's own limit."""
+"""The header size limit of the safetensors library."""
 METADATA_KEY: Final = "__metadata__"
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]

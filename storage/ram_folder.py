@@ -49,7 +49,10 @@ class RamFolder:
         return _outer(self.path) is not None
 
     def open(self) -> None:
-        """Claim the folder in RAM, or drop a link whose folder is gone or belongs to the original of a copied home."""
+        """Lock the folder if it is in RAM.
+
+        Remove the link if its target is gone or belongs to another copy of the home.
+        """
         if lookup.exists(self._aside) and not os.path.lexists(self.path):  # a crash has interrupted `_switch`
             self._aside.rename(self.path)
         remove_tree(Files(), self._aside)
@@ -98,9 +101,9 @@ class RamFolder:
 
     @contextmanager
     def moving(self) -> Iterator[Callable[[], None]]:
-        """Copy the folder to its other place, and yield a function that makes the path lead there.
+        """Copy the folder from disk to RAM or back, and yield a function that switches the path to the copy.
 
-        The copy that the path does not lead to is deleted afterwards. Also raises NoSpaceError.
+        The unused copy is deleted afterwards. Also raises NoSpaceError.
         """
         outer = _outer(self.path)
         remove_tree(Files(), self._aside)

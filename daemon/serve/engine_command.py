@@ -47,7 +47,7 @@ _CONFLICTS: Final = {
 _OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_instance"})
 """Values of --load-format with which the engine does not read the folder."""
 _PRELOADED: Final = "lora-paths"
-"""With this option, SGLang takes the rank and the modules from the adapters that it names."""
+"""An option that preloads adapters. With it, SGLang takes the rank and the modules from the adapters that it names."""
 _YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
 _NESTED_KEY: Final = re.compile(r"""([\w.-]+)\\?["']?[ \t]*:(?=\s*\\?["']?([\w.+-]*))""")
 """A key at any depth of JSON or YAML, with the first word of its value."""

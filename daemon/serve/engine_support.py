@@ -64,7 +64,7 @@ class Support:
     notice: str
     """A warning about the features that will not work, or "" if all will."""
     updates: bool = True
-    """False if not even full reloads can work."""
+    """False if no update can work, not even a full reload."""
     chooses_kernels: bool = False
     """Whether the plugin steers the engine to kernels that it can update."""
 

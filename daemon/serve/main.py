@@ -50,7 +50,7 @@ class GroupSettings:
     """The settings of a node whose engine runs on several nodes."""
 
     port: int
-    """Where the first node listens for the others."""
+    """The port on which the first node listens for the others."""
     credentials: Credentials
     settings: Mapping[str, str]
     """The options that must be equal on all nodes, keyed by the names that the user knows."""

@@ -20,7 +20,7 @@ from ...protocol.backoff import doubled
 from ..gateway.version_policy import Applied
 
 _TRIES: Final = 2
-"""Failed starts on a version before the host turns to an older one."""
+"""The number of failed starts on a version before the host falls back to an older one."""
 _RETRY_S: Final = 15.0
 _MAX_RETRY_S: Final = 600.0
 _ARGUMENTS: Final = re.compile(r"error: (argument |unrecognized arguments|ambiguous option|the following arguments)")

@@ -43,7 +43,7 @@ _REFUSAL: Final = re.compile(r"version ([0-9]+) cannot")
 
 
 def version_of(lease: AsyncLease) -> Applied:
-    """Return the fields by which the gate identifies a leased version."""
+    """Return a leased version's identity, in the form that the admission gate uses."""
     return Applied(lease.info.epoch, lease.version, lease.info.manifest, lease.info.label)
 
 

@@ -155,7 +155,7 @@ async def release(holds: contextlib.AsyncExitStack) -> None:
 
 
 async def _unheard(client: AsyncClient, stream: str, goal: _Goal) -> tuple[str, bool]:
-    """Describe the wait for a stream of which the daemon knows no version, and say whether it needs an operator."""
+    """Return a status line for a stream without any known version, and whether only an operator can end the wait."""
     if goal.is_early():
         return f"asking the cluster for the latest version of stream {stream}", False
     known: dict[str, ClusterStream] = {}

@@ -21,7 +21,7 @@ def bootstrap_chain(patches: Sequence[Transition], latest: bytes) -> tuple[Trans
 
 
 def is_sharded(gossip: Records, stream: str) -> bool:
-    """Return whether the latest version is sharded, or is a rollback without a copy that follows a sharded version.
+    """Return whether the latest version is sharded, or follows a sharded one only through rollbacks without a copy.
 
     Such a rollback has one part. Unlike an ordinary incremental patch, it has no `checksums`.
     """

@@ -17,7 +17,7 @@ from ..wire.manifest import Route, Transition
 from .shortest_path import plan_route
 
 _FAR: Final = WINDOW * 3 // 4
-"""Patches this many versions old are about to leave the gossip window."""
+"""The age in versions at which a patch is about to leave the gossip window."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,7 +77,7 @@ def owner(stream: str, own: Format | None) -> str:
 
 
 def formats_of(records: Records, stream: str) -> list[Member]:
-    """Return the formats of a main stream, its own first. An ordinary stream has none, and so has a further format.
+    """Return the formats of a main stream, its own first. For an ordinary stream or a further format, return none.
 
     The own format's name is empty if an earlier release has published its latest version.
     """

@@ -75,7 +75,8 @@ class Span:
     def merge(self, hosts: Mapping[str, list[HostState]], problems: Mapping[Member, str]) -> list[HostState]:
         """List each node under the format that it serves, given the hosts of each of `streams`.
 
-        Only a node with engines in several formats is listed for each. `problems` are those of a format's hosts.
+        A node is listed more than once only if it has engines in several formats. `problems` has the problem to report
+        for each format's hosts.
         """
         if not self.members:
             return hosts[self.stream]

@@ -388,9 +388,9 @@ class Gossip(NodeTable):
         return header
 
     def _make_room(self, window: Window, new: Header) -> None:
-        """At the limit, drop the epoch's oldest expired headers, so that they never keep out a new version.
+        """At MAX_HEADERS, drop the epoch's oldest expired headers, so that a new version's header always fits.
 
-        Those of held versions go last.
+        The headers of held versions are dropped last.
         """
         while window.count(new.epoch) >= MAX_HEADERS:
             spans, oldest = self.held_spans(new.stream), None

@@ -37,8 +37,10 @@ MAX_ENTRIES: Final = 1000
 
 FULL_WEIGHT: Final = 16
 CHUNKS_PER_RELAY: Final = 28
-"""Many small chunks pipeline better: a chunk is forwarded only when complete, and a lost packet delays it by a round
-trip."""
+"""The preferred number of chunks per relay.
+
+Many small chunks pipeline better: a chunk is forwarded only when complete, and a lost packet delays it by a round trip.
+"""
 
 GOOD_SHARE: Final = 12
 """If relays would get fewer chunks each than this, fewer relays are used. Otherwise all chunks would leave the origin

@@ -18,7 +18,7 @@ else:
     View = memoryview  # msgspec encodes both kinds alike, and decodes this one without a copy
 
 MAX_NODES: Final = 64
-"""A patch record has at most this many parts."""
+"""The most trainer nodes in one publish, because a patch record has at most this many parts."""
 
 BATCH_BYTES: Final = 4 * 1024 * 1024
 _ALIGNMENT: Final = 8
@@ -47,7 +47,7 @@ class Mode(IntEnum):
 
 
 class Stage(IntEnum):
-    """The stages in which trainer nodes obtain the parent's bytes that they lack. Unneeded stages are skipped."""
+    """The stages in which trainer nodes obtain the parent's bytes that they lack. Unneeded stages are left out."""
 
     OWN_SHARE = 0  # use the node's share, which may be of another version or cut differently
     SUM = 1  # return the element sums of the weights that the ranks have shown
@@ -115,7 +115,7 @@ class PartReport(msgspec.Struct, frozen=True, array_like=True):
     patches: list[PatchPart]
     subtrees: View
     edges: list[tuple[Counter, bytes]]
-    """The `edges` of the node's `PartialHashes`, whose other half is in `subtrees`."""
+    """The node's `PartialHashes.edges`. The field `subtrees` holds `PartialHashes.subtrees`."""
     elements: Counter
     changed: Counter
     leaf_sum: bytes = b""

@@ -21,7 +21,7 @@ Spread = Callable[[Callable[[Any], Any], Sequence[Any]], Iterable[Any]]
 """A function like `map`, which may use several threads."""
 
 _WINDOW: Final = 1 << 16
-"""About this many subtrees are joined at once."""
+"""The approximate number of subtrees in a window, which are joined at once."""
 _SAMPLES: Final = 16
 """The samples per window, from which the windows' bounds are chosen."""
 _MOST_PILES: Final = 16

@@ -244,7 +244,7 @@ class BlockTransfer:
             trade.announce(now_s)
 
     def _watch_partners(self, now_s: float) -> None:
-        """Pass over the partners with open requests or claims for as long as they are silent."""
+        """Pass over the partners that have open requests or claims, for as long as they are silent."""
         awaited: dict[int, float] = {}
         for trade in (each for each in self._trades.values() if not each.is_done):
             slack_s = trade.slack_s(now_s)

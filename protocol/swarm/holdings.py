@@ -157,7 +157,7 @@ class Holdings:
         return (header.epoch, header.version) if header else None
 
     def _newest_first(self) -> Iterator[bytes]:
-        """Yield the manifests that the publisher has announced. A node's record could name any."""
+        """Yield the manifests that the publisher has announced, newest first. Node records are not trusted for this."""
         if latest := self.gossip.head_header(self.stream):
             yield latest.digest  # it usually ends the search
         headers = (each for each in self.gossip.headers(self.stream) if each.subject is Subject.MANIFEST)

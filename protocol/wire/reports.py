@@ -10,13 +10,13 @@ import msgspec
 from ..ids import Attempt, Counter, Digest, StreamName, digest
 
 MAX_SUBSCRIBED: Final = 768
-"""Streams that fit in one subscription; more than a cluster can hold."""
+"""The most streams in one subscription. This is more than a cluster can hold."""
 MAX_GATEWAYS: Final = 32
-"""Gateways per host. With MAX_TEXT, this keeps one stream's report within a frame."""
+"""The most gateways in one host's report. With MAX_TEXT, this keeps one stream's report within a frame."""
 MAX_TEXT: Final = 200
 MAX_FAILURE: Final = 1000
 MAX_REACHED: Final = 8192
-"""Gateways per router."""
+"""The most gateways in one router's report."""
 REACHED_ID_BYTES: Final = 4
 RESTART: Final = "restart"
 """The `method` of a gateway that serves nothing because its engine is being started."""

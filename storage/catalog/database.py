@@ -42,7 +42,7 @@ UNION SELECT 'leases' FROM leases
   WHERE (typeof(id), typeof(stream), typeof(epoch), typeof(version)) != ('text', 'text', 'integer', 'integer')
   OR (typeof(manifest), typeof(expires_at), typeof(state), typeof(boot)) != ('blob', 'real', 'integer', 'blob')
 """
-"""One flipped bit can change a value's type in SQLite's format, and its own check accepts that."""
+"""Finds rows with a wrong type. One flipped bit can change a value's type, and SQLite's own check accepts that."""
 
 
 class Mark(NamedTuple):

@@ -14,7 +14,7 @@ from typing import Final
 from ..files import Files, named, sync_folder
 
 _PREFIX_BYTES: Final = 6
-"""A file name then has room for 19 objects. A publish signs at most 8."""
+"""The bytes of each digest in the file name, which then has room for 19 objects. A publish signs at most 8."""
 
 
 class Withdrawals:

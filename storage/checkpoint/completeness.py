@@ -46,7 +46,7 @@ _ENGINE_JSON: Final = (
     "tekken.json",
     "modules.json",
 )
-"""JSON files that engines parse when they load a checkpoint."""
+"""The JSON files that engines parse when they load a checkpoint."""
 
 _ENGINE_FILES: Final = (*_ENGINE_JSON, "*.jinja", "*.model", "*.tiktoken", "merges.txt", "vocab.txt")
 _MAX_JSON_BYTES: Final = 128 * 1024 * 1024

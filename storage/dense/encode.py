@@ -23,7 +23,7 @@ SOURCE: Final = SIZE + 1
 """The column of a range that has the address of its bytes."""
 
 RECORD_BYTES: Final = 3 << 20
-"""A record takes no range that would make it larger. More rare values would make the codes of all others longer."""
+"""The size limit for adding a range to a record. In a larger record, rare values would lengthen all other codes."""
 
 _HEADER: Final = MAGIC + bytes((VERSION, 0))
 _HEADER_WORD: Final = np.uint64(int.from_bytes(_HEADER, "little"))

@@ -61,7 +61,7 @@ from .sources import (
 from .sums import RunningSums
 
 _RUN_BLOCKS: Final = 256
-"""The most blocks in one call of the kernel, which cannot be cancelled. It takes under a second."""
+"""The most blocks in one kernel call. A call cannot be cancelled, and this many take under a second."""
 
 _RUN_FILES: Final = 16
 _PREAD: Final = c_function("pread")

@@ -39,7 +39,7 @@ from .snapshot import NotReproducedError, SnapshotChunks
 from .sources import NewBytes, Parent, c_function
 
 MAX_CONTENTS: Final = 4 * 1024 * 1024
-"""Most bytes of contents in one chunk."""
+"""The most plaintext bytes in one chunk."""
 
 MIN_PIECE_BYTES: Final = 32 * 1024
 _SPARE: Final = 8

@@ -95,7 +95,7 @@ class Listing(ABC):
         return counts
 
     def _places(self, tiles: _Ints, counts: _Ints, starts: _Ints) -> _Ints:
-        """Return (2, n) places for the indices and values of all tiles of some tensors, which begin at `starts`."""
+        """Return the (2, n) file offsets of each tile's indices and values. Those of its tensor begin at `starts`."""
         owners, before = tiles[:, 0], np.cumsum(counts) - counts
         before -= before[np.arange(len(tiles)) - tiles[:, 1] // merge.TILE_BYTES]
         places: _Ints = starts[:, owners] + before * self._tiles.table.widths[:, owners]
@@ -109,7 +109,7 @@ class Listing(ABC):
         return {}
 
     def _spread(self, work: Callable[[slice], None], weights: _Ints, check: Callable[[], None]) -> None:
-        """Call `work` in threads, for runs of tiles that weigh up to about WORK_BYTES."""
+        """Call `work` in threads on slices of the tiles, each with `weights` that total at most about WORK_BYTES."""
         each = max(int(weights.sum()) // self._threads, WORK_BYTES // 16)
         groups = (np.cumsum(weights) - weights) // min(each, WORK_BYTES)
         bounds = [0, *(np.flatnonzero(groups[1:] != groups[:-1]) + 1).tolist(), len(weights)]

@@ -75,7 +75,7 @@ _BATCH_BYTES: Final = 64 << 20
 """One kernel call applies the steps of about this many bytes of chunks."""
 
 _THREAD_BYTES: Final = 256 << 10
-"""One more thread reads chunks for each multiple of this in a chunk's size. Small chunks mostly need the GIL."""
+"""Chunks are read with one extra thread per this many bytes of chunk size. Small chunks mostly need the GIL."""
 
 _THREAD_READS: Final = 16
 
@@ -108,7 +108,7 @@ class _Geometry:
 
 
 class _Records:
-    """A chunk's records, by what they need. Each mask has one entry for each record."""
+    """A chunk's records, classified by the old bytes that they need. Each mask has one entry for each record."""
 
     def __init__(self, index: ChunkIndex, segments: Spans) -> None:
         self._index, rows = index, index.records
@@ -126,7 +126,7 @@ class _Records:
         return self.segments[mask[self.owners]]
 
     def cut(self, mask: NDArray[np.bool_]) -> Spans:
-        """Return the ranges of the chunk that hold its header and these records."""
+        """Return the byte ranges of the chunk that hold its header and these records."""
         edges = np.append(self._index.records[:, START], self._index.data.size)
         return np.append(0, edges[np.diff(np.concatenate(([True], mask, [False])))]).reshape(-1, 2)
 
@@ -232,7 +232,7 @@ def is_reversible(chunk: Chunk) -> bool:
 
 
 class _Survey(NamedTuple):
-    """Where a hop's chunks have steps, and where they have other records: rows of start, end, 0, chunk and its size."""
+    """The ranges in which a hop's chunks have steps, and other records. A row has start, end, 0, chunk and its size."""
 
     steps: Numbers
     others: Numbers
@@ -293,7 +293,7 @@ class _Patch:
 
 
 class _Reach(NamedTuple):
-    """Where the hops from number `first` on have steps, and where they have other records."""
+    """The ranges in which the hops from number `first` on have steps, and those in which they have other records."""
 
     first: int
     steps: SpanIndex
@@ -472,7 +472,7 @@ class Replay:
         return wanted, stages[::-1]
 
     def _survey_before(self, end: int) -> _Reach:
-        """Learn where some hops before `end` write.
+        """Find out which ranges some of the hops before `end` write.
 
         This at most doubles the chunks that were read, since a later hop may replace all that is wanted.
         """
@@ -518,7 +518,7 @@ class Replay:
     def _visit(
         self, stage: _Stage, work: Callable[[_Records], tuple[Spans, Spans]], *, again: bool
     ) -> tuple[Spans, Spans]:
-        """Call `work` for each chunk with other records than steps, and merge the results."""
+        """Call `work` for each chunk of a stage that has non-step records, and merge the results."""
 
         def visit(number: int) -> tuple[Spans, Spans]:
             chunk = self._chunk(self._patches[stage.hops[0]], number, again=again)
@@ -553,7 +553,7 @@ class Replay:
         return window, merged(ranges[is_known])
 
     def _apply(self, stage: _Stage, window: Window, known: Spans) -> Spans:
-        """Move the window's `known` bytes across a stage, and return which of the wanted ones are known then."""
+        """Apply a stage to the window's `known` bytes, and return which of the wanted bytes are known afterwards."""
         if stage.others:
             apply = partial(self._patches[stage.hops[0]].apply, window=window, wanted=stage.wanted, known=known)
             gained, lost = self._visit(stage, apply, again=False)
@@ -570,7 +570,7 @@ class Replay:
         return known
 
     def _chunks(self, rows: Numbers, window_end: int) -> list[PlacedChunk]:
-        """Return the chunks of some rows. The next window probably follows this one."""
+        """Return the parsed chunks of some rows. Those that reach past `window_end` stay cached for the next window."""
         chunks, missing, size_bytes = [], [], 0
         for _, end, hop, number, size in rows.tolist():
             patch, again = self._patches[hop], end > window_end

@@ -30,13 +30,13 @@ from .replay import Extent, Read, Replay
 from .snapshot_source import SnapshotSource
 
 _PIECE_BLOCKS: Final = 8
-"""The unit of comparing and journaling. The journal takes a whole piece once its changes would be as large."""
+"""The blocks in a piece, the unit of comparing and journaling. A piece with many changes is journaled whole."""
 
 _RUN_BLOCKS: Final = 24
 """The blocks in a run. A record covers up to 4 blocks, and one that crosses a boundary is decoded by both runs."""
 
 _BYTES_PER_RUN_BYTE: Final = 3
-"""A thread also needs memory for the differences or a snapshot's bytes, and for decoding."""
+"""The memory that a thread needs per byte of its run: for the run, its differences, and decoding."""
 
 
 class _Buffers(NamedTuple):

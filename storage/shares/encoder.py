@@ -273,7 +273,7 @@ class ShareEncoder:
         return outcome == intake.FULL
 
     def _finish_run(self, update: ShareUpdate, chunk: InPlaceChunk) -> None:
-        """Encode what the kernel has left of a run: dense ranges, batches that the share lacks, and the snapshot."""
+        """Encode the rest of a run in Python: dense ranges, batches that the share lacks, and the snapshot."""
         run, placed = chunk.run(), update.table.placed
         chunk.encode_left(run)
         for number in chunk.apart():

@@ -243,7 +243,7 @@ class InPlaceChunk:
         return self._locate(segments)[3], self
 
     def _map_run(self) -> None:
-        """Supply the addresses that the kernel lacks, and the sums that a share of an earlier release lacks."""
+        """Map the run's unmapped batches for the kernel, and compute their sums if an earlier release stored none."""
         for number in self.run():
             if self._share.olds[number] == intake.UNMAPPED:
                 key = self._table.keys[number]
@@ -262,7 +262,7 @@ class InPlaceChunk:
         return old
 
     def _write(self, changes: Batch, keys: list[str], sizes: list[int]) -> None:
-        """Log the old values, write the new ones, and move the sums."""
+        """Log the old values, write the new ones, and update the element sums."""
         segments = changes.segments
         rows, places, offsets, addresses = self._locate(segments)
         if changes.positions is None or changes.old is None:

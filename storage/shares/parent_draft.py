@@ -26,10 +26,10 @@ from .encoder import SlotParent
 from .pieces import ExtentIndex, ShareReader, checksum, file_positions, read_batch
 
 _SPARE_BYTES: Final = 1 << 30
-"""This much of the disk stays free, or a twentieth of a small one."""
+"""The disk space that stays free. On a small disk it is a twentieth of the disk."""
 
 _SPARE_MEMORY_BYTES: Final = 8 << 30
-"""The same for the memory behind a tmpfs, whose own size says nothing about what the trainer has left."""
+"""The memory that stays free if the folder is on tmpfs. A tmpfs's size does not show what the trainer has left."""
 
 
 class ParentPlaces:
@@ -145,13 +145,13 @@ class ParentDraft:
         for_each(keep, (batch for batch in window.batches if batch.key in window.data), self._threads)
 
     def keep_weights(self, batch: PlacedBatch, data: Bytes) -> None:
-        """Store a batch of the ranks' weights, if the share lacks it and there is room. Thread-safe."""
+        """Store a batch of the trainer's current weights, if the share lacks it and there is room. Thread-safe."""
         if not (self._slot or self._baseline.has(batch.key) or batch.key in self.made) and self._has_room(batch):
             self._baseline.write_scratch(self._weights_folder / batch.key, data)
             self._weights[batch.key] = checksum(data)
 
     def weights(self, index: ExtentIndex) -> ShareReader:
-        """Return the stored weights as a share of the version that `index` is for."""
+        """Return a reader of the batches from `keep_weights`, whose positions `index` gives."""
         return ShareReader(self._weights_folder, self._weights, index)
 
     def drop_weights(self) -> None:
@@ -174,7 +174,7 @@ class ParentDraft:
         return hasher.merge(found)
 
     def judge(self, wrong: Collection[int]) -> dict[str, bytes]:
-        """Take back the unverified batches that touch a wrong block, and return their checksums. Accept the others."""
+        """Reject the unverified batches that touch a `wrong` block, and return their checksums. Accept the others."""
         doubted = [key for key, batch in self.unverified.items() if any(n in wrong for n in self.places.blocks(batch))]
         self.unverified = {}
         return {key: self.made.pop(key) for key in doubted}

@@ -20,7 +20,7 @@ from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes
 
 _CACHED_BATCHES: Final = 32
-"""A block has rows from a batch of each rank, and the next block has more from the same batches."""
+"""The batches to cache. A block has rows from a batch of each rank, and the next block uses the same batches."""
 
 
 def checksum(data: Bytes | bytes) -> bytes:

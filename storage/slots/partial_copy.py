@@ -152,11 +152,14 @@ class PartialCopy:
             self._present[run] = self._matches[self.manifest][run] = True
 
     def give_up(self, blocks: Iterable[int]) -> None:
-        """Count blocks of earlier versions as missing. They can be read until they are overwritten."""
+        """Count blocks of earlier versions as missing. They can still be read until they are overwritten."""
         self._present[list(blocks)] = False
 
     def locate(self, manifest: bytes, file: int, offset: int) -> int | None:
-        """Return the number of the local block that got this byte of `manifest`, or None. It may be overwritten."""
+        """Return the number of the local block that was filled with this byte of `manifest`, or None.
+
+        It may have been overwritten since.
+        """
         first = self.layout.derived(_firsts).get(_identity(self._versions[manifest][1], file))
         block = None if first is None else first + offset // BLOCK_BYTES
         return block if block is not None and self._matches[manifest][block] else None

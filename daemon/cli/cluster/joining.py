@@ -27,7 +27,7 @@ from ...trainer.outage import HEAD_S, RETRY_S, outage_limit_s
 _log: Final = structlog.get_logger(__name__)
 
 _TOKEN_ADDRESSES: Final = 4
-"""How many of a token's addresses are used. The head comes first, and other issuers must not displace --address."""
+"""How many of a token's addresses are added. The head comes first, and other issuers must not displace --address."""
 _LOCKED_S: Final = 120.0
 """How long another command may take to join with the same home."""
 _MARGIN: Final = dt.timedelta(minutes=10)

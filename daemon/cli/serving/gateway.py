@@ -83,7 +83,7 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
     "--full-delta-check",
     is_flag=True,
     default=None,
-    help="Reload the whole model for the delta check, which makes those updates slow.",
+    help="Reload the whole model for delta checks, which makes those updates slow.",
 )
 @click.option(
     "--verify-period",

@@ -54,7 +54,7 @@ _GATEWAY: Final = _borrowed(
 
 class _Serve(sections.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments, and add to a usage error that the engine's options go after '--'."""
+        """Parse the arguments. For an unknown option, add a hint that the engine's options go after '--'."""
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:

@@ -234,7 +234,7 @@ class Leader(OtherNodes):
         return msgspec.structs.replace(order, served=self.served)
 
     def _laggard(self) -> str:
-        """Name a member that keeps the running engine from this node's newest version."""
+        """Return a status line about a member that keeps the engine from this node's newest version, or ""."""
         model = self._updater.context.model
         for seat in self.seats if self._order.start else ():
             if not seat.silence and seat.lacks(model.view.current) and model.waiting_s(None) > _BEHIND_S:
@@ -242,7 +242,7 @@ class Leader(OtherNodes):
         return ""
 
     def awaited(self, version: Version) -> tuple[str, bool] | None:
-        """Name the first member that the start has to wait for."""
+        """Return a status line about the first member that the start has to wait for."""
         if absences := [seat.absence for seat in self.seats if seat.absence]:
             more = f", and {len(absences) - 1} more are missing" if len(absences) > 1 else ""
             return f"waiting for the other nodes: {absences[0]}{more}", False

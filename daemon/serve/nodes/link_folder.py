@@ -15,7 +15,7 @@ from ...errors import InUseError, reason
 from ...gateway.update.links import Links, make_private
 
 SHARED: Final = Path("/dev/shm")  # noqa: S108 -- `reserve` checks the owner
-"""Every node has this folder, and no other node sees it. The links take no space there."""
+"""The parent of the link folders. It exists on every node and is private to each. The links take no space there."""
 _REMEDY: Final = "choose another --group-port on all nodes"
 
 

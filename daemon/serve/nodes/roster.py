@@ -12,7 +12,7 @@ from ...client.aio_client import AsyncClient
 from ...ipc.errors import LocalError
 
 _KNOWN_S: Final = 30.0
-"""How long a revocation may go unnoticed."""
+"""How long the list of members is cached, and so how long a revocation may go unnoticed."""
 _UNKNOWN_S: Final = 1.0
 _ASK_S: Final = 1.0
 

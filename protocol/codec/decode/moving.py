@@ -39,7 +39,7 @@ STREAM_PADDING: Final = 32
 DENSE_EVENTS: Final = 4096
 
 QUEUES: Final = 256
-"""Tiles share the queues in turn. This many span two of the largest records."""
+"""The number of queues, which tiles use in rotation. Together they span two of the largest records."""
 
 # The columns of a queue's head. An entry of the queue is an element's number from POINTER on, and then its step.
 # SUM only keeps the compiler from dropping some loads.
