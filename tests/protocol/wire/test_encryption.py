@@ -74,15 +74,15 @@ def test_a_chunk_sealed_under_the_opening_opens_under_the_transition():
 )
 def test_a_chunk_does_not_open_elsewhere(elsewhere):
     sealed = ChunkSealer(OPENING, 0).seal(3, b"weights")
-    with pytest.raises(SealError, match=r"chunk 3 .*open.*key"):
+    with pytest.raises(SealError, match=r"chunk 3 cannot be decrypted.*key"):
         ChunkSealer(msgspec.structs.replace(OPENING, **elsewhere), 0).open(3, sealed)
 
 
 def test_a_chunk_does_not_open_under_another_ordinal_or_part():
     sealed = ChunkSealer(OPENING, 0).seal(3, b"weights")
-    with pytest.raises(SealError, match=r"chunk 4 .*open"):
+    with pytest.raises(SealError, match=r"chunk 4 cannot be decrypted"):
         ChunkSealer(OPENING, 0).open(4, sealed)
-    with pytest.raises(SealError, match=r"chunk 3 .*open"):
+    with pytest.raises(SealError, match=r"chunk 3 cannot be decrypted"):
         ChunkSealer(OPENING, 1).open(3, sealed)
 
 

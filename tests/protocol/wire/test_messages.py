@@ -99,7 +99,7 @@ def test_arbitrary_bytes_raise_only_protocol_errors(data):
         ([20, 0, 0, 16, b""], "`bytes` of length >= 1"),
         ([20, 0, 10, 16, bytes(7)], "piece.* 17.* 16 bytes"),
         ([20, 0, 0, 2**20, bytes(PIECE_BYTES + 1)], "`bytes` of length <= 49152"),
-        ([16, ATTEMPT, [[3, 2]]], "do not rise: 3..2"),
+        ([16, ATTEMPT, [[3, 2]]], "are not ascending: 3..2"),
         ([16, ATTEMPT, [[0, 4], [5, 9]]], "5..9 after 4"),
         ([16, ATTEMPT, [[5, 9], [0, 1]]], "0..1 after 9"),
         ([21, ATTEMPT, 0, [[5, 9], [9, 12]]], "9..12 after 9"),
