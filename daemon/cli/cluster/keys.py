@@ -112,7 +112,7 @@ def confirm(*, home: Home, as_json: bool) -> None:
 @ca_dir
 @options.json
 def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> None:
-    """Make this node the publisher of STREAM and its formats, in a new epoch.
+    """Make this node the publisher of STREAM, in a new epoch. Its formats move too.
 
     Use it after losing the head, or to create a stream while the CA is offline.
     Publishing continues from the latest version on this node.

@@ -59,7 +59,7 @@ def list_streams(*, as_json: bool, home: Home, socket: Path | None) -> None:
 @options.json
 @options.home
 def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Home) -> None:
-    """Delete a stream with all its formats, versions and pins on every node.
+    """Delete a stream with all its versions and pins on every node. Its formats go too.
 
     The name STREAM.FORMAT deletes only that format.
     Needs the CA's key and a running daemon. Each node frees the space once its leases on the stream have ended.
@@ -152,7 +152,7 @@ def _caught_up(client: Client) -> ClusterStreams:
 @options.home
 @options.socket
 def free(*, name: str, yes: bool, force: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Delete this node's data of a stream or format that it no longer follows."""
+    """Delete this node's data of a stream that it no longer follows. The same goes for formats."""
     client = client_of(home, socket)
     cluster = client.cluster_streams()
     further = _further_formats(cluster, name)

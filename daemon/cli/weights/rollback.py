@@ -29,7 +29,7 @@ _VERSION: dict[str, Any] = {
 @options.home
 @options.socket
 def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Publish an earlier version's files as a new version, in all formats.
+    """Publish an earlier version's files as a new version. This covers all formats.
 
     Run it on the head. Stop the trainer first, or its next step replaces the rollback.
     """

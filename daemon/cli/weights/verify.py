@@ -34,7 +34,7 @@ _LOOK_S: Final = 0.2
 def verify(
     *, stream: str, format_name: str | None, repair: bool, as_json: bool, home: Home, socket: Path | None
 ) -> None:
-    """Verify this node's files, in all formats, against their signed hashes.
+    """Verify this node's files against their signed hashes. This covers all its formats.
 
     On a node that rebuilds on demand, it checks the older version that the files hold, without updating them.
     """
