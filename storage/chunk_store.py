@@ -71,7 +71,7 @@ class ChunkStore:
         self.may_be_torn = True
         """Whether chunks found at start-up are hashed before a sync.
 
-        False on a head, which has synced its chunks already.
+        False on a head, which syncs each chunk before it counts as stored. Hashing its snapshot would delay a publish.
         """
         self._root = root
         self._place = str(root)
@@ -218,7 +218,7 @@ class ChunkStore:
         return data
 
     def is_at_hand(self, name: bytes) -> bool:
-        """Whether a chunk was used so recently that it is in the page cache, so that reading it waits for no disk."""
+        """Whether a chunk is verified, and was used so recently that it is probably still in the page cache."""
         with self._lock:
             return name in self._at_hand and self._is_trusted(name)
 

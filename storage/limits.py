@@ -19,7 +19,7 @@ STACK_BYTES: Final = 8 << 20
 _WORKER_BYTES: Final = 128 << 20
 """A worker's address space besides its stack: 64 MiB for its malloc arena, and as much for its buffers."""
 _SHARE: Final = 4
-"""The fraction of a limit's headroom that one pool may take. The rest is for other pools and mapped checkpoints."""
+"""One pool may take 1/_SHARE of a limit's headroom. The rest is for other pools and mapped checkpoints."""
 _AMPLE_TASKS: Final = 2048
 
 

@@ -29,7 +29,10 @@ MIN_BYTES: Final = 64 << 20
 """A smaller folder is cheap to rewrite on any disk."""
 
 SPARE: Final = 4
-"""A folder moves to RAM if the free memory is this many times its size. It moves back below twice its size."""
+"""A folder moves to RAM if the free memory is this many times its size.
+
+It moves back to disk once the free memory is less than twice its size.
+"""
 
 _PREFIX: Final = "patchswarm-ram-"
 _OWNER: Final = "owner"

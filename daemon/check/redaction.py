@@ -13,7 +13,7 @@ _SECRET_NAME: Final = re.compile(
 )
 _PLACE_NAME: Final = re.compile(r"(dir|path|file|addr|address|host|name|model)$")
 _SECRET_OPTIONS: Final = ("--api-key", "--hf-token", "--ssl-keyfile-password")
-"""Prefixes of secret options. The engines accept abbreviations, which `_SECRET_NAME` would miss."""
+"""Secret options whose abbreviations are hidden too. The engines accept those, and `_SECRET_NAME` would miss them."""
 _PLAIN: Final = re.compile(r"[\w.,+-]{0,31}", re.ASCII)
 _URL: Final = re.compile(r"\b[a-z][a-z0-9+]*://(?!127\.0\.0\.1\b)[^\s'\"]+")
 _PATH: Final = re.compile(r"(?<![\w.)/])(?!/v1/|/patchswarm/)(/[^\s/'\"]+){2,}")

@@ -173,7 +173,7 @@ class EngineCommand:
         return replace(self, arguments=(*options, *self.arguments, *last), variables={**self.variables, **variables})
 
     def loading(self, folder: Path) -> EngineCommand:
-        """Return the command with the environment variables that the model in `folder` needs. This blocks."""
+        """Return the command with the options and variables that the model in `folder` needs. This blocks."""
         if self.kind == "sglang":
             if options := model_options(folder, self._given, os.environ):
                 why = "SGLang's default on Blackwell needs input scales, which this model lacks"

@@ -109,7 +109,7 @@ def _judge(found: _Found, supported: ReleaseRange, route: str) -> Support:
         return result(notice=f"the engine has no plugin, {_FULL}; {_INSTALL}")
     if supported.is_newer(found.release) or is_below:
         notice = "the plugin will try deltas under its usual checks, and updates are full reloads if it cannot load"
-        notice += "; if deltas work, --rebuild on-demand saves a new home from writing files at each step"
+        notice += "; if deltas work, --rebuild on-demand lets a new home skip writing the files at each step"
         return result(notice=f"{engine} is not among the supported releases ({supported}): {notice}")
     if supported is vllm.SUPPORTED and not found.has_range and series not in {(), (0, 35)}:
         notice = f"the engine's plugin is made for vLLM 0.35, so updates of {engine} may be full reloads"

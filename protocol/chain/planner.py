@@ -110,9 +110,9 @@ class ChainPlanner:
         self.mirrored: dict[str, frozenset[bytes]] = {}
         """By stream, the publish IDs of the patches that the mirror holds completely."""
         self.seeding: set[str] = set()
-        """The streams for which this trainer node downloads only the metadata that names its own chunks."""
+        """The streams of which this trainer node wants no version, only the metadata that names its own chunks."""
         self.prefers_steps = False
-        """Whether this host rebuilds on demand, so that only incremental patches save it a pass over the model."""
+        """Whether this host rebuilds on demand. Any patch but an incremental one then costs a pass over the model."""
         self.own_record: Callable[[], NodeRecord | None] = lambda: None
         """Returns this node's record, which shows its versions and engines.
 
@@ -246,7 +246,7 @@ class ChainPlanner:
         self.check_ready(stream)
 
     def _route(self, following: FollowedStream, target: bytes) -> tuple[Transition, ...] | None:
-        """Return the cheapest chain to the latest version, or a begun chain to `aim` if that needs fewer bytes."""
+        """Return the cheapest chain to the latest version, or a started one to `aim` if no more bytes of it remain."""
         following.passed_over, following.avoids_skip = (), False
         if following.partial:
             return self._chain_to(target, following)
@@ -657,8 +657,8 @@ class ChainPlanner:
     def wanted_metadata(self) -> list[PatchState]:
         """Return the patches of which only the metadata is wanted, for example to compare a local base.
 
-        This includes a chain that was not chosen. Its trainer nodes may offer no chunks until they get its index from
-        this node.
+        This includes a chain that was passed over for lack of offers. Its trainer nodes may be waiting for its index
+        from this node before they offer chunks.
         """
         for stream in self.seeding - self._unread.keys():
             self._unread[stream] = self._without_metadata(stream)

@@ -17,7 +17,7 @@ _COMPARISONS: Final = 16
 
 QUIET_TICKS: Final = 3
 BUSY_RECORDS: Final = 32
-"""Peers at other sites are consulted after several consecutive ticks that each brought fewer records than this."""
+"""Peers at other sites are consulted after QUIET_TICKS ticks in a row that each brought fewer records than this."""
 
 MOST_TICKS: Final = 30
 """Peers at other sites are consulted after this many ticks at the latest, whatever the neighbors send."""

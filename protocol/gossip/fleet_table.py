@@ -50,7 +50,7 @@ class HostState:
     online: bool
     age_s: float
     release: str | None = None
-    """The host's release, as in `record`. It is None while that record predates the daemon's latest start."""
+    """The host's release, as in `record`. It is None unless that record is from the daemon's latest start."""
     call: UpdateCall | None = None
     traffic: TrafficReport | None = None
     format: str = ""

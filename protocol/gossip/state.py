@@ -202,7 +202,7 @@ class Gossip(NodeTable):
     def finished(self, stream: str, version: tuple[int, int], attempt: bytes) -> bool:
         """Whether the publish `attempt` became this (epoch, version).
 
-        Also True if an announced manifest has not arrived.
+        It is also True if a manifest of that version is announced but has not arrived, since that may be the one.
         """
         manifests = (self.manifests.get(each.digest) for each in self._window(stream).at(version, Subject.MANIFEST))
         return any(each is None or each.attempt == attempt for each in manifests)
@@ -388,7 +388,7 @@ class Gossip(NodeTable):
         return header
 
     def _make_room(self, window: Window, new: Header) -> None:
-        """At MAX_HEADERS, drop the epoch's oldest expired headers, so that a new version's header always fits.
+        """At MAX_HEADERS, drop the epoch's oldest expired headers, so that they never keep out a new version.
 
         The headers of held versions are dropped last.
         """
@@ -460,7 +460,7 @@ class Gossip(NodeTable):
         return body
 
     def _find_head(self, stream: str, name: bytes) -> None:
-        """Make the manifest `name` the newest if it is. Of two manifests of one version, the larger digest wins."""
+        """Make the manifest `name` the stream's latest if it is newer. Within a version, the larger digest wins."""
         order = self.manifests[name].epoch, self.manifests[name].version, name
         known = self._heads.get(stream)
         if known is None or order > (self.manifests[known].epoch, self.manifests[known].version, known):

@@ -160,7 +160,7 @@ class LateImports:
     def _is_before_copy(self, patch: PatchState) -> bool:
         """Whether an incremental patch leads up to this node's partial copy.
 
-        Only joiners with blocks as old need it too.
+        Another joiner needs it only if its own blocks are as old.
         """
         return _copied(self._gossip.nodes[self._node], patch.stream) >= [patch.version]
 
@@ -236,7 +236,7 @@ class LateImports:
     ) -> None:
         """Set this site's share of the chunks to take from suppliers.
 
-        It becomes all chunks once they have been idle a while.
+        The site takes all chunks once this node has had no request open with a supplier for PATIENCE_S.
         """
         of = patch.transition or patch.opening
         origins = {part.node for part in of.parts} if of else set()

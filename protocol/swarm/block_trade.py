@@ -50,7 +50,7 @@ _LONGEST_SETTLING_S: Final = 0.05
 _MOST_YIELDED: Final = 3
 """After yielding this many runs to neighbors, a host imports the next regardless.
 
-Mirrored claims could otherwise block it.
+A neighbor that repeats each of its claims could otherwise block it.
 """
 _STARVED_S: Final = 15.0
 """A host that depends on its neighbors ignores their promises once they have supplied nothing for this long."""

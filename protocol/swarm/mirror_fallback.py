@@ -25,7 +25,11 @@ MAX_SILENCES: Final = 3
 """Failed downloads of one chunk before another chain is planned. A corrupt or missing chunk causes that at once."""
 
 DOUBT_S: Final = 120.0
-"""After such a failure, planning assumes for this long that the mirror lacks the patch."""
+"""How long the planner assumes that the mirror lacks a patch after one of its chunks could not be downloaded.
+
+This starts when the chunk is missing or corrupt, or has failed MAX_SILENCES times. In the last case, it ends early if
+any chunk arrives from the mirror.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -106,7 +106,7 @@ class PeerState:
         return self.record is not None and (self.record.follow == ("*",) or matches_stream(self.record.follow, stream))
 
     def promised(self, attempt: bytes) -> ChunkSet | None:
-        """Return the chunks of a patch that the peer advertises, or none if the peer is mute."""
+        """Return the chunks of a patch that the peer advertises, or None if it has stopped sending chunks."""
         return None if self.score.is_mute else self.offers.advertised(attempt)
 
     def has_room(self) -> bool:

@@ -87,6 +87,6 @@ class DataFrameCodec:
         if sequence != self._received or zero:
             raise FrameError(f"data frame {sequence} arrived when frame {self._received} was expected")
         if size > MAX_CHUNK_BYTES:
-            raise FrameError(f"data frame announces a chunk of {size} bytes, which is not a valid size")
+            raise FrameError(f"data frame announces a chunk of {size} bytes, over the limit")
         self._received += 1
         return name, size

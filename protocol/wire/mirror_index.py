@@ -89,7 +89,7 @@ def open_list(sealed: bytes, record: MirrorRecord) -> list[tuple[ObjectKind, byt
             data = reader.read(MAX_LIST_BYTES + 1)
     except (InvalidTag, zstandard.ZstdError):
         raise SealError(
-            f"the mirror's index of {record.stream} cannot be decrypted: it is damaged, or belongs to another cluster"
+            f"the mirror's index of {record.stream} cannot be decrypted: it is damaged or of another stream or cluster"
         ) from None
     listed: list[Listed] = unpack(data, list[Listed], limit=MAX_LIST_BYTES)
     return [(each.kind, each.data) for each in listed]

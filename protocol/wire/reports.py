@@ -144,7 +144,7 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     round: Counter
     streams: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)]
     awaited: Annotated[tuple[tuple[StreamName, Order], ...], msgspec.Meta(max_length=MAX_AWAITED)] | None = None
-    """The versions that the observer's barriers wait for. None, which releases up to 0.3.0 send, means any version."""
+    """The versions that the observer's barriers want served. None, as from releases up to 0.3.0, means any version."""
 
 
 class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

@@ -227,7 +227,7 @@ def _scan(
 ) -> Any:
     """Run `scan_range` on `size` bytes from byte `at` of region `index` in block `number`, and update its sum.
 
-    Returns False if the range needs a dense record instead.
+    Returns False if the range was left unencoded, as when it has no old bytes or too many changes.
     """
     kind = shared.regions[index, KIND]
     found, compared, bits = events.counts[FOUND], events.elements[kind], KINDS[kind, ELEMENT_BITS]

@@ -169,8 +169,6 @@ class Renumbered:
         """Renumber (region, offset, size) rows for `files`. A region that they lack becomes negative.
 
         Raises CodecError.
-
-        Raises CodecError.
         """
         if (highest := segments[:, 0].max(initial=-1)) >= len(self._numbers):
             raise CodecError(f"region {highest} is not in the layout of {len(self._numbers)} regions")

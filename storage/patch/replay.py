@@ -570,7 +570,7 @@ class Replay:
         return known
 
     def _chunks(self, rows: Numbers, window_end: int) -> list[PlacedChunk]:
-        """Return the parsed chunks of some rows. Those that reach past `window_end` stay cached for the next window."""
+        """Return the parsed chunks of some rows. Those that reach past `window_end` are kept in the cache longer."""
         chunks, missing, size_bytes = [], [], 0
         for _, end, hop, number, size in rows.tolist():
             patch, again = self._patches[hop], end > window_end

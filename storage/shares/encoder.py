@@ -194,7 +194,7 @@ class ShareEncoder:
     def limit_open_chunks(self, count: int) -> None:
         """Let only `count` threads fill chunks at a time.
 
-        Other threads take their place while they verify their chunks.
+        While a thread verifies its chunk, another one takes over the ranks' buffers.
         """
         self._turns = self._turns or threading.Semaphore(count)
 

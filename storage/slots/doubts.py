@@ -223,7 +223,7 @@ class Exposure:
         self._ahead = max(self._ahead, order)
 
     def doubt_deltas(self, orders: Collection[Order], reason: str, damage: Damage = ANYWHERE) -> None:
-        """Record a doubt about the deltas to these versions and all later ones. `save` makes it durable."""
+        """Record a doubt about the deltas to these versions and those made since. `save` makes it durable."""
         if new := [order for order in orders if not self._doubts.about_patch(order)]:
             self._doubts.note(min(new), max(*new, self._ahead), reason, damage)
 

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class SlotLock:
-    """A reentrant lock. While one thread holds it, lookups by other threads return their values from before that."""
+    """A reentrant lock. While one thread holds it, other threads' lookups see the state from when it was taken."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()

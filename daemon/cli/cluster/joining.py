@@ -83,7 +83,7 @@ def refresh(
 def adopt_right(home: Home, token: Token) -> None:
     """Rejoin with a publish token if the router joined with a different token.
 
-    The right to publish comes with the invite.
+    A router's right to control generation comes from the invite with which it joined.
     """
 
     def has_it() -> bool:

@@ -377,7 +377,7 @@ def invite(
         click.echo(f"on the new host, within {format_duration(ttl_s)}: {line}", err=True)
         if not publish:
             click.echo(
-                "to let later engines skip their delta check, trust this token's hosts: patchswarm vouch grant TOKEN",
+                "if you trust this token's hosts, let later engines skip the delta check: patchswarm vouch grant TOKEN",
                 err=True,
             )
 

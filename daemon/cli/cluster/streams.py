@@ -152,7 +152,7 @@ def _caught_up(client: Client) -> ClusterStreams:
 @options.home
 @options.socket
 def free(*, name: str, yes: bool, force: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Delete this node's data of a stream that it no longer follows. The same goes for formats."""
+    """Delete this node's data of a stream that it no longer follows. This covers its unfollowed formats."""
     client = client_of(home, socket)
     cluster = client.cluster_streams()
     further = _further_formats(cluster, name)

@@ -32,9 +32,9 @@ _SMALL_FLEET = 32
 def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
     """Show this node's streams, their lag, and its peers.
 
-    VERSION is the newest that this node can make without the network. PROVEN means that all its bytes were verified. It
-    says 'on demand' if the files stay behind until something reads them, as is usual under 'serve'. 'patchswarm peers
-    --help' explains the other table.
+    VERSION is the newest that this node can make without the network. PROVEN means that all its bytes matched the
+    publisher's signed hashes. It says 'on demand' if the files stay behind until something reads them, as is usual
+    under 'serve'. 'patchswarm peers --help' explains the other table.
     """
     client = client_of(home, socket)
     if watching:

@@ -29,7 +29,10 @@ _TONES: Final = {"current": "green", "error": "bold red"}
 
 
 def watch(client: Client, *, as_json: bool, sleep: Callable[[float], None] = time.sleep) -> None:
-    """Show the node's status until interrupted. It is redrawn on a terminal, and otherwise printed as JSON lines."""
+    """Show the node's status until interrupted.
+
+    It is redrawn in place on a terminal. Elsewhere, or with `as_json`, it is printed as JSON once a second.
+    """
     from ...errors import Exit
 
     display = Console()

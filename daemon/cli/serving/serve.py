@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     from ...serve.nodes.group_token import GroupToken
 
 _HUNG_STALLS: Final = 12
-"""An engine that serves nothing restarts after this multiple of --stall-timeout. That allows for slow compiling."""
+"""An engine is restarted once it has served nothing for this many times --stall-timeout.
+
+The margin keeps a kernel's slow compilation from causing a restart.
+"""
 
 
 def _borrowed(command: click.Command, *, without: set[str], prefixed: frozenset[str] = frozenset()) -> list[Any]:
@@ -213,7 +216,7 @@ def serve(
             require_free(nodes.listen_host, group_port, "--group-port")
         if not (os.access(home.keys, os.R_OK) if home.is_initialised() else token):
             raise HomeError(
-                f"{home.root}: cannot read this home's keys, which an engine on several nodes needs",
+                f"{home.root}: an engine on several nodes needs a joined home with readable keys",
                 remedy="give --join TOKEN, or run as the home's owner",
             )
     group_token = GroupToken.from_environment() if nodes.count > 1 else None

@@ -221,7 +221,9 @@ def _print(pair: Pair, found: ChangeStats) -> None:
     click.echo(f"  changed  {found.changed_fraction:.3%} ({found.changed:,} of {found.elements:,} elements)")
     click.echo(f"  patch    {format_size(found.patch_bytes)} of {format_size(found.full_bytes)}, {ratio}")
     if found.patch_bytes:
-        click.echo(f"           {format_size(found.one_band_patch_bytes)} with one band, as hosts under 'serve' get it")
+        click.echo(
+            f"           {format_size(found.one_band_patch_bytes)} in the quick form, which hosts under 'serve' get"
+        )
     click.echo(
         f"  bound    {format_size(found.bound_bytes)} for the tensors, which take "
         f"{format_size(found.tensor_patch_bytes)}: {found.bound_reached:.1%} of it reached"

@@ -156,7 +156,7 @@ def test_bad_input_is_named_before_anything_starts(check):
         return errors
 
     assert "is in the model's folder" in error("--work-dir", check.model / "tmp")
-    assert "--port cannot be used; check gives the engine" in error("--", "--port", "8000")
+    assert "--port cannot be used; 'check' itself sets the engine's model" in error("--", "--port", "8000")
     assert "on one node" in error("--", "--nnodes", "2", "--master-addr", "127.0.0.1")
     with (check.model / "large").open("wb") as file:
         file.truncate(8 << 40)
