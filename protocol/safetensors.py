@@ -19,7 +19,7 @@ from .dtypes import SAFETENSORS_DTYPES
 
 LENGTH_BYTES: Final = 8
 MAX_HEADER_BYTES: Final = 100_000_000
-"""The library's own limit."""
+"""The header size limit of the safetensors library."""
 METADATA_KEY: Final = "__metadata__"
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -37,7 +37,7 @@ class Span(msgspec.Struct, frozen=True, gc=False, array_like=True, forbid_unknow
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One tensor in a header. No valid entry has a default; they let the metadata decode as an entry."""
+    """One tensor in a header. The defaults are invalid for a tensor, and only let the metadata decode as an entry."""
 
     dtype: str = "\0"
     shape: tuple[_Count, ...] = (-1,)

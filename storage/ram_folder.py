@@ -29,7 +29,10 @@ MIN_BYTES: Final = 64 << 20
 """A smaller folder is cheap to rewrite on any disk."""
 
 SPARE: Final = 4
-"""A folder moves to RAM if it fits the free memory so many times. It moves back if it does not fit twice more."""
+"""A folder moves to RAM if the free memory is this many times its size.
+
+It moves back to disk once the free memory is less than twice its size.
+"""
 
 _PREFIX: Final = "patchswarm-ram-"
 _OWNER: Final = "owner"
@@ -49,7 +52,10 @@ class RamFolder:
         return _outer(self.path) is not None
 
     def open(self) -> None:
-        """Claim the folder in RAM, or drop a link whose folder is gone or belongs to the original of a copied home."""
+        """Lock the folder if it is in RAM.
+
+        Remove the link if its target is gone or belongs to another copy of the home.
+        """
         if lookup.exists(self._aside) and not os.path.lexists(self.path):  # a crash has interrupted `_switch`
             self._aside.rename(self.path)
         remove_tree(Files(), self._aside)
@@ -72,7 +78,7 @@ class RamFolder:
         return 0
 
     def belongs_in_ram(self, size_bytes: int, held_bytes: int) -> bool:
-        """Return where a folder should be that holds `held_bytes` and is about to hold `size_bytes`."""
+        """Return whether a folder that holds `held_bytes`, and is about to hold `size_bytes`, should be in RAM."""
         return self.lacking_bytes(size_bytes, held_bytes) <= 0
 
     def lacking_bytes(self, size_bytes: int, held_bytes: int) -> float:
@@ -98,9 +104,9 @@ class RamFolder:
 
     @contextmanager
     def moving(self) -> Iterator[Callable[[], None]]:
-        """Copy the folder to its other place, and yield a function that makes the path lead there.
+        """Copy the folder from disk to RAM or back, and yield a function that switches the path to the copy.
 
-        The copy that the path does not lead to is deleted afterwards. Also raises NoSpaceError.
+        The unused copy is deleted afterwards. Also raises NoSpaceError.
         """
         outer = _outer(self.path)
         remove_tree(Files(), self._aside)
@@ -125,7 +131,9 @@ class RamFolder:
         """Raise NoSpaceError unless the disk has room for the folder, and a little more."""
         size_bytes = self.size_bytes()
         if (free_bytes := Files().free_bytes(self.path.parent)) < size_bytes * 1.01:
-            raise NoSpaceError(f"{self.path.parent} has {free_bytes} bytes free, too few for {size_bytes} from RAM")
+            raise NoSpaceError(
+                f"{self.path.parent} has {free_bytes} bytes free, too few to move {size_bytes} bytes there from RAM"
+            )
 
     def free(self) -> None:
         """Delete the folder if it is in RAM."""

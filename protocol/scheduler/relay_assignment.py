@@ -37,8 +37,10 @@ MAX_ENTRIES: Final = 1000
 
 FULL_WEIGHT: Final = 16
 CHUNKS_PER_RELAY: Final = 28
-"""Many small chunks pipeline better: a chunk is forwarded only when complete, and a lost packet delays it by a round
-trip."""
+"""The preferred number of chunks per relay.
+
+Many small chunks pipeline better: a chunk is forwarded only when complete, and a lost packet delays it by a round trip.
+"""
 
 GOOD_SHARE: Final = 12
 """If relays would get fewer chunks each than this, fewer relays are used. Otherwise all chunks would leave the origin
@@ -243,7 +245,7 @@ class Assignment:
     def site_rank(self, ordinal: int, departed: frozenset[str] = frozenset()) -> int:
         """Return 0 if this node's site may take the chunk from the origin, 1 if it takes over next, and so on.
 
-        A site that owns no chunks ranks last. Sites in `departed` are skipped.
+        A site that owns no chunks ranks last. The offline sites in `departed` are skipped.
         """
         if not self._order or self._site < 0:
             return 0

@@ -25,7 +25,11 @@ MAX_SILENCES: Final = 3
 """Failed downloads of one chunk before another chain is planned. A corrupt or missing chunk causes that at once."""
 
 DOUBT_S: Final = 120.0
-"""After such a failure, planning assumes for this long that the mirror lacks the patch."""
+"""How long the planner assumes that the mirror lacks a patch after one of its chunks could not be downloaded.
+
+This starts when the chunk is missing or corrupt, or has failed MAX_SILENCES times. In the last case, it ends early if
+any chunk arrives from the mirror.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +63,10 @@ class MirrorFallback:
         self.share: Callable[[PatchState, float], int] = lambda _patch, _now_s: EVERYTHING
         """Returns the data chunks that this node may order now. Other hosts order the rest, and pass it on."""
         self.unread: Callable[[], str] = lambda: ""
-        """On a head, says why its mirror may hold versions that it does not know. Empty once it has read it."""
+        """On a head, why its mirror may hold versions that the head does not know.
+
+        Empty once the head has read the mirror.
+        """
 
     def holds(self, stream: str, attempts: frozenset[bytes]) -> None:
         """Set the patches of a stream that the mirror holds completely."""

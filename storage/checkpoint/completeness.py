@@ -46,7 +46,7 @@ _ENGINE_JSON: Final = (
     "tekken.json",
     "modules.json",
 )
-"""JSON files that engines parse when they load a checkpoint."""
+"""The JSON files that engines parse when they load a checkpoint."""
 
 _ENGINE_FILES: Final = (*_ENGINE_JSON, "*.jinja", "*.model", "*.tiktoken", "merges.txt", "vocab.txt")
 _MAX_JSON_BYTES: Final = 128 * 1024 * 1024
@@ -201,7 +201,7 @@ def _problems(source: Source) -> Iterator[str]:
 
 
 def _sound_indexes(_layout: Layout) -> dict[str, tuple[bytes, set[str]]]:
-    """Return where a layout keeps the digest and the shards of each index that was last found to match it."""
+    """Return a layout's cache of the shard indexes that last matched it, each with its digest and its shards."""
     return {}
 
 

@@ -192,7 +192,10 @@ class ShareEncoder:
         self._turns: threading.Semaphore | None = None
 
     def limit_open_chunks(self, count: int) -> None:
-        """Let only so many threads fill chunks. Any others take over the ranks' buffers while those verify theirs."""
+        """Let only `count` threads fill chunks at a time.
+
+        While a thread verifies its chunk, another one takes over the ranks' buffers.
+        """
         self._turns = self._turns or threading.Semaphore(count)
 
     def add(self, batch: PlacedBatch, new: Bytes) -> None:
@@ -270,7 +273,7 @@ class ShareEncoder:
         return outcome == intake.FULL
 
     def _finish_run(self, update: ShareUpdate, chunk: InPlaceChunk) -> None:
-        """Encode what the kernel has left of a run: dense ranges, batches that the share lacks, and the snapshot."""
+        """Encode the rest of a run in Python: dense ranges, batches that the share lacks, and the snapshot."""
         run, placed = chunk.run(), update.table.placed
         chunk.encode_left(run)
         for number in chunk.apart():

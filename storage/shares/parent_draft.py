@@ -26,10 +26,10 @@ from .encoder import SlotParent
 from .pieces import ExtentIndex, ShareReader, checksum, file_positions, read_batch
 
 _SPARE_BYTES: Final = 1 << 30
-"""This much of the disk stays free, or a twentieth of a small one."""
+"""The disk space that stays free. On a small disk it is a twentieth of the disk."""
 
 _SPARE_MEMORY_BYTES: Final = 8 << 30
-"""The same for the memory behind a tmpfs, whose own size says nothing about what the trainer has left."""
+"""The memory that stays free if the folder is on tmpfs. A tmpfs's size does not show what the trainer has left."""
 
 
 class ParentPlaces:
@@ -75,7 +75,7 @@ class Window:
             self.data[key][at : at + size] = data[start : start + size]
 
     def write_block(self, number: int, data: memoryview) -> None:
-        """Do `write` for a block."""
+        """Call `write` for a block."""
         self.write(0, number * BLOCK_BYTES, data)
 
     def drop(self, extents: Iterable[Extent] = (), blocks: Iterable[int] = ()) -> None:
@@ -113,7 +113,7 @@ class ParentDraft:
         self.made: dict[str, bytes] = {}
         """The checksums of the batches that have been made, by key."""
         self.unverified: dict[str, PlacedBatch] = {}
-        """Those of them that have yet to be compared with the signed digests."""
+        """The batches in `made` that have yet to be compared with the signed digests."""
         self._weights: dict[str, bytes] = {}
         self._made_folder, self._weights_folder = baseline.scratch / "made", baseline.scratch / "weights"
         self._unowned = list(baseline.committed.checksums.keys() - {batch.key for batch in batches})
@@ -145,13 +145,13 @@ class ParentDraft:
         for_each(keep, (batch for batch in window.batches if batch.key in window.data), self._threads)
 
     def keep_weights(self, batch: PlacedBatch, data: Bytes) -> None:
-        """Store a batch of the ranks' weights, if the share lacks it and there is room. Thread-safe."""
+        """Store a batch of the trainer's current weights, if the share lacks it and there is room. Thread-safe."""
         if not (self._slot or self._baseline.has(batch.key) or batch.key in self.made) and self._has_room(batch):
             self._baseline.write_scratch(self._weights_folder / batch.key, data)
             self._weights[batch.key] = checksum(data)
 
     def weights(self, index: ExtentIndex) -> ShareReader:
-        """Return the stored weights as a share of the version that `index` is for."""
+        """Return a reader of the batches from `keep_weights`, whose positions `index` gives."""
         return ShareReader(self._weights_folder, self._weights, index)
 
     def drop_weights(self) -> None:
@@ -174,13 +174,13 @@ class ParentDraft:
         return hasher.merge(found)
 
     def judge(self, wrong: Collection[int]) -> dict[str, bytes]:
-        """Take back the unverified batches that touch a wrong block, and return their checksums. Accept the others."""
+        """Reject the unverified batches that touch a `wrong` block, and return their checksums. Accept the others."""
         doubted = [key for key, batch in self.unverified.items() if any(n in wrong for n in self.places.blocks(batch))]
         self.unverified = {}
         return {key: self.made.pop(key) for key in doubted}
 
     def blocks_needed(self, window: Window, doubted: dict[str, bytes], wrong: set[int]) -> list[int]:
-        """Load the batches that `judge` took back, and return the blocks with which the window is complete."""
+        """Load the batches that `judge` rejected into the window, and return the blocks that it still needs."""
         needed: set[int] = set()
         for batch in window.batches:
             if (data := self._read(batch.key, doubted)) is None:
@@ -191,7 +191,7 @@ class ParentDraft:
         return sorted(needed)
 
     def install(self, attempt: bytes, index: ExtentIndex) -> None:
-        """Move the verified batches into the share, which then is one of the version with this publish id."""
+        """Move the verified batches into the share, which then holds the version with this publish ID."""
         verified = {key: each for key, each in self.made.items() if key not in self.unverified}
         self._baseline.adopt(attempt, self._made_folder, verified, index)
 
@@ -207,7 +207,7 @@ class ParentDraft:
         return room >= self._threads * batch.size
 
     def _make_room(self, batch: PlacedBatch) -> None:
-        """Delete what the batches so far were made from, and then the batches that have gone to other nodes."""
+        """Free space for a batch. Delete the sources of finished batches first, then batches of other nodes."""
         with self._lock:
             self._replaced.append(batch.key)
             while (keys := self._replaced or self._unowned) and not self._has_room(batch):

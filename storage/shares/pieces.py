@@ -20,7 +20,7 @@ from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes
 
 _CACHED_BATCHES: Final = 32
-"""A block has rows from a batch of each rank, and the next block has more from the same batches."""
+"""The batches to cache. A block has rows from a batch of each rank, and the next block uses the same batches."""
 
 
 def checksum(data: Bytes | bytes) -> bytes:
@@ -52,7 +52,7 @@ class ExtentIndex:
 
     @classmethod
     def decode(cls, data: bytes) -> ExtentIndex:
-        """Return the index that `encode` gave these bytes for."""
+        """Parse the bytes that `encode` returned."""
         keys, rows = msgspec.msgpack.decode(data, type=tuple[list[str], bytes])
         return cls(keys, np.frombuffer(rows, "<i8").reshape(-1, 4))
 

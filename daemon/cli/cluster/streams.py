@@ -116,7 +116,7 @@ def _further_formats(cluster: ClusterStreams, name: str) -> list[ClusterStream]:
 
 
 def _keep_numbers(cluster: ClusterStreams, name: str) -> None:
-    """Raise RefusedError for the only format that has the newest version, whose number would be used again."""
+    """Refuse to delete the only format that has the newest version, since that version number would be reused."""
     from ...errors import RefusedError
     from ...ipc.formats import formats_in, main_stream_in
 
@@ -152,7 +152,7 @@ def _caught_up(client: Client) -> ClusterStreams:
 @options.home
 @options.socket
 def free(*, name: str, yes: bool, force: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Delete this node's data of a stream that it no longer follows. That includes such formats of it."""
+    """Delete this node's data of a stream that it no longer follows. This covers its unfollowed formats."""
     client = client_of(home, socket)
     cluster = client.cluster_streams()
     further = _further_formats(cluster, name)

@@ -110,7 +110,7 @@ def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
     """List the other nodes of the cluster.
 
     SENDING is the rate at which published chunks go to a peer now; blocks copied from this node's files do not count.
-    LAST DOWNLOAD is the speed of the latest chunks from it, which estimates the link and stays while that is idle.
+    LAST DOWNLOAD is the speed of the latest chunks from it, which stays while the link is idle.
     CONNS counts data connections. STRIKES counts a peer's recent late, corrupt or missing chunks.
     """
     client = client_of(home, socket)
