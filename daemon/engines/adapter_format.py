@@ -1,4 +1,4 @@
-"""Tell from an adapter's settings and tensor names whether vLLM and SGLang compute what PEFT does.
+"""Check from an adapter's settings and tensor names whether vLLM and SGLang would compute the same as PEFT.
 
 Both engines skip some tensors and settings, and report success. What they reject with a clear error is left to them.
 Each problem is a cause and what to change, joined by a semicolon.
@@ -16,7 +16,7 @@ from .tensor_names import is_wrapped
 
 PREFIX: Final = "base_model.model."
 HEADS: Final = frozenset({"classifier", "score"})
-"""The only modules of which vLLM takes a whole copy."""
+"""The only modules whose full weights vLLM accepts in an adapter."""
 MERGE: Final = "leave that out, or call merge_adapter() and publish model.get_base_model() as a whole model"
 _CONVERT: Final = "publish the live model with publish_model of this release, which converts it (TRL: every_steps)"
 _VARIANTS: Final = {
@@ -52,7 +52,7 @@ def saved_settings(directory: Path) -> dict[str, Any]:
 
 
 def method_problem(settings: Mapping[str, Any]) -> str:
-    """Return why no engine has an adapter's method, or ""."""
+    """Return why no engine supports an adapter's PEFT method, or ""."""
     kind = settings.get("peft_type") or "LORA"
     if (kind := str(getattr(kind, "value", kind))).upper() != "LORA":
         return f"engines serve only LoRA, not {kind}; use a LoraConfig, or publish the merged model"
@@ -83,7 +83,7 @@ def common_problem(settings: Mapping[str, Any], names: Collection[str]) -> str:
 
 
 def vllm_problem(names: Collection[str], options: Mapping[str, Any]) -> str:
-    """Return what vLLM would skip, or "". `options` is its `lora_config`."""
+    """Return why vLLM would skip a part of an adapter, or "". `options` is its `lora_config`."""
     for name in sorted(names):
         if is_wrapped(name.removeprefix(PREFIX).replace(".experts.base_layer.", ".")) and not _FROZEN.fullmatch(name):
             return f"the name {name!r} comes from a training wrapper; {_CONVERT}"
@@ -99,7 +99,7 @@ def vllm_problem(names: Collection[str], options: Mapping[str, Any]) -> str:
 
 
 def sglang_problem(settings: Mapping[str, Any], names: Collection[str], base: Collection[str]) -> str:
-    """Return what SGLang would skip or compute wrongly, or "". `base` has the model's tensors, if they are known."""
+    """Return why SGLang would serve an adapter wrongly, or "". `base` has the model's tensors, if they are known."""
     modules = _modules(names)
     for key, usual in (("rank_pattern", "r"), ("alpha_pattern", "lora_alpha")):
         if isinstance(pattern := settings.get(key), dict) and any(

@@ -1,4 +1,4 @@
-"""Read the rank for which an engine must have room to load a LoRA adapter."""
+"""Read a LoRA adapter's rank, which the engine's rank limit must allow."""
 
 from __future__ import annotations
 

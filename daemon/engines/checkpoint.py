@@ -39,7 +39,7 @@ class MappedCheckpoint(Mapping[str, torch.Tensor]):
     """A checkpoint folder's tensors, memory-mapped. Raises BadInputError for a file that is not valid safetensors."""
 
     def __init__(self, path: str, only: Collection[str] | None = None) -> None:
-        """With `only`, the other tensors are left out."""
+        """Map the folder's tensors, or just those in `only`."""
         folder = Path(path)
         files = weight_files(folder) if not (folder / _INDEX).exists() else _indexed_files(folder)
         self._maps = [_map(file) for file in files]

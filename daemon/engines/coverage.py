@@ -1,4 +1,4 @@
-"""Combine what all ranks hold of a checkpoint, and tell a partly loaded model from parts that an engine does not use.
+"""Combine the ranks' reports on a checkpoint, and distinguish a partly loaded model from tensors that are unused.
 
 Healthy loaders drop many tensors: MTP layers, a tower or its last layers, the indexers or KV projections of some
 layers, and padding. Refusing such an engine would be worse than listing them, so only the gaps in `_gaps` count.
@@ -29,7 +29,7 @@ _EXPERT: Final = re.compile(r"(?<=experts\.)[0-9]+")
 _BESIDE_DECODER: Final = re.compile(
     r"vis(ion|ual)|\bvit\b|\bvpm\b|image|audio|speech|talker|(?<!transformer\.)encoder|mtp|nextn|eh_proj"
 )
-"""ChatGLM calls its decoder `transformer.encoder`."""
+"""Matches the modules beside the decoder. It allows for ChatGLM, whose decoder is `transformer.encoder`."""
 _TABLE: Final = re.compile(r"emb|head|wte|output\.weight|output_layer|proj_out")
 _POSITIONS: Final = re.compile(r"position|pos_emb|wpe|rotary|rope")
 _MAX_PATTERNS: Final = 50
@@ -41,13 +41,13 @@ class Holding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     shape: tuple[int, ...]
     size_bytes: int
     parts: tuple[Part, ...] = ()
-    """What the loader copies."""
+    """The parts of the tensor that the loader copies."""
     traced: bool = False
-    """It reaches a parameter, copied or transformed."""
+    """Whether the tensor reaches a parameter, copied or transformed."""
     opaque: bool = False
-    """The loader transforms it or could not be followed, so the rank may hold all of it."""
+    """Whether the loader transforms the tensor or could not be traced, so that the rank may hold all of it."""
     causes: tuple[tuple[str, str], ...] = ()
-    """Why it cannot be patched, with the remedy."""
+    """Why the tensor cannot be patched, with the remedy."""
     reloaded_by: tuple[tuple[str, str], ...] = ()
 
 
@@ -62,13 +62,13 @@ class _Report(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class _Tensor:
-    """What all ranks together do with a tensor. Drafts count only for the last three fields."""
+    """How all ranks together load a tensor. Draft models count only for the last three fields."""
 
     shape: tuple[int, ...]
     size_bytes: int
     traced: bool
     share: float
-    """At most this share of it is loaded."""
+    """An upper bound on the loaded share of the tensor."""
     lacks_only_end: bool
     drafted: bool
     causes: frozenset[tuple[str, str]]
@@ -81,7 +81,7 @@ class Coverage:
 
     layout: LayoutInfo
     gap: str
-    """What the model needs and no rank loads, or ""."""
+    """A description of the weights that the model needs and no rank loads, or ""."""
 
 
 def pack(tensors: Iterable[tuple[str, Holding]], missing: Sequence[str] = (), layers: int | None = None) -> str:

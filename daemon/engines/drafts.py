@@ -73,7 +73,7 @@ class Draft:
 
 
 class Drafts:
-    """The drafts of one target. Those whose weights are not in the loaded version are left alone."""
+    """The drafts of one target. A draft is not updated if the loaded version lacks its weights."""
 
     def __init__(self, target: Worker, drafts: Sequence[Draft] = ()) -> None:
         self._target = target

@@ -1,4 +1,4 @@
-"""Keep a host copy of the checkpoint tensors whose values cannot be read back from an engine's parameters.
+"""Keep a copy in host memory of the checkpoint tensors that cannot be read back from an engine's parameters.
 
 The copy is a safetensors file in memory. A folder links to it, so that an engine's own loader can reload from it.
 """
@@ -41,7 +41,7 @@ class LinkedFile:
 
 
 class KeptCopy(LinkedFile):
-    """Some tensors of a checkpoint. They have placements like a model's, so that the same code patches them."""
+    """The copy of some checkpoint tensors. It has placements like a model, so the same code patches it."""
 
     def __init__(self, checkpoint: Checkpoint, names: Collection[str]) -> None:
         """Copy the named tensors. Raises OSError."""

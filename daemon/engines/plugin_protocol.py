@@ -12,9 +12,9 @@ from .refused_options import FORBIDDEN
 
 METHOD: Final = "patchswarm_v1"
 """The RPC's name. An incompatible change needs a new name, so that a gateway treats the other plugin as absent."""
-UNPREPARED: Final = "the workers have not prepared for relative deltas yet, which takes a version's files"
+UNPREPARED: Final = "the workers have not prepared for relative deltas yet, which requires a version's files"
 DIFFERS: Final = "differs from the checkpoint after the delta"
-"""The text by which gateways and plugins before 0.4 mean `ErrorKind.FILES_DIFFER`."""
+"""The error text that gateways and plugins before 0.4 use in place of `ErrorKind.FILES_DIFFER`."""
 CHOSE: Final = "patchswarm: chose"
 """The start of a worker's log line about a kernel that replaces the engine's default. `check` reports these."""
 
@@ -89,9 +89,9 @@ class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     after_doubts: tuple[str, ...] = ()
     """IDs of the doubts about `start` that predate its load. The daemon refuses the delta if it has any other."""
     keep: bool = False
-    """Stay prepared for relative deltas. A worker that is not prepares from `path`. See `Loaded.keep`."""
+    """Stay prepared for relative deltas. An unprepared worker prepares from `path`. See `Loaded.keep`."""
     relative: bool = False
-    """Fetch steps instead of values, and reply with the sums that prove them. Only for workers that are `relative`."""
+    """Fetch differences instead of values, and reply with the sums that verify them. The worker must be `relative`."""
     timeout_s: float = 600.0
     """How long the daemon may take to build the delta."""
     full_check: bool = False
@@ -150,7 +150,7 @@ class CompareSums(msgspec.Struct, frozen=True, tag=True, kw_only=True):
 
 
 class ClearDoubt(CompareSums, frozen=True, tag=True, kw_only=True):
-    """Like `CompareSums`, but fail unless the sums can vouch for `tensors`, or for all if that is None.
+    """Like `CompareSums`, but fail unless the sums verify `tensors`, or all tensors if that is None.
 
     The worker need not be `relative`. A staged delta and a running verification pass are left alone.
     """
@@ -159,7 +159,7 @@ class ClearDoubt(CompareSums, frozen=True, tag=True, kw_only=True):
 
 
 class Forget(msgspec.Struct, frozen=True, tag=True):
-    """Hold no known version any more, because the sums of all ranks together did not match."""
+    """Mark the worker's version as unknown, because the combined sums of all ranks did not match."""
 
 
 Command = (
@@ -186,7 +186,7 @@ class Region(msgspec.Struct, frozen=True, array_like=True):
     """It is equal on ranks that hold the same elements."""
     elements: int
     sum: str
-    """The folded sum of these elements in hexadecimal, or after `Stage`, how much the delta moves it."""
+    """The folded sum of these elements in hexadecimal, or after `Stage`, the delta's change to that sum."""
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True):
@@ -199,7 +199,7 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True):
     elements: int
     """The size of one whole tensor."""
     signed: str
-    """What the regions of all ranks must add up to."""
+    """The signed sum that the regions of all ranks must add up to."""
     regions: tuple[Region, ...]
 
 
@@ -208,7 +208,7 @@ class ReloadCause(msgspec.Struct, frozen=True):
 
     cause: str
     remedy: str
-    """What avoids it, or "" if nothing does."""
+    """How to avoid the reload, or "" if there is no way."""
     example: str
     """The name of one such tensor."""
     tensors: int
@@ -233,7 +233,7 @@ class LayoutInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Holdings(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What one model on one rank holds of a checkpoint."""
+    """The parts of a checkpoint that one model on one rank holds."""
 
     packed: str
     """The result of `coverage.pack`."""
@@ -243,10 +243,10 @@ class Holdings(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Findings(msgspec.Struct, frozen=True):
-    """What its own delta checks have shown about one model on one rank."""
+    """The results of one rank's own delta checks for one model."""
 
     key: str
-    """Equal wherever the checks must give the same result, or "" if that cannot be told."""
+    """A key that is equal on all engines whose checks must give the same result, or "" if it is unknown."""
     kinds: dict[str, bool] = {}
     """For every kind of change, whether it needs no further check."""
     failed: bool = False
@@ -266,7 +266,10 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     missing: str = ""
     """A weight matrix for which the inspected checkpoint has no tensor."""
     starved: bool = False
-    """The inspection ran out of device memory. `Loaded` tries again, and has more in a pause that clears the cache."""
+    """The inspection ran out of device memory.
+
+    `Loaded` retries, with more memory if the pause has cleared the cache.
+    """
     text_only: bool = False
     """The model has no encoder cache that an update must clear."""
     checked: int = 0
@@ -302,7 +305,10 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     reading: bool = False
     """This `Stage` has read a slice of old values. The work goes on only as fast as the command is repeated."""
     needs_files: str = ""
-    """Why this relative delta cannot be committed. An `error` would hide a mismatch that the ranks' sums show."""
+    """Why this relative delta cannot be committed.
+
+    It is separate from `error`, which would hide a mismatch in the ranks' sums.
+    """
     holdings: tuple[Holdings, ...] = ()
     """What the target and its drafts hold, sent after `Inspect` or on request. An older plugin sends none."""
     device: str = ""
@@ -316,7 +322,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     @property
     def failure(self) -> str:
-        """The kind of the error, or "" without one. Only a reply that names no kind is judged by its text."""
+        """The kind of the error, or "" without one. Only a reply that names no kind is classified by its text."""
         if self.error_kind or not self.error:
             return self.error_kind
         if FORBIDDEN in self.error:

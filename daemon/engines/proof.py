@@ -13,12 +13,12 @@ from .plugin_protocol import Bucket, Reply
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The tensors, or patterns of their names, that the ranks' sums do not prove."""
+    """The tensors, or patterns of their names, that the ranks' sums do not verify."""
 
     mismatched: list[str] = field(default_factory=list)
-    """They differ from the signed sums, or their replicas differ from each other."""
+    """Tensors that differ from the signed sums, or whose replicas differ from each other."""
     uncovered: list[str] = field(default_factory=list)
-    """The ranks' regions do not make up the whole tensor, so nothing is known about them."""
+    """Tensors that the ranks' regions do not cover completely, so they cannot be checked."""
 
 
 def combine(replies: Iterable[Reply]) -> Verdict:

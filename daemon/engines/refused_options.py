@@ -12,23 +12,23 @@ from typing import Any, Final
 
 _MOVES: Final = "moves experts while the engine runs, so an update could write them to the wrong slots"
 FORBIDDEN: Final = "the engine cannot be updated as it was started"
-"""How a worker's error of the kind `UPDATES_FORBIDDEN` begins."""
+"""The prefix of a worker's error of the kind `UPDATES_FORBIDDEN`."""
 _REJECTS: Final = "makes SGLang reject every update"
 REFUSED: Final = {
     # vLLM's loader follows the initial expert map. SGLang's follows the current one for some checkpoint layouts only.
     "enable-elastic-ep": _MOVES,
     "elastic-ep-backend": _MOVES,
     "enable-eplb": _MOVES,
-    "kt-weight-path": "loads experts from another folder, which no update reaches",
-    "dcp-replicate-q-proj": "copies weights at the start, where no update reaches; pass --no-dcp-replicate-q-proj",
+    "kt-weight-path": "loads experts from another folder, and updates do not change them",
+    "dcp-replicate-q-proj": "makes copies of weights that updates do not change; pass --no-dcp-replicate-q-proj",
     # vLLM refills the parameters from its own copy. SGLang's mode "cpu" keeps the next layers' old weights for one
     # forward pass, and its other modes keep all for good.
-    "offload-group-size": "serves layers from copies that no update reaches; --cpu-offload-gb can be updated",
-    "dwdp-size": "serves experts from buffers that it fills from other ranks, where no update reaches",
-    "enable-hi-engram": "moves embedding tables into a store that no update reaches",
+    "offload-group-size": "serves layers from copies that updates do not change; --cpu-offload-gb can be updated",
+    "dwdp-size": "serves experts from buffers that it fills from other ranks, and updates do not change those",
+    "enable-hi-engram": "moves embedding tables into a store that updates do not change",
     "engram-config.disk_offload": "reads embedding tables from the files that the engine started with",
     "engram-config.peer_group_size": "reads embedding tables from other engines, which may hold other versions",
-    "load-format": "leaves weights in another process or file, where no update reaches",
+    "load-format": "keeps weights in another process or file, which updates do not change",
     # The plugin asks SGLang about the options whose effect depends on the model or the GPU.
     "dense-dwdp-size": _REJECTS,
     "shared-experts-dwdp-size": _REJECTS,
@@ -67,7 +67,7 @@ def refusal(setting: Callable[[str], object]) -> str:
 
 
 def flattened(settings: Iterator[tuple[str, object]]) -> dict[str, object]:
-    """Collect settings by name. Of several values, one that is refused wins."""
+    """Collect settings by name. If a name has several values, a refused value takes precedence."""
     found: dict[str, object] = {}
     for name, value in settings:
         if not (name in _OPTIONS and _is_on(name, found.get(name))):

@@ -44,11 +44,11 @@ _MAX_NAMED: Final = 20
 
 
 class NotRelativeError(Exception):
-    """A model or a delta cannot do without the version's files."""
+    """A model or a delta needs the version's files, so a relative delta cannot be used."""
 
 
 class RelativeMap:
-    """What a rank needs for relative deltas. It is valid while the layout's classification stays the same."""
+    """One rank's mappings for relative deltas. They are valid until the layout reclassifies its tensors."""
 
     def __init__(self, weights: WeightMap, checkpoint: Checkpoint | None) -> None:
         """Copy the kept tensors from a checkpoint, without touching the model. Raises NotRelativeError and OSError.
@@ -111,18 +111,18 @@ class RelativeMap:
 
 @dataclass(frozen=True)
 class Movement:
-    """How a staged delta moves the sums."""
+    """The change that a staged delta makes to the sums."""
 
     rows: Sums
     signed: Sums
     """The difference of each tensor's signed sums."""
     cursor: Cursor
     before_cursor: int
-    """The share of the cursor's row that lies before the cursor."""
+    """The part of the change in the cursor's row that lies before the cursor."""
 
 
 class Stepping:
-    """One relative delta on its way to absolute writes. Only `read` needs the engine's thread."""
+    """Converts one relative delta into absolute writes. Only `read` needs the engine's thread."""
 
     def __init__(self, relative: RelativeMap, delta: Delta, cursor: Cursor) -> None:
         """Map the changes. `cursor` is where the current verification pass stands."""
@@ -156,7 +156,7 @@ class Stepping:
                 break
 
     def compute(self) -> bool:
-        """Compute the new values of all that was read. Return whether the `writes` are complete."""
+        """Compute the new values from the old values read so far. Return whether the `writes` are complete."""
 
         def move(batch: Batch) -> tuple[NDArray[Any], NDArray[Any], Sums, list[Elements]]:
             new, moved = batch.move(old := batch.old())
@@ -183,7 +183,7 @@ class Stepping:
         return tuple(wrong[:_MAX_NAMED]), ledger.buckets(self._moved, self._signed, self._entry >= 0)
 
     def movement(self) -> Movement:
-        """Return what a verification pass needs to stay valid across this delta."""
+        """Return the `Movement` that keeps a verification pass valid across this delta."""
         return Movement(self._moved, self._signed, self._cursor, self._before_cursor)
 
     def _split_at_cursor(self, batch: Batch, old: NDArray[Any]) -> None:
@@ -264,7 +264,7 @@ class SumPass:
         )
 
     def move(self, movement: Movement) -> None:
-        """Move the sums so far, and the signed ones, to the version that was just written."""
+        """Adjust the partial sums and the signed sums to the version that was just written."""
         order, place = self._map.readback.sweep.order, self.cursor.place
         self._signed += movement.signed
         self._sums[order[:place]] += movement.rows[order[:place]]

@@ -90,7 +90,7 @@ def _build_model(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
 
 
 def _keep_rounded_scales(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Only pack block scales that already suit DeepGEMM, and leave their weight as it is stored."""
+    """If the block scales already suit DeepGEMM, only pack them, and leave their weight as it is stored."""
     with _contained():
         from sglang.srt.layers.quantization.fp8_utils import transform_scale_ue8m0
 
@@ -177,7 +177,7 @@ def _note_release(original: Callable[..., Any], manager: Any, *args: Any, **kwar
 
 @_contained()
 def _forget(manager: Any, *_: Any, **__: Any) -> None:
-    """Note that the weights change in a way that the plugin does not check."""
+    """Mark the version as unknown, because the weights are changing in a way that the plugin does not check."""
     if hasattr(manager.tp_worker, "patchswarm_worker"):
         manager.tp_worker.patchswarm_worker.forget(discarded=True)
 

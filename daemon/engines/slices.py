@@ -26,7 +26,7 @@ _job: contextvars.ContextVar[Job[Any] | None] = contextvars.ContextVar("job", de
 
 
 class _Cancelled(BaseException):
-    """Unwinds a job. It is no Exception, so that a loader's handlers do not swallow it."""
+    """Unwinds a job. It is not an Exception, so that a loader's handlers do not swallow it."""
 
 
 class Job(Generic[T]):
@@ -36,7 +36,7 @@ class Job(Generic[T]):
         self._result: Future[T] = Future()
         self._changed = threading.Condition()
         self._running = False
-        """Whether the job may use the model, which means that the engine's thread waits."""
+        """Whether the job may use the model. The engine's thread waits meanwhile."""
         self._aside = False
         self._cancelled = False
         self._deadline_s = math.inf

@@ -67,7 +67,7 @@ def has_tied_embeddings(folder: Path) -> bool:
 
 
 def is_wrapped(name: str) -> bool:
-    """Return whether a training wrapper has left a part in a tensor's name."""
+    """Return whether a tensor's name contains a training wrapper's prefix."""
     return name.startswith(_PREFIXES) or not _WRAPPERS.isdisjoint(name.split("."))
 
 

@@ -17,7 +17,7 @@ from .vllm.releases import SUPPORTED
 
 _log = logging.getLogger(__name__)
 _WRITING: Final = ("reload_weights", "reset_weights", "start_weight_update", "update_weights")
-"""The worker methods that change its weights. The plugin's own reloads bypass the wrapper that watches them."""
+"""The worker methods that change the weights. The plugin's own reloads bypass the wrapper that watches them."""
 
 
 def register() -> None:
@@ -147,7 +147,7 @@ def _watched(name: str, own: Callable[..., Any] | None) -> Callable[..., Any]:
 
 
 def _note(wrapper: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    """Record which memory is released, and whether the weights are lost. With unknown arguments, they are."""
+    """Record which memory is released, and whether the weights are lost. With unknown arguments, assume so."""
     released = vars(wrapper).setdefault("patchswarm_released", set())
     first, keeps_weights = args[0] if args else kwargs.get("level" if name == "sleep" else "tags"), False
     with contextlib.suppress(TypeError):

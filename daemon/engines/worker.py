@@ -71,7 +71,7 @@ _DAEMON_TIMEOUT_S = 600.0
 _DELTA_WAIT_S = 20.0
 _RETRY_S = 120.0
 _TRANSIENT = ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
-"""A daemon is restarting, or its host gets the step later than the gateway's."""
+"""Errors that pass: the daemon is restarting, or its host gets the version later than the gateway's host."""
 _MAX_NAMED = 200
 
 
@@ -144,9 +144,9 @@ class Worker(ABC):
         self._check: DeltaCheck | None = None
         self._inspected: WeightMap | None = None
         self._traced: tuple[Holdings, ...] = ()
-        """What the model would hold of the inspected checkpoint."""
+        """The parts of the inspected checkpoint that the model would hold."""
         self._holdings: tuple[Holdings, ...] = ()
-        """What the model held at its last calibration, with the causes of reloads."""
+        """The parts of the checkpoint that the model held at its last calibration, with the causes of reloads."""
         self._findings = Findings("")
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
@@ -158,12 +158,12 @@ class Worker(ABC):
         self._relative: RelativeMap | str = UNPREPARED
         """The map for relative deltas, with the kept copy at the worker's version, or the reason why there is none."""
         self._is_patient = True
-        """False after the daemon was asked in vain for `_RETRY_S`, and until it answers again."""
+        """False from when the daemon has failed to answer for `_RETRY_S` until it answers again."""
         self._retry_until_s = 0.0
         self._summing: tuple[str, Future[SumPass]] | None = None
         self._clearing: tuple[ClearDoubt, Future[SumPass]] | None = None
         self._loaded_as_kept = False
-        """Whether the engine has made all its repacked tensors from the bytes that the kept copy has."""
+        """Whether all of the engine's repacked tensors were made from the same bytes as are in the kept copy."""
         self._disputed: tuple[str, ...] = ()
         """The tensors that differed from the files. Until the sums have decided, the worker takes no delta."""
         self._job: Job[Reply] | None = None
@@ -185,7 +185,7 @@ class Worker(ABC):
         """Recompute the tensors that the engine derives from parameters, after these were patched in place."""
 
     def reloads_parts(self) -> bool:
-        """Return whether `reload` can do with a folder that has only the named tensors."""
+        """Return whether `reload` accepts a folder that has only the named tensors."""
         return True
 
     def open(self, path: str) -> MappedCheckpoint:
@@ -218,7 +218,7 @@ class Worker(ABC):
         return refresh
 
     def forget(self, *, discarded: bool = False) -> None:
-        """Note that the weights are no longer a known version. `discarded`: they were released or overwritten."""
+        """Mark the version as unknown. `discarded` says that the weights were released or overwritten."""
         self._abandon()
         self._manifest, self._staging, self._sampling = "", None, None
         self._relative, self._summing = UNPREPARED, None
@@ -404,9 +404,12 @@ class Worker(ABC):
         return self._calibrate(weights, checkpoint, command.manifest, check, sliced=command.sliced, keep=command.keep)
 
     def _probe_again(self, weights: WeightMap) -> bool:
-        """Repeat the probes that ran out of memory, without slices: borrowed memory is gone after this command."""
+        """Repeat the probes that ran out of memory.
+
+        This is not sliced, because borrowed memory lasts only for this command.
+        """
         if worked := weights.probe_again():
-            _log.warning("patchswarm: a probe that had run out of memory has now worked")
+            _log.warning("patchswarm: a layout probe that had run out of memory has now succeeded")
             self._widened = True
         return worked
 
@@ -482,7 +485,7 @@ class Worker(ABC):
         return self._complete(weights, check, delta, writes, command.path, relative)
 
     def _step(self, weights: WeightMap, check: DeltaCheck, stepping: Stepping, path: str) -> _Staged | Stepping:
-        """Go on with a relative delta after a slice of reading. Runs in the same thread as `_prepare`."""
+        """Continue a relative delta after a slice of old values was read. Runs in the same thread as `_prepare`."""
         if not stepping.compute():
             return stepping
         mismatched, buckets = stepping.proof()
@@ -496,7 +499,10 @@ class Worker(ABC):
         """Return why a delta's tensors cannot be reloaded without files, or ""."""
         reloaded = staged.reloaded
         if staged.branches:
-            return "the engine treats the new scales in another way, so the workers must calibrate again"
+            return (
+                "the engine post-processes the new scales differently from the old ones, so the workers must "
+                "calibrate again"
+            )
         if reloaded and not self.reloads_parts():
             return f"the engine reloads {min(reloaded)!r} only from a whole checkpoint"
         absent = reloaded - self._prepared().kept_names
@@ -539,7 +545,9 @@ class Worker(ABC):
         if self._map is None or self._check is None or not (is_repeated or self._manifest == command.start_manifest):
             raise UpdateRefusedError(f"the worker does not hold version {command.start}")
         if not self._map.direct:
-            raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")
+            raise UpdateRefusedError(
+                "no tensor can be patched in place, because the engine converts all of them on loading"
+            )
         if self._staging is None or self._staging[0] != command:
             self._sampling, self._full_check = None, command.full_check
             self._retry_until_s = time.monotonic() + _RETRY_S * self._is_patient
@@ -621,7 +629,7 @@ class Worker(ABC):
             raise UpdateRefusedError("this delta is not staged")
         staged, path = staging[1].result(), staging[0].path
         if isinstance(staged, Stepping) or staged.mismatched or staged.needs_files or (in_full and not path):
-            raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
+            raise UpdateRefusedError("this delta is not verified, or its check lacks the version's files")
         if staged.branches and not (command.reload and path):
             raise UpdateRefusedError("this delta's new scales need a reload from the version's files")
         summing, self._summing = self._sum_pass() and self._summing, None
@@ -635,7 +643,9 @@ class Worker(ABC):
             else:
                 self._apply(self._map, staged, path, reload=command.reload)
             if staged.changed and not staged.uncompared and self._check.has_new_caches():
-                raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
+                raise UpdateRefusedError(
+                    "since the delta was staged, the engine has cached tensors that the delta may leave stale"
+                )
             if command.reload and path:
                 checkpoint = self.open(path)
                 self._widened |= self._map.may_patch_more(staged.reloaded, checkpoint)
@@ -674,9 +684,9 @@ class Worker(ABC):
         *,
         reload: bool,
     ) -> None:
-        """Apply a delta, and raise unless a reload of the sample then leaves every tensor of the model as it is."""
+        """Apply a delta, reload the sample, and raise if that reload changes any tensor of the model."""
         if sampling is None or sampling.layers is None or sampling.excerpt is None:
-            raise UpdateRefusedError("this delta's check has no sample")
+            raise UpdateRefusedError("no sample of layers was prepared for the delta check")
         layers, excerpt = sampling.layers, sampling.excerpt.result(0)
         folder, names = excerpt.folder if excerpt else path, layers.tensors
         held: set[Key] = set()
@@ -726,7 +736,9 @@ class Worker(ABC):
             staged.refresh()
         _refuse([*lost, *map(Elements.mismatch, sample)])  # only now, because a reload may use collectives
         if wrong := next((each for each in staged.derivations if not each.holds()), None):
-            raise UpdateRefusedError(f"the engine treats the new value of {min(wrong.tensors)!r} in another way")
+            raise UpdateRefusedError(
+                f"the engine post-processes the new value of {min(wrong.tensors)!r} differently from the old one"
+            )
 
     def _compare(self, comparison: Comparison, path: str, *, sliced: bool, provisional: bool = False) -> Reply:
         if self._map is None or not self._calibrated:
@@ -759,7 +771,9 @@ class Worker(ABC):
     def _begin_clearing(self, weights: WeightMap, command: ClearDoubt) -> SumPass:
         """Return a pass that covers the tensors in doubt. Runs in the same thread as `_prepare`."""
         if self.unsupported or not weights.direct:
-            raise UpdateRefusedError(self.unsupported or "the engine holds no tensor as the checkpoint stores it")
+            raise UpdateRefusedError(
+                self.unsupported or "no tensor can be verified, because the engine converts all of them on loading"
+            )
         relative = self._relative if isinstance(self._relative, RelativeMap) else RelativeMap(weights, None)
         blind = relative.unread if self._loaded_as_kept else relative.unread | weights.repacked
         if blind := blind if command.tensors is None else blind.intersection(command.tensors):
@@ -797,7 +811,7 @@ def failure(command: Command, error: Exception) -> Reply:
 
 def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap | str:
     if not weights.direct:
-        return "the engine holds no tensor as the checkpoint stores it"
+        return "no tensor can be read back, because the engine converts all of them on loading"
     try:
         return RelativeMap(weights, checkpoint)
     except NotRelativeError as error:
@@ -854,7 +868,7 @@ def _fetch_excerpt(command: Stage, names: set[str]) -> LinkedFile | None:
     finally:
         files = list(map(LinkedFile, descriptors))
     if not files:  # a copy for each rank might not fit in memory
-        raise UpdateRefusedError("the connection to the daemon cannot pass a file")
+        raise UpdateRefusedError("the connection to the daemon cannot pass a file descriptor")
     MappedCheckpoint(files[0].folder)  # a security module may forbid this, which must show before the pause
     return files[0]
 

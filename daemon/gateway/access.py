@@ -27,27 +27,30 @@ from .errors import (
 
 TOKEN_VARIABLE: Final = "PATCHSWARM_GATEWAY_TOKEN"  # noqa: S105 -- its name
 ATTEMPTS_HEADER: Final = "X-Patchswarm-Attempts"
-"""Set by a router that tries a request this many times. Each attempt gets that share of the wait, and fails as 503."""
+"""The number of times that a router tries this request.
+
+Each attempt gets an equal share of the wait, and fails with 503.
+"""
 STATUS_HEADER: Final = "X-Patchswarm-Status"
-"""The true status of a refusal that came after a wait, which a retryable one may have replaced."""
+"""The original status of a refusal after a wait, in case it was replaced by a retryable status."""
 ID_HEADER: Final = "X-Patchswarm-Gateway-Id"
 """In the answer to /health: the ID under which the fleet lists this gateway."""
 STREAM_HEADER: Final = "X-Patchswarm-Stream"
 CLUSTER_HEADER: Final = "X-Patchswarm-Cluster"
 NODE_HEADER: Final = "X-Patchswarm-Node"
-"""A router names its stream, its cluster and its node in every request."""
+"""Names the router's node. Each of a router's requests also names its stream and its cluster."""
 GUEST: Final = "guest"
-"""Replaces the node for a client outside the router's --control-from."""
+"""The value of NODE_HEADER for a client outside the router's --control-from."""
 CALL_HEADER: Final = "X-Patchswarm-Call"
 """A router's signature on a control call."""
 PARTIAL_HEADER: Final = "X-Patchswarm-Partial"
 """With "true", a preempted request returns the tokens that it has. With "false", it gets an error."""
 BOUND_HEADER: Final = "X-Patchswarm-Bound"
-"""A router sets it if no other gateway can serve a request, because it needs what this engine has stored."""
+"""Set by a router if only this gateway can serve a request, because it needs state that this engine has stored."""
 FLOOR_HEADER: Final = "X-Patchswarm-Floor"
 """EPOCH.VERSION: the oldest version of its own stream that a router accepts from a gateway with several."""
 UNREADY_HEADER: Final = "X-Patchswarm-Unready"
-"""Names the one stream that a refusal concerns. Its status is 307, which HAProxy counts as no failure of the host."""
+"""Names the one stream that a refusal concerns. Its status is 307, which HAProxy does not count as a host failure."""
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 ADAPTER_STREAM: Final[Any] = getattr(web, "RequestKey", web.AppKey)("adapter", str)  # aiohttp 3.10 has only the latter
 """Set on a request whose refusal would concern only this stream, if its router knows UNREADY_HEADER."""
@@ -68,7 +71,7 @@ class Access:
 
     @property
     def is_proxied(self) -> bool:
-        """Whether a platform ends TLS in front of this gateway."""
+        """Whether a platform terminates TLS in front of this gateway."""
         return self.advertise.startswith("https:") and self.tls is None
 
     @classmethod

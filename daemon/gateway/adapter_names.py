@@ -1,4 +1,4 @@
-"""Name each version of an adapter in the engine, and keep those names from clients."""
+"""Name each version of an adapter in the engine, and hide those names from clients."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def hide_versions(data: bytes) -> bytes:
 
 
 def list_once(models: bytes, retired: Collection[str]) -> bytes:
-    """Leave the `retired` versions out of the answer to GET /v1/models."""
+    """Remove the `retired` adapter versions from the response to GET /v1/models."""
     with contextlib.suppress(msgspec.DecodeError, LookupError, TypeError):
         listing = msgspec.json.decode(models)
         return msgspec.json.encode(listing | {"data": [each for each in listing["data"] if each["id"] not in retired]})

@@ -33,7 +33,7 @@ _log: Final = structlog.get_logger(__name__)
 PARTIAL_S: Final = 2.5
 """How long the engine gets to end a preempted request. It must fit between a grace period and the platform's kill."""
 _REPORT_S: Final = 5.0
-"""How long a report of the status waits for the check after a stall."""
+"""How long a status report waits for the engine to be checked after a stall of the gateway."""
 
 
 class Drain(Enum):
@@ -58,15 +58,15 @@ class Admission:
     start: Applied | None
     task: asyncio.Task[object]
     cut: GatewayError | None = field(default=None)
-    """Why the gate cancelled the request's task, when it did."""
+    """Why the gate cancelled the request's task, if it did."""
     wants_partial: bool = False
     """Whether its client continues a generation that ends with the finish reason `abort`."""
     preempted: GatewayError | None = None
-    """Why the engine is told to abort it, and its error if that returns nothing."""
+    """The reason for aborting the request in the engine. It becomes the response if the abort returns nothing."""
     engine_ids: Callable[[], list[str]] = list
     """Returns the IDs by which the engine can abort it."""
     uses: Mapping[str, Applied | None] = field(default_factory=dict)
-    """By stream, `start` and the versions of the other adapters in its batch."""
+    """The versions that the request uses, by stream: `start`, and those of the other adapters in its batch."""
 
 
 @dataclass(eq=False, slots=True)
@@ -95,7 +95,7 @@ class Update:
 
 
 class Screen(Protocol):
-    """Keeps a stream's requests from an engine that lacks its declared settings."""
+    """Refuses a stream's requests while the engine lacks the stream's declared settings."""
 
     def observe(self) -> None:
         """Take note of the state after an event."""
@@ -105,7 +105,7 @@ class Screen(Protocol):
 
 
 class AdmissionGate:
-    """Tracks the running and waiting requests. `state` says what they may get, and `dispatch` changes it."""
+    """Tracks the running and waiting requests. `state` decides what is served, and `dispatch` changes it."""
 
     def __init__(self) -> None:
         self.state = GatewayState()
@@ -123,7 +123,7 @@ class AdmissionGate:
         """Set when a request is preempted, and has to be aborted in the engine."""
         self.poll_due = asyncio.Event()
         self.watched_until_s = math.inf
-        """If the monitor has not run again by then, the gateway has stalled."""
+        """The deadline for the monitor's next run. If it passes, the gateway has stalled."""
 
     def dispatch(self, event: Event, *, quiet: bool = False) -> None:
         """Apply an event to the state, and carry out its effects before any other task runs."""
@@ -177,7 +177,10 @@ class AdmissionGate:
 
     @property
     def has_stalled(self) -> bool:
-        """Whether the engine may have restarted unseen. It reads the clock, as any task may run first after a stall."""
+        """Whether the gateway has stalled, so that it may have missed an engine restart.
+
+        This reads the clock, because any task may run first after a stall.
+        """
         return self.state.stall is not None or time.monotonic() > self.watched_until_s
 
     @property
@@ -196,7 +199,7 @@ class AdmissionGate:
         return next((each for each in self.updates.values() if each.closed_s is not None), None)
 
     def delay(self, update: Update) -> str:
-        """Say what an update is doing."""
+        """Describe the update that is delaying requests."""
         what = f"the update of {update.stream} to version {update.order[1]}"
         if update.closed_s is not None:
             return f"{what} is being loaded"
@@ -209,7 +212,7 @@ class AdmissionGate:
 
     @contextmanager
     def wanting(self, stream: str) -> Iterator[None]:
-        """Count the caller among those `waiting`, for any newer version."""
+        """Count the caller as `waiting` for any newer version while the block runs."""
         self._waiting[key := object()] = stream, Constraint()
         try:
             yield
@@ -217,11 +220,11 @@ class AdmissionGate:
             del self._waiting[key]
 
     def changes(self) -> asyncio.Event:
-        """Return an event that is set at the next change in what requests get."""
+        """Return an event that is set at the next change in the served weights or the gate's state."""
         return self._changed
 
     def changed(self) -> None:
-        """Wake the waiting requests, and whoever is in `wait`."""
+        """Wake the waiting requests, and all callers of `wait`."""
         self._wake_tasks()
         self._changed.set()
         self._changed = asyncio.Event()
@@ -246,7 +249,7 @@ class AdmissionGate:
         vet: Callable[[], None] | None = None,
         also: Sequence[str] = (),
     ) -> Admission:
-        """Enter as soon as the weights of `stream` satisfy the constraint, within the patience for it, in seconds.
+        """Admit a request once the weights of `stream` satisfy its constraint, waiting up to its patience.
 
         Raises TimeoutError when they do not in time, EngineUnavailableError when the weights are unknown,
         GatewayStoppingError, or UpdatePendingError. `attempts` is how many times a router tries the request.
@@ -312,7 +315,7 @@ class AdmissionGate:
         return next((each for each in updates for stream in streams if each.waits_for(stream, constraint)), None)
 
     async def until_cleared(self, admission: Admission | None) -> None:
-        """Hold back a request's output while the weights are in doubt. It is cut if they turn out to be unknown."""
+        """Hold back a request's output while the weights are in doubt. It is cancelled if they prove to be unknown."""
         while (self.state.doubters or self.has_stalled) and admission:
             await self.wait()
 
@@ -330,7 +333,7 @@ class AdmissionGate:
             self._wake_tasks()
 
     def stop(self) -> None:
-        """Refuse new and waiting requests for good, and abandon an update that is still draining."""
+        """Refuse new and waiting requests permanently, and abandon an update that is still draining."""
         self.stopping = True
         self.changed()
 
@@ -376,7 +379,7 @@ class AdmissionGate:
         A flush needs an idle engine, so all requests are drained for one. Those that have had `drain_s` seconds to
         generate are preempted with the error `cut`. Raises GatewayStoppingError.
         """
-        assert stream not in self.updates, "one move of a stream at a time"
+        assert stream not in self.updates, "a stream has only one update at a time"
         while self.loading:
             await self.wait()
         try:
@@ -424,7 +427,7 @@ class AdmissionGate:
         raise GatewayStoppingError("the gateway is stopping")
 
     def preempt(self, those: Iterable[Admission], why: GatewayError) -> None:
-        """End requests whose tokens are sound. Those that want a partial result get PARTIAL_S before they are cut."""
+        """Abort requests whose tokens so far are valid. Those that want a partial result get PARTIAL_S to return it."""
         spared = []
         for each in those:
             if not each.wants_partial:

@@ -164,7 +164,7 @@ def _merge(body: Constraint, headers: Constraint) -> Constraint:
 
 
 def _said(error: msgspec.DecodeError) -> str:
-    """What `error` says, without msgspec's path notation."""
+    """Return an error's message without msgspec's path notation."""
     return (
         str(error).replace(" - at `$.", " in `").replace(" - at `$`", "").replace("Object contains unknown", "unknown")
     )

@@ -22,12 +22,12 @@ class GatewayError(DaemonError):
 
     @property
     def type(self) -> str:
-        """The stable name of this kind of answer."""
+        """The stable name of this kind of error."""
         return type(self).__name__.removesuffix("Error")
 
     @property
     def body(self) -> dict[str, Any]:
-        """The JSON object that is answered."""
+        """The JSON body of the error response."""
         return {
             "error": {
                 "type": self.type,
@@ -39,7 +39,7 @@ class GatewayError(DaemonError):
 
     @property
     def headers(self) -> dict[str, str]:
-        """Headers of the answer."""
+        """The headers of the error response."""
         return {} if self.retry_after_s is None else {"Retry-After": str(self.retry_after_s)}
 
 
@@ -60,7 +60,7 @@ class InvalidConstraintError(GatewayError):
 
 
 class ContradictoryConstraintError(GatewayError):
-    """No version whatever satisfies the request."""
+    """No version can ever satisfy the request."""
 
     remedy = "remove the conflicting field"
     status = 400
@@ -76,7 +76,7 @@ class InvalidRequestError(GatewayError):
 
 
 class RouteBlockedError(GatewayError):
-    """A route that would change the engine's weights behind the gateway's back."""
+    """The route is blocked, because it would change the engine's weights without the gateway's knowledge."""
 
     remedy = "publish the weights: the gateway loads them"
     status = 403
@@ -174,7 +174,7 @@ class EngineSettingsError(RetryableError):
         self.patience_s = patience_s
         """How long a request should wait for the check to end."""
         self.is_final = is_final
-        """Whether it lasts until somebody changes the engine's flags or the declaration."""
+        """Whether the refusal lasts until the engine's flags or the declaration change."""
 
 
 class WeightVersionMovedError(RetryableError):
@@ -182,7 +182,7 @@ class WeightVersionMovedError(RetryableError):
 
 
 class UpdatePendingError(RetryableError):
-    """An update waits for running requests to end, and held this one for as long as it could wait."""
+    """An update is waiting for running requests to end, and this request has waited as long as it may."""
 
     remedy = "try again, or use another gateway"
 

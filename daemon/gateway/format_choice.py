@@ -1,4 +1,4 @@
-"""Find the stream of the format that a host is told to serve, and warn of what happens to it.
+"""Find the stream that holds a host's chosen format, and warn if that format is dropped or deleted.
 
 Only a signed header says whether a format is the main stream or a further one, so a host may have to wait for it.
 """
@@ -33,7 +33,7 @@ UNKNOWN_S: Final = 10.0
 _POLL_S: Final = 0.5
 _WATCH_S: Final = 5.0
 _SETTLED_S: Final = 60.0
-"""By then, a daemon that follows only what is served has left the format that it had before."""
+"""The time that a daemon which follows only served formats needs to stop following its previous format."""
 
 
 class FormatChoice:
@@ -46,7 +46,7 @@ class FormatChoice:
     async def stream(self, *, gives_up: bool) -> str:
         """Wait until the format is known, and return its stream.
 
-        Raises BadInputError for a wrong name or an old daemon. Without `gives_up`, that is only a reason to wait.
+        Raises BadInputError for a wrong name or an old daemon. Without `gives_up`, it keeps waiting instead.
         """
         holder, wrong_s = f"format-{secrets.token_hex(8)}", 0.0
         while True:
@@ -145,7 +145,10 @@ async def watch_formats(client: AsyncClient, model: Follower) -> None:
 
 
 def _absence(cluster: ClusterStreams, main: str, stream: str) -> Iterator[tuple[str, str]]:
-    """Yield why a format's stream gets no versions. If its main stream is deleted too, it is like any deleted one."""
+    """Yield why a format's stream gets no versions.
+
+    If its main stream was deleted too, this is an ordinary deletion.
+    """
     deleted = cluster.deletions.keys() - {each.stream for each in cluster.streams if not each.deleted}
     if error := misnamed_format(cluster, stream):
         main, _, name = stream.rpartition(SEPARATOR)
@@ -176,7 +179,7 @@ def _other_formats(cluster: ClusterStreams, formats: list[StreamFormat], stream:
                 f"unless that is used here, add '{NOT_SERVED}' to streams.follow in its config.toml",
             )
         elif each.stream in names and each.stored:
-            remedy = f"'patchswarm stream free {each.stream}' deletes them"
+            remedy = f"'patchswarm stream free {each.stream}' deletes the files"
             yield f"this host still has the files of the format {names[each.stream]}", remedy
 
 

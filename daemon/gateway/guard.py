@@ -45,10 +45,10 @@ _REMEMBERED_KEYS: Final = 256
 
 
 class Need(Enum):
-    """What a caller must show, besides the gateway's token."""
+    """The credentials that a caller needs, besides the gateway's token."""
 
     NOTHING = auto()
-    """The answer is the gateway's status, or the engine's own decision."""
+    """No credentials. The response is the gateway's status, or the engine does its own check."""
     KEY = auto()
     """The engine's API key, if it has one."""
     RIGHT = auto()
@@ -152,7 +152,7 @@ def guard(routes: Routes, key: EngineKey | None, right: ControlRight) -> Middlew
 
 
 def addressed_to(streams: Collection[str], right: ControlRight | None) -> Middleware:
-    """Return the middleware that refuses what a router meant for the gateway that had this address before."""
+    """Return the middleware that refuses requests meant for another gateway that had this address before."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:

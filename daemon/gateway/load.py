@@ -1,4 +1,4 @@
-"""Let routers balance by load: report the engine's in health checks, and do not fail faster than others succeed."""
+"""Support load balancing: report the engine's load in health checks, and delay failures so they attract no traffic."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SLOW_FAILURE_HEADER: Final = "X-Patchswarm-Fail-Slowly"
 """Set by a router that has other requests, and other gateways to give them to."""
 POLL_S: Final = 0.5
 _FAILURE_S: Final = 0.5
-"""Longer than a router takes to notice failures."""
+"""How long a failure is delayed. This is longer than a router takes to notice failures."""
 _TIMEOUT_S: Final = 5.0
 _REPORT: Final = re.compile(r"(\d{1,12}) (\d{1,6}) (\d{1,6}) (\d{1,6}) (100|\d{1,2})", re.ASCII)
 _VLLM_GAUGES: Final = ("num_requests_running", "num_requests_waiting", "kv_cache_usage_perc", "generation_tokens_total")
@@ -57,7 +57,7 @@ class _Rank(msgspec.Struct):
     num_waiting_reqs: float = 0
     token_usage: float = 0
     num_used_tokens: float | None = None
-    """It changes while the rank generates. For vLLM, this is the count of generated tokens."""
+    """A figure that changes while the rank generates. For vLLM, it is the count of generated tokens."""
     gen_throughput: float = 0
 
 
@@ -66,7 +66,7 @@ class _Loads(msgspec.Struct):
 
 
 async def delay_failure(request: web.Request, response: web.StreamResponse) -> None:
-    """A handler for `on_response_prepare`. A gateway that fails at once would empty the router's queue.
+    """Delay an error response, in `on_response_prepare`. A gateway that fails at once would drain the router's queue.
 
     HAProxy could hold the answer itself, but not in 2.6.12, which Debian 12 has.
     """

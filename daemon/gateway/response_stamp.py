@@ -17,15 +17,17 @@ import msgspec
 from .errors import EngineGarbageError
 
 _MASKS: Final = ((b"-Infinity", b"[       ]"), (b"Infinity", b"[      ]"), (b"NaN", b"[ ]"))
-"""Python's writer emits these words, which msgspec refuses. Each mask has the same length, and is valid exactly where
-its word is: as a value, and inside a string."""
+"""Replacements for the non-standard words that Python's JSON writer emits and msgspec refuses.
+
+Each mask has the same length as its word, and is valid in the same places: as a value, and inside a string.
+"""
 _SURROGATE_MASKS: Final = ((rb"\ud", rb"\u0"), (rb"\uD", rb"\u0"))
-"""The same for half of a surrogate pair."""
+"""The masks for unpaired surrogates, which msgspec also refuses."""
 _BEFORE_ELEMENT: Final = re.compile(rb"\s*[\[,]\s*")
 _BEFORE_MEMBER: Final = re.compile(rb'\s*[{,]\s*("(?:[^"\\]++|\\.)*+")\s*:\s*')
 
 MAX_EVENT_BYTES: Final = 256 * 1024 * 1024
-"""A longer server-sent event is no event of an engine. Routing replay in a last chunk takes tens of megabytes."""
+"""The size limit of a server-sent event. Routing replay in a last chunk takes tens of megabytes."""
 
 Members = dict[str, msgspec.Raw]
 _Elements = list[msgspec.Raw]
@@ -70,7 +72,7 @@ def _split(data: bytes | msgspec.Raw) -> Iterable[tuple[str, msgspec.Raw]]:
     parts, position, view = [], 0, memoryview(data)
     for value in values:
         before = (_BEFORE_MEMBER if is_object else _BEFORE_ELEMENT).match(view, position)
-        assert before is not None, "the copy is well-formed"
+        assert before is not None, "the masked copy is well-formed JSON"
         position = before.end() + len(value)
         parts.append((_decode(before[1], str) if is_object else "", msgspec.Raw(view[before.end() : position])))
     return parts
@@ -93,7 +95,7 @@ def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
 
 
 def assemble(object_: Members) -> bytes:
-    """The JSON object with these members."""
+    """Return the JSON object with these members."""
     return msgspec.json.encode(object_)
 
 
@@ -182,7 +184,7 @@ class StreamStamper:
         return self._pass(whole)
 
     def rest(self) -> bytes:
-        """What is left when the engine has ended: an event without its blank line, or nothing."""
+        """Return the data left at the end of the stream: an unterminated event, or nothing."""
         rest, self._partial = bytes(self._partial), bytearray()
         return self._pass(rest)
 

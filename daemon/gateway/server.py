@@ -88,9 +88,9 @@ EngineKind = Literal["sglang", "vllm", "openai", "none"]
 _ABORT_S: Final = 2.0
 """How long a stop waits for error events and aborts."""
 _ANSWER_S: Final = PARTIAL_S + 1.0
-"""The same if requests return partial results."""
+"""How long a stop waits if requests return partial results."""
 _HURRY_S: Final = 1.0
-"""The same after a second signal, whose 3 s must also suffice to resume the engine."""
+"""How long a stop waits after a second signal. That signal's 3 s must also suffice to resume the engine."""
 _STOPPED: Final = "the gateway stopped before this request had finished"
 _MIN_TOKEN: Final = 16
 
@@ -100,7 +100,7 @@ class GatewayConfig:
     """Settings of one gateway. See the [gateway] section of config.toml."""
 
     engine: EngineKind
-    """"none": a host of an engine's group that has no engine of its own to talk to."""
+    """The kind of engine. "none" means a member of a multi-host group that has no engine API of its own."""
     engine_url: str = ""
     listen: tuple[str, int]
     socket: Path | str | None = None
@@ -116,7 +116,7 @@ class GatewayConfig:
     drain_s: float = 120.0
     load_timeout_s: float = 600.0
     read_timeout_s: float = 14400.0
-    """Longest silence of the engine in an answer."""
+    """The longest time for which the engine may send no data during a response."""
     body_limit_bytes: int = 256 * 1024 * 1024
     reload_path: str = ""
     group: tuple[str, ...] = ()
@@ -127,9 +127,9 @@ class GatewayConfig:
     """Further hosts of the engine, each with a token of its own. They are dialled with `member_tls`."""
     member_tls: ssl.SSLContext | None = None
     links: Links | None = None
-    """Where this host links the versions that it holds, if the hosts' slots are at different paths."""
+    """The symbolic links to this host's leased versions, if the hosts' slots are at different paths."""
     restore: Restore | None = None
-    """How a member holds an older version for its engine to start on."""
+    """The callback with which a member restores an older version for its engine to start on."""
     watch_s: float = WATCH_S
     update: UpdateMode = "auto"
     engine_keys: tuple[str, ...] = field(default=(), repr=False)
@@ -140,7 +140,7 @@ class GatewayConfig:
     delta_check: bool = True
     """Compare the first delta with a reload."""
     full_delta_check: bool = field(default=False, kw_only=True)
-    """That reload takes the whole model, and no sample of its layers."""
+    """Whether the delta check reloads the whole model instead of a sample of its layers."""
     verify_period_s: float = 3600.0
     """Time within which every element in the engine is compared with its version; 0 for never."""
     grace_s: float = 25.0
@@ -466,7 +466,7 @@ def _engine(config: GatewayConfig) -> Engine:
 
 
 class _Stop(Exception):  # noqa: N818 -- it ends tasks, nothing has failed
-    """The context was left: its tasks end."""
+    """Raised when the context is left, to end its tasks."""
 
 
 @contextlib.asynccontextmanager
@@ -627,7 +627,7 @@ def _json(value: msgspec.Struct) -> web.Response:
 
 @contextlib.contextmanager
 def listening(host: str, port: int) -> Iterator[socket.socket]:
-    """A listening socket. Raises InUseError, or BadInputError for a host that is not ours."""
+    """Open a listening socket. Raises InUseError, or BadInputError if the host is not a local address."""
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Generic, TypeVar
 
 ROUTED_SESSION_HEADER: Final = "X-Patchswarm-Session"
-"""A router sets it if it was told to use a header of the user's choice."""
+"""The session header that a router sets if the user has configured a custom one."""
 SESSION_HEADERS: Final = (ROUTED_SESSION_HEADER, "X-Session-Id", "X-SMG-Routing-Key")
-"""In order of precedence."""
+"""The headers that name a session, in order of precedence."""
 MAX_SESSIONS: Final = 65536
 _SPARE_REQUESTS: Final = 64
-"""A session leaves a rank that runs this many requests more than twice those of the least busy one."""
+"""A session leaves a rank whose requests exceed twice those of the least busy rank by this number."""
 
 T = TypeVar("T")
 
@@ -37,13 +37,13 @@ def owner_of(name: str) -> str:
 
 
 class SessionTable(Generic[T]):
-    """Remembers the MAX_SESSIONS sessions that were seen last, by digest. A forgotten one only begins again."""
+    """Remembers the MAX_SESSIONS most recent sessions by digest. A forgotten session is simply treated as new."""
 
     def __init__(self) -> None:
         self._entries: OrderedDict[bytes, T] = OrderedDict()
 
     def update(self, name: Sequence[bytes], choose: Callable[[T | None], T]) -> T:
-        """Replace an entry by what `choose` makes of it, and return that."""
+        """Replace a session's entry with the result of `choose`, and return that result."""
         key = hashlib.blake2b(b"\0".join(name), digest_size=16).digest()
         value = self._entries[key] = choose(self._entries.pop(key, None))
         if len(self._entries) > MAX_SESSIONS:
@@ -61,7 +61,7 @@ class RankPins:
 
     @contextlib.contextmanager
     def running(self, session: bytes, ranks: int, chosen: int | None) -> Iterator[int]:
-        """Give a request's rank, and count it as that rank's load. `chosen` is the client's own choice."""
+        """Yield a request's rank, and count it as that rank's load. `chosen` is the client's own choice."""
 
         def choose(rank: int | None) -> int:
             if chosen is not None:

@@ -58,11 +58,11 @@ class StreamInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Why the newest held version cannot be loaded."""
     state: str = "idle"
     reasons: list[str] = []
-    """Why it is not ready: the engine's reasons, the model's and its own, but no other adapter's."""
+    """Why the stream is not ready: the engine's reasons, the model's and its own, but no other adapter's."""
     hold: int | None = None
-    """The version at which it is held. It then has no lag."""
+    """The version at which the stream is held. A held stream has no lag."""
     settings_problem: str = ""
-    """The one of `reasons` that concerns the settings that this stream declares. It reaches no other stream."""
+    """The entry of `reasons` about this stream's declared settings, if any. It affects no other stream."""
     failure: str = ""
     """Why the engine has failed to start, or to load this stream or the model under it. It may still be ready."""
 
@@ -90,24 +90,24 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """Versions held for the leader of a group."""
     verification: VerificationInfo | None = None
     holding: str = ""
-    """The one of `reasons` that says that an update holds all new requests, if there is one."""
+    """The entry of `reasons` which says that an update is holding all new requests, if any."""
     files_reason: str = ""
     """Why the running or last update needs the files, on a host that rebuilds them on demand."""
     awaits_files: bool = False
     """Whether an update waits for that rebuild."""
     note: str = ""
-    """What keeps the engine from its next version. It does not make the gateway unready."""
+    """Why the engine has not loaded its next version. This does not make the gateway unready."""
     restarting: bool = False
     """Whether `serve` is starting the engine. Requests then wait as long as they ask to."""
     turn: Turn | None = None
     layout: LayoutInfo | None = None
-    """What is patched, reloaded and unused. None until a plugin has reported it."""
+    """Which tensors are patched, reloaded and unused. None until a plugin has reported it."""
     replicas: int = 1
     """How many data-parallel ranks a request can choose from."""
     check: CheckResult | None = None
-    """What the engine's own delta checks have found."""
+    """The results of the engine's own delta checks."""
     settings: dict[str, SettingsReport] = {}
-    """By stream, what the fleet is told of the engine's settings."""
+    """By stream, the report on the engine's settings that is sent to the fleet."""
     weight_format: str = ""
     """The format of the model's own weights, if their stream has formats."""
     device_kind: str = ""
@@ -203,7 +203,7 @@ def _distinct(*reasons: str) -> list[str]:
 
 def _holding(gate: AdmissionGate, mover: Updater, turn: Turn | None) -> str:
     if turn and turn.reload is Reload.ASIDE:
-        return "the engine reloads in its turn"
+        return "the engine is taking its turn to reload"
     for each in gate.updates.values():
         drains_long = each.drain is Drain.ALL and time.monotonic() > each.began_s + _HOLDING_S
         loads_long = mover.limits.loading_s > mover.limits.stall_s or gate.state.streams[each.stream].awaits_files
@@ -224,7 +224,7 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
     unknown = follower.view.failure and f"its lag is unknown: {follower.view.failure}"
     stale = staleness.reason(lag, lag_s) or (unknown if staleness.versions or staleness.seconds else "")
     if follower.is_outdated(applied):
-        stale = f"it lacks version {follower.floor[1]}, which has answered the trainer's update call"
+        stale = f"it lacks version {follower.floor[1]}, which other hosts have confirmed to the trainer's update call"
     stale, failure = follower.view.absence or stale, follower.view.absence or follower.view.failure
     if stream.hold is not None:
         lag, lag_s, stale = 0, 0.0, ""

@@ -12,7 +12,7 @@ from aiohttp.typedefs import Handler
 
 
 class TrafficMeter:
-    """The bytes of POST requests and their responses, with headers, that the daemon has not heard of yet."""
+    """The bytes of POST requests and their responses, with headers, that are not yet reported to the daemon."""
 
     def __init__(self) -> None:
         self._received_bytes = self._sent_bytes = 0

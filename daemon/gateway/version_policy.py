@@ -11,7 +11,7 @@ from ..ipc.schemas import VersionInfo
 from .constraint import Constraint
 
 ANNOUNCE_S: Final = 2.0
-"""How long a version that nobody has announced is waited for when the request does not say."""
+"""How long a request without `wait_s` waits for a version that has not been announced."""
 _VERBATIM: Final = ("*.py", "*.model", "*.model.v*", "*.tiktoken", "*.spm", "tekken.json", "merges.txt", "vocab.txt")
 _PROCESSORS: Final = ("*processor_config.json", "vocab.json", "hf_quant_config.json")
 _PARSED: Final = ("config.json", "generation_config.json", "tokenizer*.json", "chat_template.json", "*.jinja")
@@ -36,7 +36,7 @@ class Applied:
 
     @property
     def order(self) -> Order:
-        """What versions are compared by."""
+        """The (epoch, version) pair by which versions are compared."""
         return self.epoch, self.version
 
 
@@ -90,7 +90,7 @@ def patience_s(constraint: Constraint, applied: Order | None, head: Order | None
 
 @dataclass(frozen=True, slots=True)
 class Staleness:
-    """How far behind a node may be and still be ready. 0: no limit."""
+    """How far behind a node may be and still be ready. 0 means no limit."""
 
     versions: int = 0
     seconds: float = 0.0

@@ -142,7 +142,7 @@ class Answer(Generic[T]):
 
 @functools.cache
 def _system_tls() -> ssl.SSLContext:
-    """Load the system's CAs once, because that takes milliseconds and each rollout connects."""
+    """Load the system's CAs once, because that takes milliseconds and every rollout opens a connection."""
     return client_tls(None)
 
 
@@ -185,7 +185,10 @@ class Endpoint:
         return self.urls[(self.urls.index(url) + 1) % len(self.urls)]
 
     def watch(self, url: str, path: str) -> RouterWatch:
-        """Return the watch for a request. A lone router's HAProxy keeps its rollouts while `route` is frozen."""
+        """Return the `RouterWatch` for a request.
+
+        With only one router, a frozen `route` is tolerated while its HAProxy works.
+        """
         return RouterWatch.of(url, needs_route=len(self.urls) > 1 or not path.startswith(_ROLLOUTS))
 
     def checked(self) -> Endpoint:
@@ -239,7 +242,7 @@ def _url_of(address: str) -> str:
 
 
 async def _refuse_tls_port(url: str) -> None:
-    """Raise RolloutError if an http URL names a TLS port. That hangs up just like a proxy whose router is not up."""
+    """Raise RolloutError if an http URL names a TLS port. Such a port disconnects like a proxy without a router."""
     parts, trusts_nobody = urlsplit(url), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if parts.scheme == "http":
         with contextlib.suppress(OSError):
@@ -259,7 +262,7 @@ class _Connector(aiohttp.TCPConnector):
 
 
 class _TryAgainError(Exception):
-    """A request failed for a reason that can pass."""
+    """A request failed for a transient reason."""
 
 
 class Connection:
@@ -283,7 +286,7 @@ class Connection:
         partial: bool = False,
         prefer: str | None = None,
     ) -> Answer[T]:
-        """POST what `body` returns at each attempt. Requests with one `session_id` stay on one host.
+        """POST the result of `body`, which is called for each attempt. Requests with one `session_id` stay on one host.
 
         An aborted request is sent again. With `partial`, its answer is returned instead, for the caller to continue.
         The router uses the format `prefer` if that has a host.

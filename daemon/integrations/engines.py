@@ -54,7 +54,7 @@ _NEUTRAL: Final = {
     "stream": False,
     "response_format": {"type": "text"},
 }
-"""Values that ask for nothing."""
+"""Values that leave a setting without effect."""
 _VLLM_MINUS_INF: Final = -9999.0
 """What vLLM writes for the logprob of a token that it cannot sample, since JSON has no infinity."""
 
@@ -132,7 +132,7 @@ def _top_logprobs(
 
 @dataclass(frozen=True)
 class Tokens:
-    """What an engine generated. `routed_experts` has the shape [tokens, layers, experts per token].
+    """An engine's output. `routed_experts` has the shape [tokens, layers, experts per token].
 
     It has no row for the last token, which the model has not read.
     """

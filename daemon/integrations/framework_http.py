@@ -41,7 +41,7 @@ def engine_endpoints(args: Any) -> list[Endpoint]:
     if others and len(addresses) != 1:  # one gateway's pause must not go to another
         raise BadInputError(
             f"{_ROUTERS} is set, but --rollout-external-engine-addrs has {len(addresses)} addresses",
-            remedy="give that flag one router, and the variable the others",
+            remedy="give that flag one router's address, and put the others in the variable",
         )
     return [_endpoint(each, others) for each in addresses]
 
@@ -111,7 +111,7 @@ def _origin(url: str) -> tuple[str | None, int]:
 
 
 class _Attempts:
-    """Takes one request from router to router.
+    """Retries one request on one router after another.
 
     All requests share the endpoint's limit, because the frameworks repeat some failed calls 60 times.
     """
@@ -181,7 +181,10 @@ class _Requests:
             time.sleep(PAUSE_S)
 
     def _attempt(self, attempts: _Attempts, method: str, options: dict[str, Any]) -> Any:
-        """Send a request once. Only the shutdown of its socket can end it early, so that is noted as it connects."""
+        """Send a request once.
+
+        Only the shutdown of its socket can end it early, so the socket is recorded on connect.
+        """
         sockets: list[socket.socket] = []
 
         def noting(pool: Any) -> type:

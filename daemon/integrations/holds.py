@@ -110,7 +110,10 @@ def _result(url: str, status: int, body: bytes) -> HostHold:
     except (msgspec.DecodeError, UnicodeDecodeError):
         if status in _RETRIED:  # from a load balancer
             raise _TryAgainError(f"HTTP {status}") from None
-        remedy = "give the address of 'patchswarm route', newer than 0.4.0; for your own HAProxy, renew --print-config"
+        remedy = (
+            "give the address of 'patchswarm route', newer than 0.4.0; for your own HAProxy, regenerate its "
+            "configuration with --print-config"
+        )
         raise RolloutError(f"{url} cannot hold hosts (HTTP {status})", remedy=remedy) from None
     if error.retryable:
         raise _TryAgainError(error.message)

@@ -25,7 +25,11 @@ from ..trainer.publisher import Publisher, declarer_of, patience_of
 from .settings import global_rank
 
 Choice = bool | str | EngineSettings | Mapping[str, Any] | None
-"""A hook's `engine_settings`. None only warns, True binds, settings bind and override, and False declares nothing."""
+"""A hook's `engine_settings` argument.
+
+None only warns about differences, True makes the framework's settings binding, a mapping also overrides them, and False
+declares nothing.
+"""
 
 VARIABLE: Final = "PATCHSWARM_ENGINE_SETTINGS"
 OPT_IN: Final = "engine_settings=True"
@@ -48,7 +52,7 @@ def declare(
     opt_in: str = OPT_IN,
     top_logprobs: int = 0,
 ) -> None:
-    """Have later publishes declare a framework's settings, and warn of those that cannot travel.
+    """Have later publishes declare a framework's settings, and warn of those that cannot be declared.
 
     `settings` has our names. `engine_kwargs` has the engine's, and overrides it. What the user has declared on the
     publisher overrides both, and `choice` comes last. Raises BadInputError, but only for a mistake in `choice`.
@@ -77,7 +81,10 @@ def declare(
     binding = chosen is not None or own.binding or bool(needed)
     declarer.declaration = _with_needed(Declaration(EngineSettings.of(found), binding), needed, opt_in)
     if left and global_rank() == 0:
-        declarer.warn(f"these settings cannot travel with it, so give them to {engine} on each host: {', '.join(left)}")
+        declarer.warn(
+            f"these settings cannot be published with the weights, so give them to {engine} on each host: "
+            f"{', '.join(left)}"
+        )
 
 
 def _with_needed(declaration: Declaration, needed: Mapping[str, Any], opt_in: str) -> Declaration:

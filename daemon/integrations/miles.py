@@ -46,7 +46,7 @@ def data_source(args: Any, kind: Callable[[Any], Any] | None = None) -> Any:
 
 
 class _Version(str):  # noqa: SLOT000 -- it takes an attribute
-    """An entry of `weight_versions` in the releases that have only a text for each call."""
+    """An entry of `weight_versions`, for releases that store only a string for each call."""
 
 
 def _label_samples() -> None:

@@ -47,7 +47,10 @@ KNOWN: Final = """
 """
 """The rollout flags of the tested release. Those of `--vllm` only tune OpenRLHF's own engines."""
 _CALLS: Final = 100_000
-"""Calls that one actor runs at once. At Ray's default, rollouts that wait for an update could shut out its calls."""
+"""How many calls one actor runs at once.
+
+With Ray's default, rollouts that wait for an update could block that update.
+"""
 
 _Name = str | os.PathLike[str]
 

@@ -27,7 +27,7 @@ _TURNS: Final[ContextVar[list[Answer[None]]]] = ContextVar("turns")
 _SESSION: Final[ContextVar[str]] = ContextVar("session", default="")
 
 _ALWAYS_SENT: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
-"""The model's generation_config.json would fill in these."""
+"""Settings that are always sent, because the model's generation_config.json would otherwise supply them."""
 _SENT: Final = frozenset(
     "seed presence_penalty frequency_penalty stop stop_token_ids ignore_eos min_tokens skip_special_tokens "  # noqa: SIM905
     "spaces_between_special_tokens include_stop_str_in_output logit_bias allowed_token_ids bad_words".split()
@@ -63,7 +63,7 @@ class FleetEngine:
         self._episodes = 0
 
     async def require(self, version: int) -> None:
-        """Start later turns on this version, which the job has published."""
+        """Make later turns require at least this version, which the job has published."""
         self._versions.append(version)
 
     async def pause_generation(self) -> None:
@@ -155,8 +155,8 @@ class FleetEngine:
         if wanted > 0 and (wanted <= self._max_logprobs or self._max_logprobs == -1):
             return wanted
         self._completer.warn_once(
-            "an executor asks for logprobs=%d, but gets only the sampled tokens': "
-            "for the top k, ask for k and set max_logprobs to at least k in engine_settings",
+            "an executor asks for logprobs=%d, but gets only those of the sampled tokens: for the top k, ask for k "
+            "and set max_logprobs to at least k in engine_settings",
             wanted,
         )
         return 0

@@ -67,7 +67,9 @@ def _warn_once(message: str) -> None:
 
 
 def wrap(package: str, owner: Any, name: str, wrapper: Callable[[Any], Any]) -> None:
-    """Replace a function of a module or class by `wrapper(function)`, for good. Raises BadInputError if it is missing.
+    """Replace a function of a module or class by `wrapper(function)`, permanently.
+
+    Raises BadInputError if it is missing.
 
     Pass the class that is really used, or check that one with `require_reached`.
     """

@@ -4,7 +4,8 @@ A generation may be silent for hours, so the router is judged by probes on a con
 them, because a trainer's event loop may be blocked, and some callers have none.
 
 A full router accepts no connection, and so looks frozen to a new one. The probes therefore connect ahead of the
-requests, and stay connected. While their connection has never been answered, the answers to requests show life too.
+requests, and stay connected. While their connection has never been answered, the answers to requests also count as a
+sign that the router works.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ _AFRESH_STEPS: Final = 5
 _HEAD_START_S: Final = 1.0
 """How long requests wait for the probes to connect."""
 _FULL_FACTOR: Final = 60
-"""A router that has sent the probes away may be silent for this many times FROZEN_S, since only rollouts can answer.
+"""The multiple of FROZEN_S for which a router may be silent after it has closed the probes' connection.
 
-Each such verdict doubles that, or a longer rollout would be cut at every attempt.
+Only rollouts can show then that it works. The limit doubles each time that it is reached, or a longer rollout would be
+cut at every attempt.
 """
 
 
@@ -62,7 +64,7 @@ class RouterWatch:
         self._silent_steps = self._verdict_s = 0.0
         self._full_factor = _FULL_FACTOR
         self._connected: Future[None] = Future()
-        """Is done once the thread has tried to connect."""
+        """Completes once the thread has tried to connect."""
 
     @classmethod
     def of(cls, url: str, *, needs_route: bool) -> RouterWatch:
@@ -70,12 +72,15 @@ class RouterWatch:
         return _watch(os.getpid(), url, ROUTE_PROBE if needs_route else HAPROXY_PROBE)
 
     def note_answer(self) -> None:
-        """Count a response of any status as life, unless the probes can tell. A block that ends well does this too."""
+        """Count any response as a sign that the router works, unless the probes can tell.
+
+        A successful block does this too.
+        """
         if not self._is_accepted:
             self._silent_steps = 0.0
 
     def suspicion(self) -> RouterFrozenError | None:
-        """Return the verdict for a request that cannot wait any longer, if only being full excuses the silence."""
+        """Return the error for a request that cannot wait longer, if the router is silent but may just be full."""
         return RouterFrozenError(self._silent_s) if self._is_full and self._silent_steps >= FROZEN_STEPS else None
 
     @property
@@ -190,7 +195,7 @@ class RouterWatch:
         return True
 
     def _ask(self, connection: socket.socket, probe: bytes) -> bytes:
-        """Return the start of the answer to a probe, however long that takes, or b"" if the connection is no use."""
+        """Return the start of the answer to a probe, however long that takes, or b"" if the connection has failed."""
         unsent, waits = probe, 0
         while True:
             try:
@@ -232,5 +237,5 @@ class RouterWatch:
 
 @functools.cache
 def _watch(_pid: int, url: str, target: str) -> RouterWatch:
-    """A forked process has none of its parent's threads, so it needs a watch of its own."""
+    """Return this process's watch. A forked process lacks its parent's threads, so it needs its own."""
     return RouterWatch(url, target)

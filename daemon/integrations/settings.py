@@ -88,9 +88,13 @@ def formats_for(stream: str | Publisher | None, formats: Formats | None, **singl
     own = dict(formats_of(stream))
     found = own if formats is None else read_formats(formats, stream if isinstance(stream, str) else "")
     if isinstance(stream, Publisher) and found != own:
-        raise BadInputError("the hook names other formats than its Publisher", remedy="pass formats to the Publisher")
+        raise BadInputError(
+            "the hook's formats differ from those of its Publisher", remedy="pass formats to the Publisher"
+        )
     if found and (given := [name for name, value in single.items() if value is not None]):
-        raise BadInputError(f"{given[0]} cannot be used with formats", remedy="make its value that of a format")
+        raise BadInputError(
+            f"{given[0]} cannot be used with formats", remedy="pass its value as one of the formats instead"
+        )
     return found
 
 

@@ -35,7 +35,7 @@ Publish = Callable[[Mapping[str, Any], int], PublishResult]
 
 @dataclass(frozen=True)
 class Framework:
-    """What differs between slime and miles."""
+    """The names and settings that differ between slime and miles."""
 
     name: str
     updater_module: str

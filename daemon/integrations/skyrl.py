@@ -89,7 +89,7 @@ _REMEDY: Final = "set trainer.algorithm.off_policy_correction.tis_ratio_type=tok
 
 @dataclass
 class _Generation:
-    """What one call of `generator.generate` demands of its requests, and what has answered them.
+    """The requirements of one `generator.generate` call's requests, and the versions and formats that answered them.
 
     `oldest` and `origins` are by session. In `origins`, a request without one is under its place in its batch.
     """
@@ -99,7 +99,7 @@ class _Generation:
     origins: dict[object, list[Mapping[str, str]]] = field(default_factory=dict)
 
     def format_of(self, session: str, place: tuple[int, int]) -> str | None:
-        """Return a trajectory's format. If its requests cannot be told apart, that is known only if all had one."""
+        """Return a trajectory's format. If its requests cannot be told apart, it is known only if all had the same."""
         if own := self.origins.get(session) or self.origins.get(place):
             return joined_labels(own).get("weight_format")
         names = {each.get("weight_format") for parts in self.origins.values() for each in parts}
@@ -337,7 +337,7 @@ class PublishingWorker:
 
 
 def _described_truly(model: Any) -> Any:
-    """Correct what a transformers model says about itself after SkyRL's FSDP strategy has prepared it."""
+    """Correct a transformers model's description of itself after SkyRL's FSDP strategy has prepared it."""
     # Its move to the meta device unties the head. With a tied config, engines would restart once the head has changed.
     if model.get_output_embeddings().weight is not model.get_input_embeddings().weight:
         model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
@@ -440,7 +440,7 @@ class FleetClient:
         return top_k
 
     def _default_limit(self) -> int | None:
-        """Return what SkyRL's servers allow a request without `max_tokens`: the context, or 16 with routed experts."""
+        """Return SkyRL's token limit for a request without `max_tokens`: the context, or 16 with routed experts."""
         if self.declaration.binding:
             return 16 if self._generator.inference_engine.enable_return_routed_experts else None
         message = "unlike with SkyRL's own engines, max_generate_length limits a request without max_tokens: pass %s"

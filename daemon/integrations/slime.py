@@ -232,7 +232,7 @@ def _latest_number(settings: Settings) -> int | None:
 
 
 def _announce_restart(settings: Settings, version: int) -> None:
-    """Hold slime until the online hosts know the new run's first version: before that, old folders look current."""
+    """Block slime until the online hosts know the new run's first version: before that, old folders look current."""
     publisher = settings.publisher()
     try:
         # `Publisher.fleet` would repeat the warnings of the run's own publisher.

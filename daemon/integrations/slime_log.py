@@ -27,7 +27,7 @@ _UPDATE: Final = "update_weights"
 
 
 class StepLog:
-    """One rank's publisher, and its part in the log. Make it during the first update."""
+    """One rank's publisher, and its part in the log. Create it during the first update."""
 
     def __init__(self, make_publisher: Callable[[], Publisher]) -> None:
         self._make_publisher = make_publisher
@@ -35,7 +35,7 @@ class StepLog:
         self._values: dict[str, float] = {}
         self._formats: list[str | None] = []
         self._place = 0, 1
-        """This rank's place among the data-parallel ones, and their number."""
+        """This rank's index among the data-parallel ranks, and their number."""
         self._publishing, self._waiting = contextlib.ExitStack(), contextlib.ExitStack()
 
     @classmethod
@@ -56,7 +56,10 @@ class StepLog:
         return self._make_publisher()
 
     def published(self, number: int | None) -> None:
-        """Note the trainer's number for the new weights, which samples name. The rest of the update is waiting."""
+        """Note the trainer's number for the new weights, which samples name.
+
+        The rest of the update counts as waiting time.
+        """
         self.number = number
         self._publishing.close()
 
@@ -112,7 +115,7 @@ class StepLog:
         return log(rollout_id, args, data, *more, **named)
 
     def _compare_logprobs(self, rollout_id: int, data: Any) -> None:
-        """Leave this rank's differences in the store. Only the last stage has logprobs, if slime computes any."""
+        """Put this rank's logprob differences in the store. Only the last stage has logprobs, if slime computes any."""
         columns = [data.get(name) for name in ("rollout_log_probs", "log_probs", "loss_masks")]
         if all(columns) and len({tuple(map(len, each)) for each in columns}) == 1:  # context parallelism cuts them
             own = TrainerMetrics()

@@ -22,7 +22,7 @@ from .settings import EVAL_FORMATS, setting_of
 from .slime_log import send_sample_versions
 
 _EMPTY_ABORTS: Final = 60
-"""As many attempts as slime makes after errors."""
+"""How many aborts without a new token are tolerated. slime makes as many attempts after errors."""
 _MAX_MASK: Final = 4096
 """SGLang's default --sampling-mask-max-tokens."""
 _MASK_KEYS: Final = ("top_p_token_ids", "top_p_kept_token_ids")
@@ -40,7 +40,10 @@ class _AskingPost:
 
     post: Callable[..., Awaitable[Any]]
     asks_for_masks: bool = False
-    """Set once a host has shown itself as stock SGLang. The patched one may reject the field, as when it speculates."""
+    """Set once a host turns out to run stock SGLang.
+
+    The patched SGLang may reject the field, as with speculative decoding.
+    """
 
     async def __call__(self, *args: Any, **options: Any) -> Any:
         answer = await self._ask(*args, **options)

@@ -46,7 +46,7 @@ class PatchswarmCallback:
         quantize_like: The quantized checkpoint that the engines serve; see `Publisher.publish`.
         fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
         fp8_power_of_two: See `Publisher.publish`. Needs `quantize_like`, `fp8_block` or `formats`.
-        blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
+        blocking: With False, training pauses only to copy weights; see `Publisher.publish_async`.
         layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
         engine_settings: A mapping of settings that the hosts must have. True binds them to those of a FleetRollout,
             which are otherwise advisory, and False declares none.

@@ -49,7 +49,7 @@ _FORMATS: Final = "fleet_formats"
 
 @dataclasses.dataclass
 class _Fleet:
-    """What the rollout process needs to know."""
+    """The fleet settings that the rollout process needs."""
 
     endpoint: Endpoint
     max_lag: int
@@ -182,7 +182,10 @@ def _labelling(collator: Any) -> type:
 
 
 class _Flush(TrainerCallback):
-    """Runs first, so that other callbacks find the version of a saved or final step, as after a blocking publish."""
+    """Waits for a background publish.
+
+    It runs first, so that other callbacks see the version of a saved or final step.
+    """
 
     def __init__(self, publisher: Publisher) -> None:
         self._publisher = publisher
@@ -332,7 +335,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
         self._fleet.endpoint.timeout_s += patience_of(self.publisher).limit_s
 
     def _advance(self) -> None:
-        """Count the next version before it is published, because a host may serve it before the publish returns."""
+        """Advance the version before publishing, because a host may serve it before the publish returns."""
         self._check_published()
         self._set_version(self.model_version + 1)
 
@@ -351,7 +354,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
             self._follow_gap()
 
     def _follow_gap(self) -> None:
-        """Accept a higher number than was counted, if the head has only skipped or lost those between."""
+        """Accept a higher version number than expected, if the head has only skipped or lost the numbers in between."""
         with self._counting:
             publisher, counted = self.publisher, self.model_version
             if (last := publisher.last) and last.version > counted:

@@ -44,7 +44,7 @@ class _Client(vllm_client.VLLMClient):
         self.base_url = self.model = ""
 
     def get_server_info(self) -> dict[str, Any]:
-        """Answer with what the trainer will declare, because no engine runs before the first publish."""
+        """Return the settings that the trainer will declare, because no engine runs before the first publish."""
         return {"model_config": {"logprobs_mode": "processed_logprobs", "return_sampling_mask": True}}
 
     def _post(self, url: str, **request: Any) -> dict[str, Any]:
@@ -141,7 +141,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         check_known(args)
         if args is None or not (rollout_func or args.vllm_server_base_url):
             remedy = "pass a GRPOConfig whose vllm_server_base_url is that of 'patchswarm route'"
-            raise BadInputError("the trainer's arguments do not name the fleet", remedy=remedy)
+            raise BadInputError("the trainer's arguments do not include the router's address", remedy=remedy)
         options: dict[str, Any] = {"max_lag": max_lag, "hosts": hosts, "model": served_model, "token": token}
         options |= {"ca_file": ca_file, "concurrency": concurrency, "timeout_s": timeout_s}
         options |= {"eval_formats": eval_formats}
@@ -185,7 +185,7 @@ class FleetGRPOTrainer(upstream.GRPOTrainer):
         return batch | {_FORMATS: self._batch.formats()} if is_labelled else batch
 
     def _compute_loss(self, model: Any, inputs: dict[str, Any]) -> Any:
-        """Compare the logprobs that TRL's correction compares, also if that is off."""
+        """Compute the loss, and record the logprob differences that TRL's correction uses, even if it is turned off."""
         if _FORMATS not in inputs:
             return super()._compute_loss(model, inputs)
         forward, passes = self._get_per_token_logps_and_entropies, []

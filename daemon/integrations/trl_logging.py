@@ -50,7 +50,7 @@ def calling_handler() -> Any:
 
 
 def on_head(publisher: Publisher, step: Callable[[], T]) -> T:
-    """Do as `collective.on_head`, and pass that rank's figures to rank 0, which logs but may have no daemon."""
+    """Like `collective.on_head`, and also pass that rank's figures to rank 0, which logs but may have no daemon."""
     if collective.has_older_ranks():
         return collective.on_head(publisher, step)
     is_other = collective.world_size() > 1 and global_rank() != 0
@@ -79,7 +79,7 @@ def add_samples(publisher: Publisher, versions: list[int], current: int, formats
 
 
 def merge_ranks(publisher: Publisher, own: TrainerMetrics) -> None:
-    """Move what each rank has recorded in `own` to the metrics of rank 0. All ranks must call it.
+    """Move each rank's values from `own` to the metrics of rank 0. All ranks must call it.
 
     A rank of 0.5.0 does not, so beside one only the values of rank 0 count.
     """

@@ -1,4 +1,4 @@
-"""What TRL's trainers on a fleet require of the engines, of TRL and of the model."""
+"""Define the requirements that TRL's fleet trainers place on the engines, on TRL and on the model."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def check_known(args: Any) -> None:
 
 
 def check_adapter(model: Any, served_model: str | None) -> None:
-    """A PEFT model publishes its adapter. Raise BadInputError unless engines can serve that, and requests name it."""
+    """Raise BadInputError unless engines can serve a PEFT model's adapter, and requests name that adapter."""
     if not served_model:
         raise BadInputError(
             "a PEFT model publishes its adapter, which requests must name",

@@ -116,7 +116,7 @@ class Batch:
         return has_formats
 
     def wait_for_ranks(self) -> None:
-        """Give the other ranks the time that the training group would, and that of an outage."""
+        """Wait for the other ranks for as long as the training group would, plus the time allowed for an outage."""
         timeout_s = getattr(self.trainer.args, "ddp_timeout", self.endpoint.timeout_s)
         collective.wait_for_ranks(timeout_s + self.endpoint.outage.limit_s)
 

@@ -72,7 +72,7 @@ class _Checked(msgspec.Struct):
 
 
 class FleetApi:
-    """The router's own routes, and the state that keeps a host that missed a call from getting requests.
+    """Serves the router's own routes, and keeps requests away from hosts that missed a control call.
 
     `gateways` returns every reachable gateway that is not held, by its ID. `resync` returns once the router's list
     reflects `admits`. See `FanOut` for `redial` and `recheck`.
@@ -157,7 +157,7 @@ class FleetApi:
         return web.json_response({"urls": [self._describe(request)["url"]]})
 
     async def _register(self, request: web.Request) -> web.Response:
-        """Accept, but change nothing: only a gateway of the fleet can get requests."""
+        """Accept a worker's registration but ignore it, because only the fleet's gateways can get requests."""
         try:
             if request.query:
                 worker = msgspec.convert(dict(request.query), _Registration)
@@ -171,14 +171,19 @@ class FleetApi:
                 remedy="run the engines without prefill and decode disaggregation",
             )
         known = {self._describe(request)["url"], *(each.worker.url for each in self._gateways().values())}
-        message = "the router's list follows the fleet"
+        message = "the router takes its workers from the fleet, so this call changes nothing"
         if worker.url.rstrip("/") not in known:
             message = "this is not the address of the router or of a known gateway, so it gets no requests"
             _log.warning("worker ignored", url=ascii(worker.url[:200]), reason=message)
         return web.json_response({"status": "accepted", "worker_id": _WORKER_ID, "url": worker.url, "message": message})
 
     async def _deregister(self, _request: web.Request) -> web.Response:
-        return web.json_response({"status": "accepted", "message": "the router's list follows the fleet"})
+        return web.json_response(
+            {
+                "status": "accepted",
+                "message": "the router takes its workers from the fleet, so this call changes nothing",
+            }
+        )
 
     # -- reports ----------------------------------------------------------------------------------------------
 
@@ -222,7 +227,10 @@ class FleetApi:
         return (await self.fan_out.command(request)).response()
 
     async def _check_weights(self, request: web.Request) -> web.Response:
-        """Pass if most gateways with a snapshot confirm it. A bad export fails on all, and two outvote a liar."""
+        """Pass if most gateways with a snapshot confirm it.
+
+        A bad export fails everywhere, and one dishonest host is outvoted.
+        """
         await self.fan_out.recheck()
         listed = {name for name, each in self._gateways().items() if each.listed}
         replies = await self.fan_out.long_command(request)
@@ -250,7 +258,7 @@ class FleetApi:
         return replies.response()
 
     async def _update(self, request: web.Request) -> web.Response:
-        """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer.
+        """Wait for the listed gateways. Skip those that the fleet lists at the version that another has confirmed.
 
         If the credentials are new, all gateways get time to refuse them. Otherwise the quickest would decide the vote.
         """

@@ -17,12 +17,12 @@ from ..gateway.load import LoadReport
 from .haproxy import ServerStats, Stats
 
 UNLIMITED: Final = 1_000_000
-"""A server without any limit would take nothing from the queue."""
+"""The limit that stands for no limit. A server with no limit at all would take nothing from HAProxy's queue."""
 FIRST_LIMIT: Final = 64
 _SPARE: Final = 4
 """The least number of requests that may wait in an engine, so that it never waits for the router."""
 _GROWTH: Final = 8
-"""A report may be older than a burst, so it raises the limit to at most this many times its own requests.
+"""One report raises the limit to at most this multiple of its requests, because it may predate a burst.
 
 Requests that the gateway holds back are in no report. They count once they have been there for two reports.
 """
@@ -31,7 +31,7 @@ _FIRST_REST_S: Final = 1.0
 _LAST_REST_S: Final = 16.0
 _TRIAL_S: Final = 2.0
 _FAILING_S: Final = 4.0
-"""A format is failing once the rests of all its gateways have grown to this."""
+"""A format counts as failing once the back-off of all its gateways has grown to this."""
 _MOVE_EVERY_S: Final = 1.0
 _CROWD: Final = 8
 """With fewer requests than this, an engine is overloaded only if some of them wait."""
@@ -45,7 +45,7 @@ class BalancePlan:
     weights: dict[str, int] = field(default_factory=dict)
     moves: dict[int, int] = field(default_factory=dict)
     avoided: set[int] = field(default_factory=set)
-    """The servers that get none of the first attempts which ask for their format."""
+    """The servers that get no first attempts of requests for their format."""
     failing: set[str] = field(default_factory=set)
     """The formats all of whose servers are avoided."""
 
@@ -190,7 +190,7 @@ def _by_format(hosts: list[_Host]) -> dict[str, list[_Host]]:
 
 
 def _busier(hosts: list[_Host], resting: set[int]) -> set[int]:
-    """Return the IDs of the resting gateways, unless all rest, and of those that are busier than most of the others.
+    """Return the IDs of the gateways in back-off, unless all are, and of those that are busier than most others.
 
     HAProxy picks among the rest at random. Half of them remain, or a burst would land on a single one.
     """
@@ -201,7 +201,10 @@ def _busier(hosts: list[_Host], resting: set[int]) -> set[int]:
 
 
 def _moves_among(hosts: list[_Host]) -> dict[int, int]:
-    """Close a part of the gap between overloaded and idle gateways, which is measured again a second later."""
+    """Return how many sessions should leave each overloaded gateway.
+
+    This closes part of the gap, which is measured again a second later.
+    """
     moves = {}
     calm = [each.demand for each in hosts if not each.has_backlog]
     least, mean = min(calm, default=math.inf), sum(each.demand for each in hosts) / max(len(hosts), 1)

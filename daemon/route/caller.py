@@ -1,4 +1,4 @@
-"""Tell gateways who calls: the router's stream, cluster and node, and its signature on each control call."""
+"""Identify a router to gateways: its stream, cluster and node, and its signature on each control call."""
 
 from __future__ import annotations
 
@@ -49,23 +49,26 @@ class Caller:
         return {name: value for name, value in named.items() if value}
 
     def sign(self, host: str, request: bytes) -> dict[str, str]:
-        """Return the header with which only the node `host` accepts the request with this digest, and only once."""
+        """Return a signature header for the request with this digest.
+
+        Only the node `host` accepts it, and only once.
+        """
         if not (self.signed_key and host):
             return {}
         call = ControlCall(self.signed_key, bytes.fromhex(host), request, secrets.token_bytes(16))
         return {CALL_HEADER: encode_call(call, self._key)}
 
     def sign_pause(self, state: PauseState) -> str:
-        """Return the record of a state."""
+        """Return the signed record of a pause state."""
         return encode_pause(state, self._key)
 
     async def verify_pause(self, record: str) -> PauseState:
-        """Return the state in a record if its router has the right for this stream. Raises ProtocolError."""
+        """Return the state in a record if its router may control this stream. Raises ProtocolError."""
         if self.daemon is None:
-            raise SignatureError("there is no daemon to ask")
+            raise SignatureError("the router has no daemon with which to verify the pause record")
         try:
             async with asyncio.timeout(_ASK_S):
                 known = await self.daemon._controllers()  # noqa: SLF001
         except (LocalError, TimeoutError) as error:
-            raise SignatureError(f"the daemon does not say who has the right: {error}") from None
+            raise SignatureError(f"the daemon did not list the nodes that may control generation: {error}") from None
         return verify_pause(record, keys_of(each for each in known.controllers if each.controls({self.stream})))

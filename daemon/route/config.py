@@ -17,8 +17,8 @@ tries those that are up one after another. If only some gateways can serve a req
 where the next should go.
 
 A virtual host needs its own name as Host, in every attempt. Rules run before a server is chosen, and from version 3.3
-`http-send-name-header` cannot set Host. So a gateway with a host name is then reached through the *relay*, a proxy in
-the same process that has a server of the same name:
+`http-send-name-header` cannot set Host. So a gateway with a host name is then reached through a *relay proxy*, which
+runs in the same process and has a server of the same name:
 
     backend patchswarm -> listen patchswarm-relay -> gateway
 
@@ -77,7 +77,7 @@ SLOTS: Final = f"{BACKEND}-slots"
 SLOTS_VARIABLE: Final = "proc.ps_slots"
 REFUSED_VARIABLE: Final = "proc.ps_refused"
 MOVES: Final = f"{BACKEND}-moves"
-"""A table by server ID: gpt0 sessions may leave the server, and gpc0 have asked to."""
+"""A table by server ID. gpt0 is how many sessions may leave the server, and gpc0 how many have asked to."""
 NOBODY: Final = "no:gateway"
 """A server that answers 503, to empty the queue."""
 METRICS_PATH: Final = "/patchswarm/router/metrics"
@@ -85,7 +85,7 @@ READY_PATH: Final = "/patchswarm/router/ready"
 API_BACKEND: Final = f"{BACKEND}-api"
 RELAY: Final = f"{BACKEND}-relay"
 RELAY_VARIABLE: Final = "proc.relay"
-"""Holds the relay's address, if the configuration has a relay."""
+"""The HAProxy variable with the relay proxy's address, if the configuration has that proxy."""
 VARIABLES: Final = {
     STREAM_HEADER: "proc.ps_stream",
     CLUSTER_HEADER: "proc.ps_cluster",
@@ -103,9 +103,9 @@ ENTRANCE_VARIABLE: Final = "proc.ps_entrance"
 """Holds the socket address of the frontend `attempts`, in hexadecimal."""
 FLOOR_VARIABLE: Final = "proc.ps_floor"
 UNEVEN_VARIABLE: Final = "proc.ps_uneven"
-"""Is 1 while a gateway in the list refuses a stream that another one serves."""
+"""The HAProxy variable that is 1 while a gateway in the list refuses a stream that another one serves."""
 HELD_VARIABLE: Final = "proc.ps_held"
-"""Is 1 while a gateway is held."""
+"""The HAProxy variable that is 1 while a gateway is held."""
 HELD_ACLS: Final = (9501, 9502)
 """The IDs of the ACLs that look for a `held_pattern` in the headers and in the body."""
 PASSED: Final = "passed"
@@ -116,11 +116,14 @@ the servers that are up, and `POOL:open` of those for first attempts. `LIST` is 
 FORMATS_VARIABLE: Final = "proc.ps_formats"
 """The number of the stream's formats. An earlier release's configuration lacks it."""
 NAMES_VARIABLE: Final = "proc.ps_names"
-"""The names of those that are not dropped, each after a colon."""
+"""The variable with the names of the formats that are not dropped, each after a colon."""
 READS_VARIABLE: Final = "proc.ps_reads"
-"""Is 1 while `placement` looks for demands in the bodies that HAProxy cannot see, except for those of sessions."""
+"""The variable that is 1 while `placement` searches for format demands in bodies that HAProxy cannot see.
+
+Requests of sessions are exempt.
+"""
 BODY_HEADER: Final = "X-Patchswarm-Body"
-"""If the stream has formats, says whether a body may demand any. A response has it if its request's body may have."""
+"""If the stream has formats, this header says whether a request's body may demand one. The response then repeats it."""
 DEMANDS: Final = "demands"
 DEMAND_HEADER: Final = "X-Weight-Version-Formats"
 PREFER_HEADER: Final = "X-Patchswarm-Prefer-Format"
@@ -149,7 +152,10 @@ _MEASURE: Final = """\
     http-request set-var(req.size) req.hdrs,length
     http-request set-var(req.size) url,length,add(req.size)
     http-request set-var(req.size) req.body_len,add(req.size)"""
-"""Counts the buffered bytes. A request that does not fit has filled the reserve too, with or without a length."""
+"""Rules that count the buffered bytes.
+
+A request that does not fit has filled the reserve too, with or without a length.
+"""
 _BOUND: Final = f"""\
     # These may need what one engine has stored.
     acl stored path_beg /v1/responses/ /open_session /close_session
@@ -200,7 +206,10 @@ _POOLING: Final = f"""\
     http-request set-var(txn.unread) bool(true) if demands !pooled || mixed METH_POST !in_header has_hidden
     http-request set-var(txn.unread) bool(true) if mixed may_hide METH_POST !in_header !pooled
     http-request set-var(txn.unread) bool(true) if mixed may_hide METH_POST !in_header !at_home"""
-"""Sets `txn.pool`, to 0 for any format. A request that `demands` formats and is not `pooled` needs `placement`."""
+"""Rules that set `txn.pool`, to 0 for any format.
+
+A request that `demands` formats and is not `pooled` needs `placement`.
+"""
 _PICKING: Final = f"""\
     # A stream without formats skips the remaining rules for requests.
     acl mixed var(txn.pool) -m found
@@ -257,7 +266,7 @@ _UNREPEATED: Final = f"""\
     acl unseen path /v1/responses
     acl unseen req.hdr({BOUND_HEADER}) -m found
     acl unseen var({UNEVEN_VARIABLE}) -m int gt 0"""
-"""`unseen` holds for a request with one attempt if HAProxy cannot tell which gateways can serve it."""
+"""Rules for a request with one attempt. The ACL `unseen` matches if HAProxy cannot tell which gateways can serve it."""
 _PLACING: Final = f"""\
 {_UNREPEATED}
     acl mixed var({FORMATS_VARIABLE}) -m int gt 0
@@ -328,8 +337,11 @@ _PLACING: Final = f"""\
     http-response sc-set-gpt(4,0) 1 if has_held not_ready !not_news
     use_backend {API_BACKEND} if asks
     use_backend {DIRECT} if pinned"""
-"""A request's tags are its place, the stream and the server of its last refusal, whether the place is an owner's,
-whether its version has passed on some gateway, the pool that `placement` has chosen, and the one that has failed it.
+"""Rules that ask `placement` where a request should go, and keep the answer in the request's stick-table tags.
+
+The tags are, in order: the chosen server, the stream and the server of the last refusal, whether the chosen server owns
+the request's stored state, whether its version has passed on some gateway, the pool that `placement` has chosen, and
+the pool in which it has failed.
 
 If `placement` does not answer, as when `route` has stopped beside the user's HAProxy, the request goes anywhere.
 """
@@ -453,7 +465,7 @@ class RouterConfig:
         if not 2**14 <= self.retry_buffer_bytes <= 2**27:
             raise BadInputError("--retry-buffer is out of range: give 16KiB to 128MiB")
         if self.retry_memory_bytes < 2 * self.retry_buffer_bytes:
-            raise BadInputError("--retry-memory holds no request: give at least twice --retry-buffer")
+            raise BadInputError("--retry-memory is too small for one request: give at least twice --retry-buffer")
         if not 1 <= self.max_connections <= 100_000:
             raise BadInputError("--max-connections is out of range: give 1 to 100000")
         if not 0 <= self.read_timeout_s <= _MAX_TIMEOUT_S:
@@ -698,7 +710,7 @@ backend {BACKEND}-ca
     http-request set-var(txn.home) var(txn.session),table_server_id({BACKEND})"""
 
     def _gateway_rules(self, name_header: str) -> str:
-        """Return what both backends with gateways have in common."""
+        """Return the rules that both gateway backends share."""
         return f"""\
     option http-server-close
     acl again req.hdr({ATTEMPT_HEADER}) -m str again

@@ -39,9 +39,9 @@ _PATIENCE: Final = 4.0
 UNLISTED_S: Final = 2.0
 """How long a call waits for gateways that get no new requests. They may still run earlier ones."""
 _REMIND_S: Final = 1.0
-"""How long the gateways get before a reminder, which spares the prompt ones a second call."""
+"""How long gateways get to answer before a reminder is sent. Prompt ones are spared the second call."""
 _REPORT_S: Final = 3.0
-"""Less than the 5 s after which prime-rl and miles give up a scrape."""
+"""The time limit for collecting reports. prime-rl and miles give up a scrape after 5 s."""
 _CONNECT_S: Final = 3.0
 _POLL_S: Final = 0.25
 _MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
@@ -67,11 +67,17 @@ class Target:
     serving: Order | None
     node: str = ""
     kept: bool = False
-    """Whether it gets requests only for other streams. Calls wait for it, except updates of the router's stream."""
+    """Whether the gateway gets requests only for other streams.
+
+    Calls wait for it, except updates of the router's stream.
+    """
     stuck: bool = False
-    """Whether its host reports what keeps it from the next version. A confirmed update then does not wait for it."""
+    """Whether its host reports a reason for not loading the next version.
+
+    A confirmed update then does not wait for it.
+    """
     starved: bool = False
-    """Whether it is stuck because its daemon lacks the latest version, unlike an engine that waits for its turn."""
+    """Whether the gateway is stuck because its daemon lacks the latest version, and not just waiting for its turn."""
     newest: Order | None = None
     """The latest version of its format, if the stream has formats."""
     dropped: bool = False
@@ -108,7 +114,7 @@ class Reply:
             return None
 
     def health(self) -> Health:
-        """Return what this answer to a health check says."""
+        """Parse this reply to a health check."""
         return (self.decode(Health) if len(self.body) <= _HEALTH_BYTES else None) or Health()
 
     def response(self) -> web.Response:
@@ -138,7 +144,7 @@ class Replies:
 
     @property
     def is_rejected(self) -> bool:
-        """Whether those that refused the credentials are the majority, whatever the silent gateways would say."""
+        """Whether a majority refused the credentials, even if all silent gateways would accept them."""
         return self._unauthorized > len(self.accepted) + len(self.silent)
 
     @property
@@ -367,7 +373,10 @@ class FanOut:
         headers: Mapping[str, str],
         data: bytes | AsyncIterator[bytes] | None = None,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Send one request to the address that was checked. `headers` override the router's, so a guest stays one."""
+        """Send one request to the address that was checked.
+
+        `headers` override the router's, so a guest remains a guest.
+        """
         assert self._session is not None, "the application has not started"
         url = f"{'https' if worker.tls else 'http'}://{format_address(worker.ip, worker.port)}{path}"
         named = CIMultiDict(self._caller.headers, Host=worker.url.partition("://")[2].rstrip("/"))

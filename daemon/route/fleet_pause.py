@@ -1,4 +1,4 @@
-"""Keep a router's record of the trainer's pause, and bring every gateway to it. See `gateway.control.pause_state`.
+"""Keep a router's record of the trainer's pause, and apply it to every gateway. See `gateway.control.pause_state`.
 
 A gateway of an earlier release cannot read the record, and others may be unable to check it. These get the trainer's
 call again.
@@ -39,7 +39,7 @@ _log: Final = structlog.get_logger(__name__)
 ROUND_S: Final = 0.5
 _ASK_S: Final = 3.0
 _READ_S: Final = 1.0
-"""How long a call waits to hear of a record that another router has issued."""
+"""How long a call waits to learn of a pause record that another router has issued."""
 _READERS: Final = 3
 _PAUSE_S: Final = 300.0
 """How long a pause lasts if the gateways do not say."""
@@ -58,11 +58,11 @@ class _Call:
 
 @dataclass(slots=True)
 class _Gateway:
-    """What is known of one gateway."""
+    """The router's knowledge of one gateway's pause state."""
 
     seen_s: float
     reads_records: bool | None = None
-    """None until it has answered a health check."""
+    """Whether the gateway understands pause records, or None until it has answered a health check."""
     serial: int = 0
     """The serial of the last pause record or call that the gateway has answered."""
     may_hold: bool = False
@@ -97,7 +97,7 @@ class FleetPause:
         return self._state if self._state and left_s(self._state, self._timeout_s) > 0 else None
 
     def admits(self, name: str) -> bool:
-        """Return whether a gateway will hold a request exactly if the fleet is paused."""
+        """Return whether a gateway agrees with the fleet's pause state, so that it may get requests."""
         state, gateway = self._current, self._gateways.get(name) or _Gateway(0)
         if state is None:
             return True
@@ -214,7 +214,7 @@ class FleetPause:
         await self._file.until_saved()
 
     async def _run(self) -> None:
-        """In each round, visit the gateways that are new or behind, and one more to hear from other routers."""
+        """In each round, visit the gateways that are new or behind, and one more to learn of other routers' records."""
         visits: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -265,10 +265,14 @@ class FleetPause:
                 if is_newer and state.stream == self._caller.stream and left_s(state, self._timeout_s) > 0:
                     self._adopt(await self._caller.verify_pause(reply.pause), reply.pause)
             except ProtocolError as error:
-                _log.debug("a gateway's pause record is not used", url=target.worker.url, reason=str(error))
+                _log.debug(
+                    "ignoring a gateway's pause record that cannot be verified",
+                    url=target.worker.url,
+                    reason=str(error),
+                )
         return reply
 
 
 def _credentials(request: web.Request) -> list[bytes]:
-    """Return digests, whose comparison reveals nothing by its duration."""
+    """Return digests of the caller's credentials, so that comparing them leaks nothing through timing."""
     return [digest(request.headers.get(name, "").encode(errors="replace")) for name in CREDENTIALS]

@@ -1,7 +1,8 @@
 """Choose the format of a request, if the stream has formats. HAProxy then chooses among that format's hosts.
 
-HAProxy follows a session's format, a wish and a demand for one format by itself, with the table from `pool_table`.
-`placement` asks here for the rest: other demands, bodies that HAProxy cannot see, and requests that keep failing.
+HAProxy follows a session's format, a preference and a demand for one format by itself, with the table from
+`pool_table`. `placement` asks here for the rest: other demands, bodies that HAProxy cannot see, and requests that keep
+failing.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ from .workers import Gateway
 
 _POLL_S: Final = 0.25
 _FIRST_BODIES: Final = 256
-"""After so many large bodies, the next ones pass unread, unless their client has had a demand in a body."""
+"""How many large bodies are searched at first.
+
+Later ones pass unread, unless their client has sent a demand in a body.
+"""
 
 
 class FormatUnavailableError(RetryableError):
@@ -40,16 +44,16 @@ class FormatUnavailableError(RetryableError):
 
 @dataclass(frozen=True, slots=True)
 class Wants:
-    """A request's constraint, the format that it would like, and the one in which its last attempt has failed."""
+    """A request's constraint, the format that it prefers, and the one in which its last attempt has failed."""
 
     constraint: Constraint = ANY
     wish: str = ""
     blamed: str = ""
-    """Is empty if that attempt only lacked its version."""
+    """The format in which the last attempt failed. It is empty if that attempt only lacked its version."""
 
 
 class _Kind(NamedTuple):
-    """What a choice needs to know of a gateway. A fleet of any size has few kinds."""
+    """The properties of a gateway that affect the choice of format. A fleet of any size has few kinds."""
 
     format: str
     listed: bool
@@ -104,7 +108,7 @@ class Formats:
         return len(self.live) > 1 and self._large_bodies < _FIRST_BODIES
 
     def read(self, waiting: HeldRequest) -> Wants:
-        """Return what a request wants. Raises InvalidConstraintError if it demands a format that the stream lacks."""
+        """Return a request's `Wants`. Raises InvalidConstraintError if it demands a format that the stream lacks."""
         if not self.known:
             return Wants()
         request, constraint = waiting.request, ANY

@@ -31,10 +31,10 @@ from .haproxy import server_name
 from .workers import Worker
 
 MAX_HELD_BYTES: Final = 4 * 1024**3
-"""For all bodies together. A small one is held even beyond it, because HAProxy limits their number."""
+"""The limit for all held bodies together. Small bodies may exceed it, because HAProxy limits their number."""
 _MAX_BODY_BYTES: Final = 1024**3
 _PARSED_BYTES: Final = 16 * 1024**2
-"""A larger body must be strict JSON, because the lenient reader takes a multiple of its size."""
+"""The largest body for the lenient JSON reader, which needs a multiple of its size. Larger ones must be strict JSON."""
 _FIELD_BYTES: Final = 4096
 _LOOK_S: Final = 2.0
 _NOT_PASSED: Final = HOP_HEADERS | {"location", PLACE_HEADER.lower(), POOL_HEADER.lower(), BOUND_HEADER.lower()}
@@ -64,7 +64,7 @@ class _Fields(msgspec.Struct):
 
 
 class HeldRequest:
-    """A request whose body has arrived. It can be sent again after a refusal, which is returned unsent."""
+    """A request whose body has arrived. A refusal is returned to the caller, who may send the request again."""
 
     def __init__(self, request: web.Request, body: IO[bytes]) -> None:
         self.request = request

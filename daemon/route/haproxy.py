@@ -68,7 +68,7 @@ _log: Final = structlog.get_logger(__name__)
 _FIRST_ID: Final = 1_000_000
 """Servers with this ID or a higher one are managed here. Others in the backend are left alone."""
 _PREFIX: Final = "ps-"
-"""Marks the servers that an earlier release managed."""
+"""The name prefix of the servers that an earlier release managed."""
 _SOCKET_FOLDER: Final = re.compile(rb"[^,$]{1,63}")
 """A TMPDIR in which HAProxy can address its sockets."""
 _SHORT_FOLDERS: Final = ("/tmp", "/dev/shm")  # noqa: S108 -- they get a private folder
@@ -99,7 +99,7 @@ class ServerRefusedError(RouterError):
 
 
 class SocketLostError(RouterError):
-    """Something has deleted one of HAProxy's sockets, or HAProxy has ceased to answer on it."""
+    """One of HAProxy's sockets was deleted, or HAProxy has stopped answering on it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,18 +187,25 @@ class Haproxy:
     def check_running(self) -> None:
         """Raise RouterError if an HAProxy that was started here has exited, or has lost a socket."""
         if self._was_frozen:
-            raise SocketLostError("haproxy was frozen, and has been killed", remedy="check this machine")
+            raise SocketLostError(
+                "haproxy was frozen, and has been killed", remedy="check this machine's load and free memory"
+            )
         if self._process is not None and self._process.returncode is not None:
             raise RouterError(f"haproxy exited with code {self._process.returncode}", remedy="see its messages above")
         if self._retry_buffer is not None:
             self._retry_buffer.check_running()
         for socket in self.own_sockets:
             if not socket.exists():
-                raise SocketLostError(f"{socket} was deleted", remedy="keep cleaners out of TMPDIR")
+                raise SocketLostError(
+                    f"{socket} was deleted", remedy="exclude the router's TMPDIR from temporary-file cleanup"
+                )
 
     @contextlib.asynccontextmanager
     async def killed_if_frozen(self) -> AsyncIterator[None]:
-        """Watch an HAProxy that was started here. Its death ends its requests, and frees its port for another."""
+        """Kill an HAProxy that was started here if it freezes.
+
+        That ends its requests, and frees its port for another.
+        """
 
         async def watch() -> None:
             while not await is_unanswered(self._send("show info", None)):  # noqa: ASYNC110 -- it sends no events
@@ -308,7 +315,7 @@ class Haproxy:
         await self._run_all(commands)
 
     async def refuse_queued(self, *, refuse: bool) -> None:
-        """Begin or cease to answer the queued requests with 503 while no server is up. Raises RouterError."""
+        """Start or stop answering the queued requests with 503 while no server is up. Raises RouterError."""
         await self._run(f"{'enable' if refuse else 'disable'} server {BACKEND}/{NOBODY}")
 
     async def point_api_at(self, port: int) -> None:
@@ -371,7 +378,10 @@ class Haproxy:
         return not self._pools or f"{server:d}:up" in self._pools
 
     async def divert_held(self, pattern: str) -> None:
-        """Send `placement` the requests that match. An earlier configuration ignores this. Raises RouterError."""
+        """Send the requests that match a hold to `placement`.
+
+        An older configuration ignores this. Raises RouterError.
+        """
         if pattern != self._held_pattern or (pattern and pattern not in await self._send(f"show acl #{HELD_ACLS[0]}")):
             for acl in HELD_ACLS:
                 await self._send(f"clear acl #{acl}" + (pattern and f"; add acl #{acl} {pattern}"))
@@ -414,7 +424,7 @@ class Haproxy:
         return _supported_version(await self._run("show info", "Version"), self._socket)
 
     async def _relay(self) -> str:
-        """Return the relay's address, or "" if the configuration has none."""
+        """Return the relay proxy's address, or "" if the configuration has none."""
         return await self._variable(RELAY_VARIABLE)
 
     async def _variable(self, name: str) -> str:
@@ -427,7 +437,7 @@ class Haproxy:
         return [{name: row[index] for name, index in columns} for row in rows]
 
     async def _number(self, ids: list[int]) -> None:
-        """Make these the servers that later attempts go to."""
+        """Write these server IDs to the table SLOTS, from which retries choose their server."""
         if ids != self._slots or await self._variable(SLOTS_VARIABLE) != str(len(ids)):
             keys = dict(enumerate(ids)) | {each: each for each in ids}
             await self._run_all([f"set table {SLOTS} key {key} data.server_id {each}" for key, each in keys.items()])
@@ -437,7 +447,7 @@ class Haproxy:
             self._slots = ids
 
     async def _gateways(self, relay: str) -> tuple[dict[str, _Server], dict[str, _Server]]:
-        """Return the backend's servers with their gateways' addresses, and the relay's servers that none leads to."""
+        """Return the backend's servers with their gateways' addresses, and the relay proxy's orphaned servers."""
         present, relayed = await self._state(BACKEND), await self._state(RELAY) if relay else {}
         for name in present.keys() & relayed.keys():
             last = relayed.pop(name)
@@ -545,7 +555,10 @@ class Haproxy:
         while True:
             self.check_running()
             if not self._socket.parent.exists():
-                raise RouterError(f"{self._socket.parent} was deleted", remedy="keep cleaners out of TMPDIR")
+                raise RouterError(
+                    f"{self._socket.parent} was deleted",
+                    remedy="exclude the router's TMPDIR from temporary-file cleanup",
+                )
             with contextlib.suppress(RouterError):
                 await self._run("show info", "Pid")
                 return

@@ -1,4 +1,4 @@
-"""Pass HAProxy's messages on to the router's log, at the level that they deserve.
+"""Pass HAProxy's messages on to the router's log, each at a suitable level.
 
 HAProxy prints a warning for every change of a server's state, also for the changes that the router has ordered. Those
 are logged at debug level. A failed health check, and any message that is not known here, stays a warning or an error.
@@ -30,7 +30,10 @@ _ROUTINE: Final = re.compile(
 
 
 def log_sockets() -> tuple[socket.socket, socket.socket]:
-    """Return our end and HAProxy's of its standard error. If we stop reading, it drops lines and goes on serving."""
+    """Return both ends of HAProxy's standard error.
+
+    If the router stops reading, HAProxy drops lines and keeps serving.
+    """
     ours, theirs = socket.socketpair()
     theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", 0, 1000))  # rounded up to a timer tick
     ours.setblocking(False)

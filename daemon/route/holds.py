@@ -1,8 +1,8 @@
 """Pass a trainer's hold on to one host, and choose the held host for a request that names its version.
 
 The hosts store their holds and report them, so every router knows them and none has anything to remember. A held
-gateway is no server of HAProxy, where a session or a retry could lead to it. `placement` forwards its requests.
-One that is held in another stream than the router's stays a server, and counts as unable to serve that stream.
+gateway is not an HAProxy server, because a session or a retry could lead to it. `placement` forwards its requests. One
+that is held in another stream than the router's stays a server, and counts as unable to serve that stream.
 """
 
 from __future__ import annotations
@@ -40,12 +40,15 @@ from .workers import Gateway, WorkerSelector
 RETURN_S: Final = 20.0
 """How long hosts may be missing from the fleet's list after their daemon or the router's has restarted."""
 ARRIVAL_S: Final = 2.0
-"""The time for the last training requests to reach a host before it is held. HAProxy cannot repeat a large one."""
+"""The time that the last training requests get to reach a host before it is held.
+
+HAProxy cannot repeat a large request.
+"""
 _REPORT_S: Final = 10.0
 """How long a call waits for the fleet's list to show what the gateway has confirmed."""
 _POLL_S: Final = 0.05
 GOSSIP_S: Final = 2.0
-"""How long news may take to reach the router's daemon, such as that of a version which was published just now."""
+"""How long news, such as a version that was just published, may take to reach the router's daemon."""
 _TRAINING_S: Final = 4 * 3600.0
 """A stream counts as being trained for so long after a version."""
 _FRESH_S: Final = 0.25
@@ -73,7 +76,7 @@ class UnknownStreamError(GatewayError):
 
 
 class Holds:
-    """The holds of one router's stream. Call `note` after each selection. `resync` makes one.
+    """The holds of one router's stream. Call `note` after each selection of gateways. `resync` triggers a selection.
 
     `fleet` lists the hosts of any other stream.
     """
@@ -103,7 +106,7 @@ class Holds:
         self._held_in: set[tuple[int, str]] = set()
         """The version and the format of each hold."""
         self._served: list[tuple[int, str]] = []
-        """The same for the gateways in HAProxy's list."""
+        """The version and the format of each gateway in HAProxy's list."""
         self._formats: dict[str, StreamFormat] = {}
         self._leaving = selector.leaving
         self.routed: set[str] = set()
@@ -115,7 +118,10 @@ class Holds:
         return self._selector.gateways
 
     async def of(self, stream: str | None) -> Holds:
-        """Return a stream's holds, or with None these. Raises LocalError if its hosts cannot be listed."""
+        """Return a stream's holds, or this object for None.
+
+        Raises LocalError if the stream's hosts cannot be listed.
+        """
         if not stream or stream in {self._stream, *(each.stream for each in self._formats.values())}:
             return self
         try:
@@ -136,7 +142,7 @@ class Holds:
             other.withhold(gateway)
 
     def note(self, fleet: FleetStatus | None) -> None:
-        """Take the list behind the last selection, or None if the daemon has not answered."""
+        """Record the host list that the last selection used, or None if the daemon has not answered."""
         nameless = {each.node for each in fleet.hosts if each.source != "report"} if fleet else set()
         if nameless - self._nameless or (fleet is None and self._hosts):
             self._complete_s = time.monotonic() + RETURN_S
@@ -235,7 +241,7 @@ class Holds:
     ) -> tuple[Holds, list[Gateway], bool]:
         """Return the holds of the call's stream, and those of the gateways that serve it. Raises GatewayError.
 
-        The flag is False if news of an adapter's version, which may be on its way, would show the call to be a mistake.
+        The flag is False if the call may be meant for an adapter's version that the router has not learned of yet.
         """
         try:
             holds = await self.of(call.stream)
@@ -313,7 +319,7 @@ class Holds:
         with _counted(self._leaving, [] if call.version is None else ids):
             await self._resync()
             if call.version is not None and not self.routed.isdisjoint(ids):
-                raise NoGatewayError(f"this router cannot take {host.name} out of its list yet")
+                raise NoGatewayError(f"this router cannot take {host.name} out of HAProxy's server list yet")
             if in_use:
                 await asyncio.sleep(ARRIVAL_S)
             replies = await asyncio.gather(*(self._send(each, request, call) for each in gateways))
@@ -336,7 +342,7 @@ class Holds:
         return web.Response(body=msgspec.json.encode(result), content_type="application/json")
 
     def _refusal(self, host: FleetHost, replies: list[Reply | None]) -> Reply | None:
-        """Return the first refusal by a gateway that knows holds. Raises NoGatewayError if it may pass."""
+        """Return the first refusal by a gateway that knows holds. Raises NoGatewayError if it may be transient."""
         for reply in replies:
             if reply is not None and not reply.ok and reply.status not in {404, 405}:
                 if reply.status == 403 and b"signature" in reply.body and time.monotonic() < self._complete_s:
@@ -345,7 +351,10 @@ class Holds:
         return None
 
     async def _try(self, gateway: Gateway, request: web.Request) -> Reply | None:
-        """Send an empty call, which a gateway finds invalid if it accepts the caller."""
+        """Test the caller's credentials with an empty call.
+
+        A gateway that accepts them answers that the call is invalid.
+        """
         return await within(_VOTE_S, self._post(gateway, request, b"{}"))
 
     async def _refusal_of_caller(self, request: web.Request) -> Reply | None:
@@ -440,7 +449,7 @@ class _OtherHolds(Holds):
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a call or a request has needed it of late."""
+        """Whether a call or a request has needed these holds recently."""
         return bool(self._leaving) or self._listing.locked() or time.monotonic() < self._listed_s + _IDLE_S
 
     @property
@@ -454,7 +463,7 @@ class _OtherHolds(Holds):
             gateway.streams[self._stream] = False
 
     async def refresh(self, age_s: float) -> None:
-        """List the hosts, unless the last list is at most this old. That one stays while the daemon is down."""
+        """List the hosts, unless the last list is at most this old. The last list is kept while the daemon is down."""
         oldest_s = time.monotonic() - age_s
         async with self._listing:
             if self._listed_s >= oldest_s:
@@ -504,7 +513,7 @@ def _state(host: FleetHost, reply: Reply | None, call: HoldRequest) -> HoldState
         raise HoldRefusedError(f"the gateway of {host.name} is too old to be held", remedy="upgrade patchswarm there")
     if state.version != call.version:
         change = "released it" if state.version is None else f"held it at version {state.version}"
-        raise HoldRefusedError(f"while this call waited for {host.name}, another has {change}")
+        raise HoldRefusedError(f"while this call waited for {host.name}, another call has {change}")
     return state
 
 

@@ -1,4 +1,7 @@
-"""Ask who answers at a gateway's address, which another server may have taken, or may have in the router's network."""
+"""Identify the server at a gateway's address.
+
+Another server may have taken the address, or have it in the router's network.
+"""
 
 from __future__ import annotations
 

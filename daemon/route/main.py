@@ -81,7 +81,7 @@ class _Syncer:
         self._syncing = asyncio.Lock()
         self._rechecking = asyncio.Lock()
         self._asked_s = math.inf
-        """Since when the daemon has owed an answer."""
+        """The time of the oldest call that the daemon has not answered."""
         self._fleet: FleetStatus | None = None
         self._fleet_log = FleetLog(stream, _log.warning)
         self._steering = Steering()
@@ -159,7 +159,7 @@ class _Syncer:
             await asyncio.sleep(min(left_s, _DAEMON_S))
 
     async def _ask(self, call: Awaitable[T]) -> T:
-        """Await a call to the daemon. The silence outlasts one that is cancelled or gets no answer."""
+        """Await a call to the daemon. If it is cancelled or unanswered, the daemon continues to count as silent."""
         self._asked_s = min(self._asked_s, time.monotonic())
         try:
             answer = await call
@@ -260,12 +260,12 @@ class _Syncer:
                 await self._client._register_router(self._name, None)  # noqa: SLF001
 
     def extend(self, app: web.Application) -> None:
-        """Add what concerns HAProxy's servers, queue and counters to the router's own routes."""
+        """Add the handlers for HAProxy's servers, queue and counters to the router's own routes."""
 
         @web.middleware
         async def release_queue(request: web.Request, handler: Handler) -> web.StreamResponse:
             if self.router is not None and await _aborts(request):
-                with self._warning("a pause or an abort misses the queued requests"):
+                with self._warning("cannot release the queued requests, so a pause or an abort will not reach them"):
                     await self._steering.release(self.router)
             return await handler(request)
 
@@ -291,7 +291,7 @@ class _Syncer:
         await self.api.end_requests(self.secret, self._targets(held=True).values())
 
     def _targets(self, *, held: bool = False) -> dict[str, Target]:
-        """Return the gateways that fleet-wide calls go to, or else those that a hold keeps out of them."""
+        """Return the gateways that fleet-wide calls go to, or the held gateways, which those calls skip."""
         return {
             each.id: Target(
                 worker=next((path for path in each.paths if path in self._rechecked), worker),

@@ -1,4 +1,4 @@
-"""Export a fleet's load for an autoscaler, and each host's traffic, from what the router knows already."""
+"""Export a fleet's load for an autoscaler, and each host's traffic, from the router's existing data."""
 
 from __future__ import annotations
 

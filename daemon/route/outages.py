@@ -56,7 +56,7 @@ class Outages:
     def __init__(self) -> None:
         self._tunneled: dict[str, _Tunneled] = {}
         self._down_s = 0.0
-        """When no gateway last worked."""
+        """The last time at which no gateway was working."""
         self.is_waiting = False
         """Whether requests should wait for a lost tunnel."""
         self.is_stopping = False
@@ -65,7 +65,7 @@ class Outages:
         self._held: set[asyncio.Task[None]] = set()
 
     def note(self, gateways: Collection[Gateway], tunnels: Tunnels | None) -> None:
-        """Take the selector's view, and the daemon's answer, which is None if the daemon is down."""
+        """Record the selector's view, and the daemon's answer, which is None if the daemon is down."""
         now_s, connected = time.monotonic(), set(tunnels.connected if tunnels else ())
         works = False
         for gateway in (each for each in gateways if each.is_used):
@@ -117,7 +117,10 @@ class Outages:
             await asyncio.gather(*self._held, return_exceptions=True)
 
     async def _keep_server(self, router: Haproxy, port: int) -> None:
-        """Repeat the commands, because HAProxy may be reloaded. One whose configuration is older refuses them."""
+        """Resend the `redial` server's commands, because HAProxy may be reloaded.
+
+        An older configuration refuses them.
+        """
         was_wanted, due_s = False, 0.0
         while True:
             if bool(self._tunneled) != was_wanted or (was_wanted and time.monotonic() > due_s):

@@ -95,7 +95,7 @@ class Placement:
         """The results of `_find_able` since the last poll."""
 
     async def sync(self, router: Haproxy) -> None:
-        """Tell HAProxy what follows from the last selection. Raises RouterError."""
+        """Apply the last selection of gateways to HAProxy's variables and tables. Raises RouterError."""
         self._able.clear()
         gateways = self._selector.gateways
         self._owners = {name: each for each in gateways for name in each.own_ids}
@@ -231,7 +231,7 @@ class Placement:
             await asyncio.sleep(_POLL_S)
 
     async def _first_to_accept(self, waiting: HeldRequest, gateways: list[Gateway]) -> web.StreamResponse | None:
-        """Return the first answer, or else the last refusal, or None if no gateway can be reached."""
+        """Return the first accepting response, or else the last refusal, or None if no gateway can be reached."""
         response, waiting.headers[BOUND_HEADER] = None, "true"
         for gateway in gateways:
             with contextlib.suppress(NoGatewayError), self._holds.running(gateway):
@@ -312,7 +312,7 @@ class Placement:
     # -- streams ----------------------------------------------------------------------------------------------
 
     async def _until_served(self, waiting: HeldRequest, wants: Wants, stream_crc: int, refuser: int) -> list[Gateway]:
-        """Wait as long as a request asks to for gateways that serve its stream.
+        """Wait for gateways that serve a request's stream, for as long as the request allows.
 
         They refuse it at once, because they cannot know whether another one is ready.
         """

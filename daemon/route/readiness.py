@@ -1,8 +1,8 @@
 """Decide when a router that has just started may get a load balancer's requests.
 
 It must reach the hosts that are up, but it must also become ready in a fleet without hosts. A daemon that has just
-started cannot tell these apart at once. Readiness then lasts: a router that has lost its hosts holds requests or says
-why it cannot serve them, which is better than a load balancer that refuses connections.
+started cannot distinguish these two cases at once. Readiness then lasts: a router that has lost its hosts holds
+requests or says why it cannot serve them, which is better than a load balancer that refuses connections.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Readiness:
     def note(
         self, hosts: Collection[FleetHost], gateways: Collection[Gateway], now_s: float, *, has_peer: bool
     ) -> None:
-        """Take the fleet's list, the selector's view of it, and whether the daemon is connected to another."""
+        """Record the fleet's list, the selector's view of it, and whether the daemon is connected to another."""
         reached = [bool(each.working) for each in gateways if each.listed and each.ready]
         others = [each for each in hosts if each.role != "publisher"]
         is_complete = has_peer and all(each.online and each.source == "report" for each in others)

@@ -1,4 +1,4 @@
-"""Apply the balancer's decisions to HAProxy, and see to it that no request stays in its queue for ever."""
+"""Apply the balancer's decisions to HAProxy, and ensure that no request stays in its queue forever."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ARRIVAL_EACH_S: Final = 0.002
 
 
 class Steering:
-    """Steers one HAProxy. `stats` are its last counters, and `plan` is what has followed from them."""
+    """Steers one HAProxy. `stats` are its last counters, and `plan` is the balancer's decision on them."""
 
     def __init__(self) -> None:
         self.stats, self.plan = Stats(), BalancePlan()
@@ -35,7 +35,10 @@ class Steering:
         self._is_refusing: bool | None = None
 
     async def step(self, router: Haproxy, *, expects_tunnels: bool = False) -> None:
-        """Read the counters and act on them. Queued requests wait on while it `expects_tunnels`. Raises RouterError."""
+        """Read the counters and act on them.
+
+        With `expects_tunnels`, queued requests keep waiting. Raises RouterError.
+        """
         async with self._stepping:
             stats = self.stats = await router.stats()
             now_s = time.monotonic()
@@ -44,7 +47,10 @@ class Steering:
             await router.steer(plan.limits, plan.weights, plan.moves)
             for name, weight in plan.weights.items():
                 _log.info(
-                    "gateway tried again" if weight else "gateway fails requests, and gets no new ones", server=name
+                    "sending requests to the gateway again"
+                    if weight
+                    else "gateway fails requests, and gets no new ones",
+                    server=name,
                 )
             if expects_tunnels or not stats.queued or any(each.is_up for each in stats.servers):
                 self._any_up_s = now_s

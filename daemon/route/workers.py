@@ -24,7 +24,7 @@ _log: Final = structlog.get_logger(__name__)
 
 _HOST: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}"
 _URL: Final = re.compile(rf"(https?)://(?:({_HOST})|\[([0-9a-fA-F:.]+)\])(?::(\d{{1,5}}))?/?", re.ASCII)
-"""Strict, because hosts choose their own URLs and parts of them go into the router's commands."""
+"""Matches a gateway's URL. It is strict, because hosts choose their URLs and parts of them go into HAProxy commands."""
 _RESOLVE_EVERY_S: Final = 30.0
 _RESOLVE_AGAIN_S: Final = 5.0
 _RESOLVE_WAIT_S: Final = 0.5
@@ -40,7 +40,7 @@ _VANISHED_S: Final = 60.0
 _RETURN_S: Final = 3.0
 """How long a gateway has to register again after its daemon is back."""
 _NEWEST: Final = (2**63, 0)
-"""Later than every version."""
+"""An order that is later than every version."""
 
 AddressFilter = Callable[[ipaddress.IPv4Address | ipaddress.IPv6Address], bool]
 
@@ -59,7 +59,7 @@ def _is_ip(text: str) -> bool:
 
 
 def _order(fleet: FleetStatus, host: FleetHost, version: int | None) -> Order | None:
-    """Return the place of a host's version. Formats share their numbers, also after one has begun another epoch."""
+    """Return the sort key of a host's version. Formats share version numbers, even if their epochs differ."""
     if version is None:
         return None
     is_shared = bool(fleet.formats) and version < (fleet.latest or 0)
@@ -90,7 +90,7 @@ class Worker:
 
 @dataclass(slots=True)
 class Gateway:
-    """What the selector knows of one gateway."""
+    """The selector's state for one gateway."""
 
     node: str
     url: str
@@ -124,7 +124,7 @@ class Gateway:
     was_identified: bool = False
     """Whether the gateway was ever identified at its address. Any other answer there is then another server's."""
     is_displaced: bool = False
-    """Whether it must be identified at its address before it gets requests there."""
+    """Whether the gateway must be identified at its address before it gets requests there."""
     looked_up_s: float = 0.0
     lookup: asyncio.Task[None] | None = None
     lookup_due_s: float = 0.0
@@ -133,7 +133,7 @@ class Gateway:
     serves_any: bool = False
     survey_due_s: float = 0.0
     is_kept: bool = False
-    """Whether it gets requests only for other streams than the router's."""
+    """Whether the gateway gets requests only for other streams than the router's."""
     format: str = ""
     newest: Order | None = None
     """The latest version of its format, if the stream has formats."""
@@ -148,17 +148,17 @@ class Gateway:
 
     @property
     def is_identified(self) -> bool:
-        """Whether its address last led to it."""
+        """Whether the last identification found this gateway at its address."""
         return self.answered_as in self.own_ids
 
     @property
     def is_used(self) -> bool:
-        """Whether HAProxy has it as a server."""
+        """Whether the gateway is a server in HAProxy."""
         return self.listed or self.is_kept
 
     @property
     def is_suspect(self) -> bool:
-        """Whether another server may be taking over an address that has led to it."""
+        """Whether another server may be taking over the gateway's address."""
         is_failing = self.is_used and self.direct in self.paths and self.direct not in self.working
         return self.was_identified and (self.is_displaced or is_failing or self.vanished_s > -math.inf)
 
@@ -198,7 +198,7 @@ class WorkerSelector:
         self._gateways: dict[tuple[str, str], Gateway] = {}  # by (node, URL)
         self._has_warned_of_distance = False
         self.leaving: Counter[str] = Counter()
-        """By gateway, the running calls that hold it. It counts as held meanwhile."""
+        """By gateway, the number of running calls that set a hold on it. It counts as held meanwhile."""
 
     @property
     def gateways(self) -> list[Gateway]:
@@ -339,10 +339,10 @@ class WorkerSelector:
         if round_trip_s >= _FAR_S and gateway.direct in gateway.working and not self._has_warned_of_distance:
             self._has_warned_of_distance = True
             _log.warning(
-                "a far gateway is dialed directly, so large requests take many round trips",
+                "a distant gateway is dialed directly, so large requests take many round trips",
                 url=ascii(gateway.url),
                 round_trip_s=round_trip_s,
-                remedy="let far gateways listen on loopback, so that their tunnels are used",
+                remedy="let distant gateways listen on loopback, so that their tunnels are used",
             )
 
     def _watch(self, gateway: Gateway, now_s: float) -> None:

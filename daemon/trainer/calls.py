@@ -1,8 +1,8 @@
-"""Tell whether the ranks of a job are in the same call, so that no version joins the weights of different steps.
+"""Check that all ranks of a job are in the same publish call, so that no version mixes weights of different steps.
 
-A rank that has given up on a late one goes on to its next step, and the late one then meets that. A rank that skips a
-call looks the same, so neither waiting nor counting can pair the ranks again. Only a new label can.
-A rank that tries the same weights again has not gone on, so that call is not counted.
+A rank that times out on a late rank goes on to its next step, where the late rank then meets it. A rank that skips a
+call looks the same, so neither waiting nor counting can pair the ranks again. Only a new label can. A retry with the
+same weights is not a new step, so it is not counted.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .errors import OutOfStepError, ShardedPublishError
 
 
 class Call(NamedTuple):
-    """One rank's call. `number` counts its calls with this label, and `total` those with any."""
+    """One rank's publish call. `number` counts the rank's calls with this label, and `total` counts all its calls."""
 
     label: str
     number: int
@@ -48,7 +48,7 @@ def common_call(calls: Mapping[int, Call]) -> Call:
 
 
 class Calls:
-    """One rank's calls for one stream, which it announces in the store of the torch.distributed job."""
+    """One rank's publish calls for one stream. The rank announces each in the torch.distributed job's store."""
 
     def __init__(self, dist: Any, stream: str) -> None:
         self._dist = dist
@@ -78,7 +78,7 @@ class Calls:
             raise
 
     def enter(self, label: object, *, is_retry: bool = False) -> None:
-        """Count a call, before anything in it can fail."""
+        """Count a call. Do this before any part of the call can fail."""
         self._failed = None
         self._numbers[str(label)] += not is_retry
         self._current = Call(str(label), self._numbers[str(label)], self._current.total + 1)
@@ -109,7 +109,10 @@ class Calls:
 
 
 _CALLS: Final[weakref.WeakKeyDictionary[Any, dict[str, Calls]]] = weakref.WeakKeyDictionary()
-"""By process group and stream. They outlive a `Publisher`, which a program may make anew at each step."""
+"""The call counters by process group and stream.
+
+They outlive a `Publisher`, which a program may make anew at each step.
+"""
 
 
 def calls_of(dist: Any, stream: str) -> Calls:

@@ -26,13 +26,16 @@ T = TypeVar("T")
 _JOIN_S: Final = 1800.0
 """How late a living rank may be for an exchange of values. It may have skipped the call, or be stuck."""
 _FROZEN_S: Final = 600.0
-"""A rank that is awaited is given up once it has been frozen for so long. NCCL's watchdog would allow as much."""
+"""How long to wait for a frozen rank. NCCL's watchdog would allow the same time."""
 _SEE_LOG: Final = "see that rank's log"
 
 _PULSES: Final[weakref.WeakKeyDictionary[Any, StandingPulse]] = weakref.WeakKeyDictionary()
-"""The pulse and link of the job's process group, which torch also keeps for the whole process."""
+"""The `Pulse` and `Link` of each process group. Like the group, they last for the whole process."""
 _CLAIMS: Final[weakref.WeakKeyDictionary[Any, float]] = weakref.WeakKeyDictionary()
-"""Each publisher's last claim. It stands while the daemon is down, because only that rank knows what it published."""
+"""Each publisher's last result of `_claim`.
+
+It is kept while the daemon is down, because only that rank knows what it has published.
+"""
 
 
 def distributed() -> Any:
@@ -62,7 +65,7 @@ def all_know_formats() -> bool:
 
 
 def wait_for_ranks(timeout_s: float) -> None:
-    """Wait for ranks that an outage holds up, outside the training group, whose watchdog would end the job."""
+    """Wait for ranks that an outage delays. This avoids the training group, whose watchdog would end the job."""
     if world_size() > 1 and _pulse().link.waits_together:
         _from_all_ranks(None, timeout_s=min(timeout_s, LONGEST_WAIT_S))
 
@@ -108,7 +111,7 @@ def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
 
 
 def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (), label: str = "") -> T:
-    """Do as `on_rank_zero`, but on the first rank whose `Publisher` talks to its stream's head, or has a publish token.
+    """Like `on_rank_zero`, but on the first rank whose `Publisher` talks to the head or has a publish token.
 
     With `gathers`, every rank raises instead unless all are in the same call, which `label` names.
     """
@@ -128,7 +131,7 @@ def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (
 
 
 def _claim(publisher: Any) -> float:
-    """Rate this rank as the one to publish. If no running daemon can, the head is among those that are down."""
+    """Score this rank's fitness to publish. If no running daemon can publish, one that is down may be the head."""
     client = publisher.client
     with contextlib.suppress(LocalError), Channel(client.socket, publisher.stream, _JOIN_S / 2, job=NO_JOB) as channel:
         _CLAIMS[publisher] = 0.5 if channel.welcome.by_token else channel.welcome.is_head  # earlier releases: a bool

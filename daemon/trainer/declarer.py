@@ -1,4 +1,4 @@
-"""Keep what a publisher declares of its engines, and warn of the hosts that differ, fail or are left out."""
+"""Track a publisher's declared engine settings, and warn about hosts that differ, fail or are left out."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Declarer:
 
     def __init__(self, stream: str, patience: Patience) -> None:
         self.declaration: Declaration | None = None
-        """What the next version will declare, or None if it keeps the latest version's declaration."""
+        """The settings that the next version will declare, or None to keep the latest version's declaration."""
         self.users: Declaration | None = None
-        """What the user has declared. A hook adds its framework's settings to that."""
+        """The settings that the user has declared. A hook adds its framework's settings to them."""
         self.opt_in = "binding=True"
         """The argument that makes the declaration binding, as warnings suggest it to the user."""
         self._stream, self._patience = stream, patience
@@ -47,14 +47,17 @@ class Declarer:
 
     @property
     def encoded(self) -> str | None:
-        """What a publish sends. None keeps the declaration of the latest version."""
+        """The encoded declaration that a publish sends. None keeps the declaration of the latest version."""
         return None if self.declaration is None else self.declaration.encode()
 
     def published(self, result: PublishResult) -> PublishResult:
-        """Return the result, with a warning if its version declares something else than this publisher."""
+        """Return the result, with a warning if the version's declaration differs from this publisher's."""
         if self.declaration is None and (kept := Declaration.decode(result.engine_settings)).binding:
             given = kept.settings.given()
-            self.warn(f"its versions keep the engine settings {given} of an earlier publish; declare({{}}) ends that")
+            self.warn(
+                f"new versions keep the engine settings {given} of an earlier publish; call declare({{}}) to withdraw "
+                "them"
+            )
         if self._declared_since[0] != result.engine_settings:
             self._declared_since, self._next_look_s = (result.engine_settings, time.monotonic()), 0.0
         return confirmed(result, self.encoded)
@@ -89,7 +92,7 @@ class Declarer:
                 self.fleet()
 
     def barrier(self) -> Callable[[BarrierTimeoutError], None]:
-        """Return what a barrier that begins now does between its polls."""
+        """Return the callback that a new barrier runs between its polls, to log progress and check the hosts."""
         log = self._fleet_log.barrier()
 
         def polled(timeout: BarrierTimeoutError) -> None:
@@ -99,7 +102,7 @@ class Declarer:
         return polled
 
     def passed(self, barrier: BarrierResult) -> None:
-        """Name the unfit hosts that a barrier has opened without: when they are new, and then every ten minutes."""
+        """Log the unfit hosts that a barrier did not wait for: at first sight, and then every ten minutes."""
         unfit, now_s = unfit_hosts(barrier), time.monotonic()
         named = {node: at_s for node, at_s in self._left_out.items() if node in unfit and now_s < at_s + _REMIND_S}
         self._left_out = dict.fromkeys(unfit, now_s) | named

@@ -6,7 +6,7 @@ from ..errors import BadInputError, Exit, InProcessError
 
 
 class BadTensorError(BadInputError):
-    """A value of a state dict cannot be written as it is: sharded, sparse, without data, of an unknown dtype."""
+    """A state dict's value cannot be written, because it is sharded, sparse, without data or of an unknown dtype."""
 
     remedy = "pass plain, whole tensors, each name once"
 

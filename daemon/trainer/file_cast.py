@@ -19,7 +19,7 @@ from .tensors.shard_writer import File, header_bytes
 from .tensors.stored import regions_in, stored_in
 
 _PIECE_BYTES: Final = 512 * 1024
-"""Small enough for a piece's temporaries to stay in the CPU's cache."""
+"""The size of the pieces that are converted at once. Their temporaries must fit in the CPU's cache."""
 
 
 def cast_specs(path: Path, cast: Cast) -> dict[str, Spec]:

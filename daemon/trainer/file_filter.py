@@ -32,7 +32,7 @@ _OWN_PREFIX: Final = ".patchswarm"
 
 
 def files_below(directory: Path) -> list[str]:
-    """Paths of all files below a directory, '/' between parts, symlinks followed. Raises BadInputError."""
+    """Return the paths of all files below a directory, with '/' separators. Follows symlinks. Raises BadInputError."""
     found: list[str] = []
     try:
         for folder, folders, names in os.walk(directory, followlinks=True, onerror=_raise):

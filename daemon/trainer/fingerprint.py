@@ -1,4 +1,4 @@
-"""Hash the weights that one rank holds, without talking to the others, to tell a retry from the next step."""
+"""Hash one rank's weights without communication, to distinguish a retry from the next step."""
 
 from __future__ import annotations
 

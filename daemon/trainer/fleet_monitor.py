@@ -1,4 +1,4 @@
-"""Count a stream's serving hosts and time its versions on a thread, so that a silent daemon holds up no trainer.
+"""Count a stream's serving hosts and time its versions, on a thread so that a silent daemon blocks no trainer.
 
 It polls the host list. A barrier would change what it measures, because engines then reload at once, not in turns.
 Each listing also logs the hosts that cannot load a version, whatever the trainer is waiting for at that time.
@@ -18,9 +18,9 @@ from typing import Final
 from ..ipc.fleet import FleetGateway, FleetHost, FleetStatus
 
 _ANSWER_S: Final = 0.25
-"""How long `collect` waits for the list. After that, it returns what was seen since its last call."""
+"""How long `collect` waits for the host list before it returns the data gathered since its last call."""
 _LATE_S: Final = 5.0
-"""A slower answer does not tell when a version came to be served."""
+"""A host list that takes longer than this to arrive is not used to time a version."""
 _WATCH_S: Final = 3.0
 """The longest pause between two listings of a small fleet."""
 _GIVE_UP_S: Final = 4 * 3600.0
@@ -28,7 +28,7 @@ _MAX_PENDING: Final = 64
 
 
 class FleetMonitor:
-    """Polls the host list on a thread that runs only while it watches, times a version or `collect` has asked."""
+    """Polls the host list on a thread, which runs only during `watch`, while a version is timed, or for `collect`."""
 
     def __init__(self, fleet: Callable[[], FleetStatus]) -> None:
         self._fleet = fleet
@@ -36,14 +36,14 @@ class FleetMonitor:
         self._pending: deque[tuple[tuple[int, int], float]] = deque(maxlen=_MAX_PENDING)
         self._values: dict[str, float] = {}
         self._awaited: set[str] = set()
-        """The hosts that serve, or did until their engine began to restart or reload."""
+        """The hosts that are serving, or were serving until their engine began to restart or reload."""
         self._published_s = self._watched_until_s = 0.0
         self._asked = self._answered = 0
         self._is_late = False
         self._thread: threading.Thread | None = None
 
     def expect(self, version: tuple[int, int], began_s: float) -> None:
-        """Time an epoch and version that was just published, from the monotonic time `began_s`."""
+        """Measure the time from the monotonic time `began_s` until a newly published epoch and version is served."""
         with self._changed:
             self._pending.append((version, began_s))
             self._published_s = time.monotonic()
@@ -66,7 +66,7 @@ class FleetMonitor:
                 self._ask()
 
     def collect(self) -> dict[str, float]:
-        """Return the number of serving hosts, and the newest version that came to be served since the last call."""
+        """Return the number of serving hosts, and the newest version that became served since the last call."""
         with self._changed:
             self._ask()
             asked = self._asked
@@ -151,7 +151,7 @@ def _serves(engine: FleetGateway) -> bool:
 
 
 def _listed(status: FleetStatus, published: tuple[int, int]) -> tuple[int, int]:
-    """Return a published (epoch, version) as the list has it. Each format has its own epochs, which that hides."""
+    """Convert a published (epoch, version) to the host list's numbering, which hides the formats' own epochs."""
     return (status.epoch or 0, published[1]) if status.formats else published
 
 

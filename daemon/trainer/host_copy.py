@@ -1,4 +1,4 @@
-"""Keep the files that a background publish stages in RAM while it has room, and reuse that memory at the next step.
+"""Stage a background publish's files in RAM while there is room, and reuse that memory at the next step.
 
 Each file is a memfd, which ends with the process, and the staging directory holds an empty file in its place. To
 *spill* is to move the bytes there. A thread watches the free memory, because the trainer may need more at any time.
@@ -29,18 +29,18 @@ _SPARE_TO_KEEP: Final = 2.5
 """Free memory needed to keep the copy, in multiples of its size. It must spill before the daemon's baseline, at 2."""
 _FLOOR_BYTES: Final = 1 << 30
 _CHECK_BYTES: Final = 128 << 20
-"""How much a copy grows between two looks at the free memory. One that grows by less counts as the same size."""
+"""How much a copy may grow between two checks of free memory. A smaller growth counts as no change in size."""
 _WATCH_S: Final = 0.5
 _IDLE_S: Final = 3600.0
 
 
 def has_room(size_bytes: int, held_bytes: int = 0, spare: float = SPARE) -> bool:
-    """Return whether a copy leaves `spare` times its size free. By default, the daemon's baseline then still fits."""
+    """Return whether a copy leaves `spare` times its size free. The default leaves room for the daemon's baseline."""
     return (free_memory_bytes() or 0) - max(0, size_bytes - held_bytes) >= spare * size_bytes + _FLOOR_BYTES
 
 
 class _Memory:
-    """One file's memory. Of what it holds, the first `size_bytes` belong to the current version."""
+    """One file's memory. Its first `size_bytes` belong to the current version."""
 
     def __init__(self) -> None:
         self.fd = linux.memfd_create("patchswarm-copy")
@@ -98,7 +98,7 @@ class HostCopy(Files):
 
     @contextlib.contextmanager
     def filling(self, size_bytes: int | None) -> Iterator[None]:
-        """Take one version's files. A size of None stands for that of the previous version."""
+        """Accept the writes of one version's files in the block. A size of None means the previous version's size."""
         with self.lock:
             self._size_bytes = self._written_bytes if size_bytes is None else size_bytes
             self._reused_bytes, self._written_bytes, self.is_in_ram = self.held_bytes(), 0, True
@@ -112,7 +112,7 @@ class HostCopy(Files):
                 memory.finish()
 
     def before_disk(self, make_room: Callable[[], None]) -> None:
-        """Call `make_room` before the current version's files go to the disk, which may be now."""
+        """Call `make_room` before the current version's files are written to disk, or at once if they are on disk."""
         self._make_room = make_room
         if not self.is_in_ram:
             make_room()
@@ -145,7 +145,7 @@ class HostCopy(Files):
             self._free_unused()
 
     def held_bytes(self) -> int:
-        """Return how much memory this has taken."""
+        """Return the bytes of memory that this copy occupies."""
         return sum(512 * os.fstat(each.fd).st_blocks for each in (*self._files.values(), *self._unused))
 
     def descriptor(self, path: Path) -> int:
@@ -153,7 +153,7 @@ class HostCopy(Files):
         return self._files[path].fd
 
     def relieve(self) -> bool:
-        """Give up the memory if it has become scarce or is no longer used. Return whether any is left."""
+        """Spill and free the memory if RAM is scarce or the copy is idle. Return whether any memory is still held."""
         with self.lock:
             held_bytes, is_idle = self.held_bytes(), not self._files and time.monotonic() > self._used_at_s + _IDLE_S
             if is_idle or not has_room(held_bytes, held_bytes, _SPARE_TO_KEEP):
@@ -187,7 +187,7 @@ class HostCopy(Files):
         return fd
 
     def pwrite(self, fd: int, data: memoryview, offset: int) -> int:
-        """Write to RAM, or to the disk from the moment that RAM has no room."""
+        """Write to RAM, or to disk once RAM has run out of room."""
         data = data[:_CHECK_BYTES]
         self._written_bytes += len(data)
         if self.is_in_ram and self._written_bytes >= max(self._checked_bytes, self._reused_bytes) + _CHECK_BYTES:
@@ -206,11 +206,11 @@ class HostCopy(Files):
         self._files = {names.get(path, path): memory for path, memory in self._files.items()}
 
     def open_read(self, path: AnyPath) -> int:
-        """Open a file, wherever it is."""
+        """Open a file, whether it is in RAM or on disk."""
         return os.dup(memory.fd) if (memory := self._files.get(Path(path))) else super().open_read(path)
 
     def stat(self, path: Path) -> os.stat_result:
-        """Describe a file, wherever it is."""
+        """Return a file's status, whether it is in RAM or on disk."""
         return os.fstat(memory.fd) if (memory := self._files.get(path)) else super().stat(path)
 
 

@@ -15,7 +15,7 @@ from .tensors.arrays import Spec
 from .transport.channel import Channel, NoChannelError
 
 Known = Mapping[str, tuple[str, tuple[int, ...]]]
-"""dtype and shape by name."""
+"""Each tensor's dtype and shape, by name."""
 
 _SHOWN: Final = 3
 """How many names an error shows of each kind."""
@@ -47,7 +47,7 @@ def last_layout(client: Client, stream: str, remembered: Last | None) -> Last | 
 
 
 def _without_slot(client: Client, stream: str) -> Last | None:
-    """Ask a trainer node of a sharded stream, which has the latest version's layout but not its files."""
+    """Fetch the latest layout from a trainer node of a sharded stream, which has the layout but not the files."""
     try:
         with Channel(client.socket, stream, None) as channel:
             known = channel.call(Describe(), Described).tensors

@@ -29,7 +29,7 @@ _BEATS: Final = 3
 """Message tags. They keep the leftover messages of a failed exchange apart from the report of the failure."""
 
 _WAITS: Final = "+"
-"""Begins a rank's answer to the roll call. Earlier releases write ":", and do not read that character."""
+"""The first character of a rank's roll-call entry. Earlier releases write ":", and ignore that character."""
 _INTERFACE: Final = "set GLOO_SOCKET_IFNAME on each node to a network interface that the other trainer nodes can reach"
 
 
@@ -54,7 +54,7 @@ class Link:
         self._world = weakref.ref(dist.group.WORLD)
         self._store = _job_store(dist)
         self._beats: dict[int, tuple[bytearray, list[Any]]] = {}
-        """By rank, where its next beat arrives, and the requests that gloo may still use."""
+        """For each rank, the buffer for its next beat, and the requests that gloo may still use."""
         timeout = dt.timedelta(seconds=timeout_s)
         store = self._call_roll(timeout)
         try:
@@ -77,7 +77,7 @@ class Link:
         self._group, self._beats = None, {}  # a request keeps them open too
 
     def send(self, data: bytes | memoryview, rank: int, deadline: float) -> None:
-        """Send what `pickling` has made. Raises RuntimeError if the rank is dead or late."""
+        """Send an object that `pickling` has serialized. Raises RuntimeError if the rank is dead or late."""
         for part in (len(data).to_bytes(8, "little"), data):
             writable = bytearray(part) if isinstance(part, bytes) else part  # torch warns of other buffers
             _wait(self._start(self._group.send, writable, rank, _OBJECTS), deadline)
@@ -85,7 +85,8 @@ class Link:
     def trade_beat(self, rank: int, beat: int) -> int:
         """Return a rank's next byte and answer it with `beat`, or return 0 if none has come. This never waits.
 
-        The first call sends `beat` unasked. So no backlog builds up, and a byte proves that the last but one arrived.
+        Only the first call sends `beat` without having received one. So no backlog builds up, and each received byte
+        confirms that the second-to-last sent one has arrived.
         """
         arriving, requests = self._beats.get(rank, (bytearray(1), []))
         if (theirs := arriving[0]) or not requests:
@@ -124,7 +125,7 @@ class Link:
         return lost
 
     def give_up(self, rank: int, deadline: float) -> None:
-        """Let gloo, too, find that a rank is dead or late, so that nobody waits for it a second time."""
+        """Make gloo mark a dead or late rank as failed too, so that no later call waits for it again."""
         with contextlib.suppress(RuntimeError):
             _wait(self._start(self._group.recv, bytearray(1), rank, _NEVER_SENT), deadline)
 
@@ -168,7 +169,10 @@ def _wait(request: Any, deadline: float) -> None:
 
 
 def _job_store(dist: Any) -> Any:
-    """Return a store that forwards to the job's. A reference to that one would keep its port open after the job."""
+    """Return a store that forwards to the job's.
+
+    A direct reference to the job's store would keep its port open after the job.
+    """
 
     def forward(name: str) -> Any:
         return lambda _, *arguments: getattr(dist.distributed_c10d._get_default_store(), name)(*arguments)  # noqa: SLF001

@@ -21,12 +21,12 @@ from .sample_formats import FormatTally, differences
 
 PREFIX: Final = "patchswarm/"
 _TIMES: Final = ("publish_seconds", "wait_seconds")
-"""A moment that belongs to both counts for the first."""
+"""The timed metrics. Time that belongs to both counts only towards the first."""
 _PATCH: Final = ("patch_bytes", "changed_fraction")
 
 
 class TrainerMetrics:
-    """Gathers what publishing costs a trainer, and how well the fleet keeps up. Threads may share it.
+    """Collects metrics on the trainer's cost of publishing and on the fleet's lag. Thread-safe.
 
     `Publisher.metrics` records that publisher's calls. A process that only samples or logs makes its own with
     `TrainerMetrics()`. No method is a collective call or fails in an outage. A pickled copy starts empty.
@@ -100,7 +100,10 @@ class TrainerMetrics:
                 self._formats.add(name, 0, *row)
 
     def warn_if_mixed(self, remedy: str) -> None:
-        """Log one warning in this object's life, if it has recorded several formats. For a loss without correction."""
+        """Log a warning once if several formats have been recorded.
+
+        Call this if the loss has no off-policy correction.
+        """
         with self._lock:
             if self._has_warned or not self._formats.is_mixed:
                 return

@@ -1,4 +1,4 @@
-"""Wait out an outage of the local daemon, the head or a router. All hooks and `Publisher` wait in this one way."""
+"""Wait out an outage of the local daemon, the head or a router. All hooks and `Publisher` use this module."""
 
 from __future__ import annotations
 
@@ -118,7 +118,8 @@ class Outage:
 class Patience:
     """How a trainer waits for its daemon, and through that for the head.
 
-    A `retry_s` of None means $PATCHSWARM_RETRY_S, or else 0. Only a given one also waits for a daemon's first start.
+    A `retry_s` of None means $PATCHSWARM_RETRY_S, or else 0. Only an explicit value also waits for a daemon's first
+    start.
 
     Attributes:
         awaits_copy: Whether a publish on the head lasts until another machine has the version.
@@ -134,7 +135,7 @@ class Patience:
 
     @property
     def overdue(self) -> dict[tuple[str, int], int]:
-        """By stream and epoch, the last version whose copy was awaited in vain. Hosts that lack it are not awaited.
+        """By stream and epoch, the last version that no host copied in time. Hosts that lack it are not waited for.
 
         The process shares it, because some hooks make a publisher for each step.
         """
@@ -202,7 +203,7 @@ class Patience:
         return result
 
     def read(self, use: Callable[[], T]) -> T:
-        """Do `call` for a function that leases a version. A restart ends the lease, and may delay the next one."""
+        """Like `call`, for a function that leases a version. A restart ends the lease, and may delay the next one."""
 
         def attempt() -> T:
             try:
@@ -225,7 +226,7 @@ class Patience:
                 )
 
     def wait(self, stream: str, at_least: int, timeout_s: float, epoch: int | None = None) -> VersionInfo | None:
-        """Do `Client.wait`. An outage does not count towards the timeout."""
+        """Call `Client.wait`. An outage does not count towards the timeout."""
         polls = (
             partial(self.client.wait, stream, at_least, poll_s, epoch=epoch) for poll_s in _polls(timeout_s, _POLL_S)
         )
@@ -240,7 +241,7 @@ class Patience:
         timeout_s: float | None,
         between_polls: Callable[[BarrierTimeoutError], None] = lambda _: None,
     ) -> BarrierResult:
-        """Do `Client.wait_fleet`. An outage does not count towards the timeout."""
+        """Call `Client.wait_fleet`. An outage does not count towards the timeout."""
 
         def poll(version: int | None, timeout_s: float | None) -> BarrierResult:
             wait = partial(self.client.wait_fleet, stream, version, until=until, timeout_s=timeout_s)
@@ -276,7 +277,7 @@ def _warn_of_old_quorum() -> None:
 
 
 def _polls(timeout_s: float | None, poll_s: float) -> Iterator[float]:
-    """Split a timeout into polls. One that an outage interrupts begins again."""
+    """Split a timeout into polls. A poll that an outage interrupts starts again."""
     left_s = math.inf if timeout_s is None else timeout_s
     while left_s > poll_s:
         yield poll_s

@@ -66,7 +66,7 @@ def _view(data: memoryview, from_end: int, size: int) -> memoryview:
 
 
 class _Memory(io.RawIOBase):
-    """Reads a buffer, which BytesIO would copy first."""
+    """A file-like reader over a buffer. BytesIO would copy the buffer first."""
 
     def __init__(self, data: memoryview) -> None:
         self._left = data

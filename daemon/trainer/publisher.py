@@ -137,7 +137,7 @@ class Publisher:
 
     @cached_property  # not a property, so that a subclass can keep an attribute of this name
     def metrics(self) -> TrainerMetrics:
-        """What publishing has cost, and how well the fleet keeps up. Log `metrics.collect()` at each step."""
+        """Metrics on the cost of publishing and on the fleet's lag. Log `metrics.collect()` at each step."""
         return self._metrics
 
     @cached_property
@@ -151,7 +151,9 @@ class Publisher:
         return self._formats.results
 
     def declare(self, settings: EngineSettings | Mapping[str, Any], *, binding: bool = True) -> None:
-        """Sign these engine settings with every later version. Empty ones withdraw the stream's. Raises BadInputError.
+        """Sign these engine settings with every later version.
+
+        Empty settings withdraw the declaration. Raises BadInputError.
 
         If they are `binding`, `serve` starts its engine with them, and a host that contradicts them gets no rollouts.
         Otherwise such a host is only reported. Under torch.distributed every rank makes this call.
@@ -309,7 +311,7 @@ class Publisher:
         timeout_s: float = RANKS_TIMEOUT_S,
         quantize_like: Name | None = None,
     ) -> Future[int] | None:
-        """Do `publish_model` in the background, as `publish_async` does.
+        """Run `publish_model` in the background, as `publish_async` does.
 
         Under torch.distributed every rank makes this call, and copies only its own shards. Rank 0 gets the future and
         the others get None, but `flush` works on all. Every rank must stay alive until the publish has finished.
@@ -440,7 +442,10 @@ class Publisher:
         return Target(self.stream, self.client, self._side_files, self._shard_bytes, self.last)
 
     def _settled_target(self) -> Target:
-        """Wait for a background publish, and return the stream as it is afterwards. Ranks raise its error together."""
+        """Wait for a background publish, and return the updated `Target`.
+
+        All ranks raise that publish's error together.
+        """
         if collective.world_size() == 1:
             self.flush()
         elif self._pending is not None:
@@ -525,7 +530,7 @@ class Publisher:
             read_once.cache_clear()  # a plan may need little of a gathered model, such as its adapter
 
     def _begin(self, outputs: list[Output], begin: Callable[[Output], Finish]) -> Finish:
-        """Do the first half of the publish in every format, and return the second half of all."""
+        """Run the first half of the publish in every format, and return a function that runs all second halves."""
         sends = []
         with outputs[0].request.held as held:
             for output in outputs:
@@ -571,7 +576,7 @@ class Publisher:
 
 
 def patience_of(publisher: Publisher) -> Patience:
-    """Return how a publisher waits, for a hook's own calls."""
+    """Return a publisher's `Patience`, so that a hook's own calls wait out outages in the same way."""
     return publisher._patience  # noqa: SLF001
 
 
@@ -586,7 +591,7 @@ def declarer_of(publisher: Publisher) -> Declarer:
 
 
 def suits_background(publisher: Publisher) -> bool:
-    """Return whether a hook may publish in the background unasked, which takes RAM for a copy on every machine.
+    """Return whether a hook may publish in the background by default, which needs RAM for a copy on every machine.
 
     This is a collective call. Make it after a publish and a training step, when the optimizer has its memory.
     """

@@ -36,12 +36,12 @@ _ADVANCED: Final = 3
 _BEATS_PER_LIMIT: Final = 20
 _LONGEST_TICK_S: Final = 10.0
 _LATE_TICKS: Final = 2
-"""A beat is sent at one rank's next tick, and read at the other's."""
+"""The ticks that a beat may take to arrive: it is sent at one rank's next tick, and read at the other's."""
 _UNWIND_S: Final = 1.0
 
 
 class StalledError(RuntimeError):
-    """A wait was given up, and the link is of no more use."""
+    """A wait was abandoned because a rank stalled. The `Link` cannot be used afterwards."""
 
     def __init__(self, rank: int) -> None:
         super().__init__(f"rank {rank} makes no progress")
@@ -56,11 +56,11 @@ def _next(items: queue.SimpleQueue[T], timeout_s: float) -> T | None:
 
 
 class _Waiter:
-    """The thread that makes a pulse's waits."""
+    """The thread that runs a pulse's blocking calls."""
 
     def __init__(self) -> None:
         self.calls: queue.SimpleQueue[Callable[[float], Any] | None] = queue.SimpleQueue()
-        """None ends the thread."""
+        """The queue of calls to run. None ends the thread."""
         self._outcomes: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
         threading.Thread(target=self._run, name="patchswarm-wait", daemon=True).start()
 
@@ -81,7 +81,10 @@ class _Waiter:
 
 
 class Pulse:
-    """One rank's beats, and what it has heard of the others. Time is counted in ticks, so its own freeze is no time."""
+    """Sends one rank's beats and tracks the others'.
+
+    Time is counted in ticks, so this rank's own freeze does not count.
+    """
 
     _waiter: _Waiter
     _is_beating = False
@@ -104,7 +107,7 @@ class Pulse:
         return self._is_waiting or time.monotonic() - self.progress.last_s < self._limit_s
 
     def blame(self, lost: int) -> int:
-        """Return the rank to name when `lost` has left: it may only have given up a stalled one sooner."""
+        """Return the rank to blame for the loss of `lost`, which may just have timed out first on a stalled rank."""
         quietest = min(self._heard, key=self._heard.__getitem__, default=lost)
         is_stalled = self._ticks and (self._ticks - self._heard[quietest]) * self._tick_s >= self._limit_s
         return quietest if is_stalled else lost
@@ -137,7 +140,7 @@ class Pulse:
             self._is_waiting = False
 
     def _start(self, limit_s: float, longest_tick_s: float = math.inf) -> contextlib.ExitStack:
-        """Beat until the result is closed. A finalizer may do that, in any thread."""
+        """Send beats until the returned object is closed. A finalizer may close it, in any thread."""
         self._limit_s, self._tick_s = limit_s, min(limit_s / _BEATS_PER_LIMIT, longest_tick_s)
         self._ticks, self._advanced, self._heard = 0, 0, dict.fromkeys(self.others, 0)
         with contextlib.ExitStack() as stack:
@@ -206,7 +209,7 @@ class StandingPulse(Pulse):
         self.add_root(0)
 
     def add_root(self, root: int) -> None:
-        """Trade beats between `root` and all others from now on. Every rank must call it."""
+        """Exchange beats between `root` and all others from now on. Every rank must call it."""
         ranks = {*self.others, *(range(self.link.size) if root == self.link.rank else [root])} - {self.link.rank}
         for rank in ranks:
             self._heard.setdefault(rank, self._ticks)

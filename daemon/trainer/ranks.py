@@ -28,7 +28,7 @@ DONE_NAME: Final = "done.json"
 INDEX_NAME: Final = "model.safetensors.index.json"
 FORMAT: Final = 1
 _LOOK_AGAIN_S: Final = 0.1
-"""Markers are polled, because a network file system sends no events."""
+"""The interval at which markers are polled. A network file system sends no change events."""
 
 
 def default_attempt() -> str:
@@ -39,7 +39,7 @@ def default_attempt() -> str:
 
 @dataclass
 class Turn:
-    """A rank's run of calls with one label and attempt."""
+    """A rank's consecutive `stage` calls with one label and `attempt`."""
 
     folder: Path
     """The rank's own staging folder."""
@@ -51,7 +51,10 @@ class Turn:
 
 
 _TURNS: Final[dict[tuple[Path, str, int], Turn]] = {}
-"""By staging root, stream and rank. They outlive a `Publisher`, which a program may make anew at each step."""
+"""The turns by staging root, stream and rank.
+
+They outlive a `Publisher`, which a program may make anew at each step.
+"""
 
 
 def begin_turn(folder: Path, stream: str, rank: int, label: str) -> Turn:
@@ -183,7 +186,7 @@ def shard_index(weight_map: Mapping[str, str], size_bytes: int) -> bytes:
 
 
 def specs_of(written: Sequence[Written]) -> dict[str, Spec]:
-    """All tensors by name."""
+    """Return the specs of all tensors, by name."""
     return {name: spec for each in written for name, spec in each.specs.items()}
 
 

@@ -1,4 +1,4 @@
-"""Make exactly one lasting version of a trainer's weights, although the head may restart or be replaced meanwhile."""
+"""Publish a trainer's weights exactly once and durably, even if the head restarts or is replaced meanwhile."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from .transport.channel import Channel, NoChannelError
 COPY_S: Final = 600.0
 """The longest wait for a version to reach a second machine, without outages."""
 _LOST_S: Final = 10.0
-"""After an outage, a version is lost once nothing has shown for this long that it exists or is on its way."""
+"""After an outage, a version counts as lost if there is no sign of it, or of its transfer, for this long."""
 _QUIET_S: Final = 30.0
-"""A longer wait for a copy is logged."""
+"""A wait for a copy is logged if it takes longer than this."""
 _POLL_S: Final = 0.5
 _REPEATED: Final = "after an outage of the head, this repeats the weights of version "
 
@@ -48,14 +48,15 @@ def retrying(call: Callable[[], T], retry_s: float) -> T:
 def publish_once(
     client: Client, stream: str, label: str, publish: Callable[[int | None], PublishResult], retry_s: float
 ) -> PublishResult:
-    """Do `Attempts.publish` for a caller that has published nothing yet."""
+    """Run `Attempts.publish` for a caller that has published nothing yet."""
     return Attempts(Patience(client, retry_s), stream, None).publish(label, publish)
 
 
 def first_number(result: PublishResult) -> int:
     """Return the first number that a publish gave its weights. A host may yet serve a version that seemed lost.
 
-    It is in the warnings, because ranks of different releases exchange results, which therefore cannot gain a field.
+    The number is read from the warnings, because ranks of different releases exchange results, which therefore cannot
+    gain a field.
     """
     earlier = (int(each.removeprefix(_REPEATED)) for each in result.warnings if each.startswith(_REPEATED))
     return min(earlier, default=result.version)
@@ -77,14 +78,17 @@ class Attempts:
         self._failures = patience.failures
         self._used = (last.epoch, last.version) if last else None
         self._taken = 0
-        """The highest number that the head has refused. It skips those that its predecessor may have signed."""
+        """The highest version number that the head has refused.
+
+        A head skips numbers that its predecessor may have signed.
+        """
         self._doubt: tuple[int, int] | None = None
         """The latest version before an attempt that got no answer."""
         self._seen: tuple[object, int | None] = None, None
-        """The head's `progress` and `awaited_bytes` at the last look."""
+        """The head's `progress` and `awaited_bytes` at the last poll."""
 
     def publish(self, label: str, send: Callable[[int | None], PublishResult], *, base: bool = False) -> PublishResult:
-        """Call `send(version)` until it has made a version that is not lost. The version is None for "the next one".
+        """Call `send(version)` until it has made a version that is not lost. None asks for the next version number.
 
         The daemon may commit and die before it answers, so a new version with this label counts as success after a lost
         connection. A repeat names its version, and therefore fails if the first attempt commits in the meantime.
@@ -127,7 +131,8 @@ class Attempts:
     def is_lost(self, result: PublishResult) -> bool:
         """Wait until a version no longer depends on the head. Return True if it was destroyed with the head first.
 
-        Only now does the trainer still have these weights. Later it would wait for rollouts that no host can make.
+        The trainer can republish these weights only now. If it went on, it would wait for rollouts that no host can
+        make.
         """
         patience, name = self._patience, f"version {result.version} of {self._stream}"
         if patience.limit_s <= 0:
@@ -194,7 +199,7 @@ class Attempts:
         return "settled"
 
     def _head_advances(self, status: StreamStatus, awaited_bytes: int | None, version: int) -> bool:
-        """Return whether the head still commits a version, or has verified or downloaded more of what leads to it."""
+        """Return whether the head is committing a version, or has verified or downloaded more of the data for it."""
         before, self._seen = self._seen, (position(progress := status.progress), awaited_bytes)
         if status.state is StreamState.PUBLISHING and status.current and status.current.version >= version:
             return True
@@ -210,7 +215,7 @@ class Attempts:
         return True
 
     def _await_host(self, version: int, timeout_s: float) -> None:
-        """Wait until a host has committed a version. Another format of it is no copy. Raises BarrierTimeoutError."""
+        """Wait until a host has committed a version. Another format does not count. Raises BarrierTimeoutError."""
         wait = partial(self._client.wait_fleet, self._stream, version, hosts=1, until="committed", timeout_s=timeout_s)
         try:
             wait(alone=True)
@@ -218,7 +223,10 @@ class Attempts:
             wait()
 
     def _kept_here(self, result: PublishResult) -> messages.Kept:
-        """Ask a node with a publish token. One that cannot tell counts as keeping the version."""
+        """Ask a node with a publish token whether it keeps the version.
+
+        A node that cannot tell counts as keeping it.
+        """
         try:
             with Channel(self._client.socket, self._stream, COPY_S, job=messages.NO_JOB) as channel:
                 ask = messages.Keep(bytes.fromhex(result.manifest), _POLL_S)

@@ -1,4 +1,4 @@
-"""Name the formats of a sample, and count each format's samples and its logprobs' distance from the trainer's."""
+"""Label samples with their formats, and total each format's samples and logprob differences from the trainer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..errors import BadInputError
 
 MIXED: Final = "_mixed"
 UNKNOWN: Final = "_unknown"
-"""No format has one of these two names, because a format's begins with a letter."""
+"""Labels for mixed and unknown formats. They cannot clash with a format's name, which begins with a letter."""
 LABELS: Final = ("weight_format", "device_kind")
 _AND: Final = "+"
 _METRIC: Final = re.compile(r"format/([^/]+)/(\w+)")
@@ -30,7 +30,10 @@ def label_of(names: Iterable[str]) -> str:
 
 
 def joined_labels(parts: Iterable[Mapping[str, Any]]) -> dict[str, str]:
-    """Return the `LABELS` of a sample from those of its parts, such as "bf16+fp8". One that no part has is left out."""
+    """Return the `LABELS` of a sample from those of its parts, such as "bf16+fp8".
+
+    A label that no part has is omitted.
+    """
     parts = list(parts)
     return {
         key: label_of(name for part in parts for name in names_in(part.get(key)))
@@ -46,7 +49,10 @@ def differences(sampler: Any, trainer: Any, mask: Any = None) -> list[tuple[floa
     """
     given = [_rows(each) for each in (sampler, trainer, *([] if mask is None else [mask]))]
     if any([row.shape for row in each] != [row.shape for row in given[0]] for each in given):
-        raise BadInputError("the logprobs and the mask differ in shape", remedy="pass one row for each sample in all")
+        raise BadInputError(
+            "the logprobs and the mask differ in shape",
+            remedy="pass arrays of equal shape, with one row for each sample",
+        )
     found = []
     for theirs, ours, *kept in zip(*given, strict=True):
         counts = np.isfinite(theirs) & np.isfinite(ours) & (kept[0] != 0 if kept else True)
@@ -86,7 +92,7 @@ class FormatTally:
         self._differences[name] = self._differences.get(name, 0.0) + difference
 
     def merge(self, values: Mapping[str, float]) -> dict[str, float]:
-        """Add another tally's metrics, and return the values that are not its own."""
+        """Add another tally's metrics, and return the given values that are not format metrics."""
         for key, value in values.items():
             if (found := _METRIC.fullmatch(key)) and found[2] == "samples":
                 self.add(found[1], round(value))

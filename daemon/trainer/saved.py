@@ -1,4 +1,4 @@
-"""Prepare a saved checkpoint for the daemon: drop excluded files, convert weights, and copy what it cannot read."""
+"""Prepare a saved checkpoint for the daemon: drop excluded files, convert weights, and copy unreadable files."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Prepared:
-    """The directory to hand to the daemon, and what the publisher should be warned of."""
+    """The directory to hand to the daemon, and the warnings for the publisher."""
 
     path: Path
     warnings: Sequence[str] = ()
@@ -64,7 +64,10 @@ class SavedCheckpoint:
     reference: Reference | None = None
     """The quantized checkpoint whose format the version gets. It replaces `served`."""
     base_warnings: Sequence[str] | None = None
-    """What the live model shows of an adapter's base. Without one, the adapter's configuration is judged."""
+    """Warnings about an adapter's base weights, from the live model.
+
+    If None, the adapter's configuration is checked.
+    """
 
     def with_dtype(self, dtype: str | None, keep: Sequence[str]) -> SavedCheckpoint:
         """Return this checkpoint with a cast, in which "auto" follows the stream's latest version."""
@@ -94,7 +97,7 @@ class SavedCheckpoint:
             return prepared.finish(send(prepared.path))
 
     def needs_copy(self, error: BadSourceError) -> bool:
-        """Return whether the daemon failed on files that exist for this process: it has another user or mounts."""
+        """Return whether the daemon could not read files that exist here, as under another user or other mounts."""
         return "unreadable" in error.context and os.access(self.directory, os.R_OK | os.X_OK)
 
     @contextlib.contextmanager
@@ -120,7 +123,8 @@ class SavedCheckpoint:
             return
         if base:
             warnings.append(
-                "the daemon cannot reread a filtered or cast base later: prefer a directory that needs neither"
+                "the daemon cannot reread a filtered or cast base later: register a directory that needs no filtering "
+                "or casting"
             )
         root = staging.root_of(self.client, self.staging)
         with staging.own_folder(root, self.stream) as folder:
@@ -189,12 +193,14 @@ def change_check(directory: Path, exclude: Sequence[str]) -> Callable[[], None]:
 
 
 def unquantized_base() -> BadInputError:
-    """Return the error for a base that is to be quantized, whose bytes no host would have."""
-    return BadInputError("a base cannot be quantized first", remedy="register the quantized checkpoint itself")
+    """Return the error for a request to quantize a registered base. No host would have the quantized bytes."""
+    return BadInputError(
+        "a base checkpoint cannot be quantized when it is registered", remedy="register the quantized checkpoint itself"
+    )
 
 
 def _rewrite(directory: Path, files: Path, path: str, specs: Mapping[str, dict[str, Spec]], recast: set[str]) -> bool:
-    """Write a file that the cast changes: weights, their index or their configuration. False for any other."""
+    """Rewrite a file that the cast changes (weights, index or configuration). Return False for any other file."""
     from .file_cast import cast_file
 
     folder, name = posixpath.split(path)

@@ -19,7 +19,7 @@ from .saved import SavedCheckpoint
 
 
 class FolderPublisher(Publisher):
-    """A publisher that waits out no outage, and leaves each version's warnings to its command. Raises BadInputError."""
+    """A publisher that does not wait out outages, and leaves warnings to the calling command. Raises BadInputError."""
 
     def __init__(
         self,
@@ -50,13 +50,13 @@ class FolderPublisher(Publisher):
 
     @as_trainer(is_job=False)
     def send(self, folder: Path, **options: Any) -> PublishResult:
-        """Do as `publish`, and return the result for all formats."""
+        """Like `publish`, but return the result for all formats."""
         self.publish(folder, fp8_power_of_two=self._power_of_two, **options)
         assert self.last is not None
         return self.last
 
     def standing(self) -> tuple[StreamFormat | None, bool]:
-        """Return the format that the results describe, if it exists yet, and whether all end in the same number."""
+        """Return the format that results describe, if it exists, and whether all formats are at the same version."""
         listed = formats_in(self.client.cluster_streams(), self.stream)
         known = {each.name: each for each in listed if each.name in self.formats}
         named = [known[name] for name in self.formats if name in known]

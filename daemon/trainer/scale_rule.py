@@ -1,4 +1,4 @@
-"""Find the scale rule of a stream's latest version, so that a restarted trainer goes on alike. See `ipc.scale_rule`."""
+"""Find the scale rule of a stream's latest version, so that a restarted trainer keeps it. See `ipc.scale_rule`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def check_power_of_two(is_asked: bool, *formats: object) -> None:
 
 
 def describe_latest(client: Client, stream: str) -> Described:
-    """Ask for `describe` of the latest version. The rule is None if the daemon cannot tell. Raises LocalError."""
+    """Ask the daemon to describe the latest version. The rule is None if the daemon cannot tell. Raises LocalError."""
     answer = Described(None, NoRule.NEW)
     with (
         contextlib.suppress(NoChannelError, UnknownStreamError),

@@ -49,7 +49,10 @@ def root_of(client: Client, given: Path | None = None) -> Path:
 
 @contextlib.contextmanager
 def own_folder(root: Path, stream: str) -> Iterator[Path]:
-    """A fresh folder for one version of one process, removed at the end; those of dead processes are removed first."""
+    """Yield a new staging folder for one version, and remove it afterwards.
+
+    Dead processes' folders are removed first.
+    """
     with reporting(root), locked(root) as owner:
         remove_unheld(root, f"{stream}.one-*", owner)
         folder = root / f"{stream}.one-{secrets.token_hex(6)}"
@@ -98,7 +101,7 @@ def rank_folder(folder: Path, rank: int) -> Path:
 
 
 def hold(root: Path, folder: Path, attempt: str) -> None:
-    """Show that this process lives, for as long as a rank's folder or the shared one exists."""
+    """Take a lock that marks a rank's folder, or the shared folder, as in use by this process."""
     with reporting(root), locked(root):
         if (path := folder / rank_lock_name(attempt)) not in _HELD:
             fcntl.flock(lock := path.open("w+b"), fcntl.LOCK_SH)

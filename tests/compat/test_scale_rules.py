@@ -51,7 +51,7 @@ def test_a_released_rank_starts_fresh_scales_and_cannot_change_served_ones(fleet
         for restart in ("fresh", None):
             check(host, "fresh", publish(plain, restart, quantize_like=served)[0], fresh)
         assert capfd.readouterr().err.count("because a rank runs 0.4.0") == 1
-        with pytest.raises(ValueError, match="keeps the served scales, which a rank"):
+        with pytest.raises(ValueError, match="keeps the served scales, but a rank runs"):
             publish(plain, "kept", quantize_like=served)
     assert head.client.version("kept").version == 1
 

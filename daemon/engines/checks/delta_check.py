@@ -1,10 +1,11 @@
-"""Remember how deltas compared with the engine's own full reload, and which modules must be reloaded as a result.
+"""Record the results of the delta check, and decide from them which modules must be reloaded in every update.
 
-A model or kernel may derive tensors from its weights in a way that no trace shows. So a delta is followed by a full
-reload, and every held tensor must be the same after both. If one differs, later updates reload the nearest enclosing
-module that was patched, and the next delta is compared again. The reloaded part grows until the comparison passes.
+A model or kernel may derive tensors from its weights in a way that tracing cannot see, and a delta would leave those
+stale. The delta check therefore applies a delta, reloads the same version, and requires every tensor of the model to be
+the same after both. If a tensor differs, later updates reload the nearest patched module that encloses it, and the next
+delta is checked again. The set of reloaded modules grows until the check passes.
 
-Usually only a `LayerSample` is reloaded. A sample can only pass: after any difference, full reloads decide.
+Usually the check reloads only a `LayerSample`. If a sample differs, all later checks reload the whole model.
 """
 
 from __future__ import annotations
@@ -33,18 +34,21 @@ _log = logging.getLogger(__name__)
 _CODE: Final = blake3(b"".join(map(Path.read_bytes, sorted(Path(__file__).parents[1].rglob("*.py"))))).hexdigest()
 """A hash of the plugin's source. It is computed at import, because an upgrade replaces the files under an engine."""
 _DISPATCHER: Final = re.compile(r"(prepare_finalize|dispatcher)\.")
-"""Where vLLM and SGLang keep the object that sends tokens to experts, whatever its backend is."""
+"""Matches the attributes in which vLLM and SGLang keep the object that dispatches tokens to experts."""
 _WORKSPACE: Final = re.compile(r"(workspace|scratch)\w*(\.\d+)*$")
 _OPTIONAL_SCALES: Final = frozenset({"w13_input_global_scale", "w2_input_global_scale"})
-"""vLLM gives these even to NVFP4A16 experts. A start leaves them uninitialized, and a layerwise reload zeroes them.
-No kernel reads them: a load derives `w13_input_scale` and `w2_input_scale` from them, and those are compared."""
+"""Scales that vLLM creates even for NVFP4A16 experts, which do not use them.
+
+Start-up leaves them uninitialized, and a layerwise reload zeroes them. No kernel reads them: a load derives
+`w13_input_scale` and `w2_input_scale` from them, and those are compared.
+"""
 
 
 class _Findings(msgspec.Struct):
     compared: set[str] = set()
-    """The kinds of change that gave the same tensors as a full reload."""
+    """The kinds of change for which a delta and a reload gave the same tensors."""
     stale: set[str] = set()
-    """Modules that a delta left different."""
+    """The modules whose tensors differed between a delta and a reload."""
     reloaded: set[str] = set()
     """Modules whose weights are reloaded, so that the engine recomputes the tensors of those in `stale`."""
     derived: set[tuple[str, str]] = set()
@@ -57,16 +61,16 @@ class _Findings(msgspec.Struct):
 
 
 def is_scratch(key: Key) -> bool:
-    """Return whether a tensor is held where forward passes leave their own data."""
+    """Return whether a tensor is in a dispatcher or a workspace, where forward passes keep temporary data."""
     return bool(_DISPATCHER.search(key.attribute) or _WORKSPACE.search(key.attribute))
 
 
 def stale_modules(patched: Mapping[Key, int], reloaded: Mapping[Key, int], loaded: Collection[str]) -> set[str]:
-    """Return the modules that a delta left stale, given the fingerprints after it and after a full reload.
+    """Return the modules whose tensors differ, given their fingerprints after a delta and after a full reload.
 
-    A tensor that the reload drops may be a cache of the weights, which a request fills again. A dispatcher cannot fill
-    one, because a forward pass gives it no weights, so only the tensors that a load puts there count. Kernels write a
-    workspace before they read it. An optional scale counts only if it is among the `loaded` parameters.
+    A tensor that the reload drops counts as stale, because it may be a cache of the weights that a request refills. The
+    exception is a dispatcher's tensor: a forward pass gives a dispatcher no weights to cache. Workspaces are ignored,
+    because kernels write them before reading. An optional scale counts only if it is in `loaded`.
     """
     stale = {
         key
@@ -76,12 +80,15 @@ def stale_modules(patched: Mapping[Key, int], reloaded: Mapping[Key, int], loade
     stale -= {key for key in stale if key.attribute in _OPTIONAL_SCALES and ".".join(key) not in loaded}
     if stale:
         names = ", ".join(".".join(filter(None, key)) for key in sorted(stale)[:5])
-        _log.warning("patchswarm: a delta left %s different from a reload", names)
+        _log.warning("patchswarm: the delta check found that %s differs between a delta and a reload", names)
     return {key.module for key in stale}
 
 
 def derived_tensors(model: torch.nn.Module, weights: WeightMap) -> set[tuple[str, str]]:
-    """Return the module and path of each tensor that may be derived from the weights. Paths omit their digits."""
+    """Return the module and path of each tensor that may be derived from the weights.
+
+    Digits are removed from the paths.
+    """
     parameters, found = model_tensors(model), set()
     fed = {storage_id(parameters[name]) for name in parameters.keys() & weights.trace.sources.keys()}
     for key, tensor in reachable_tensors(model):
@@ -96,10 +103,13 @@ def _without_digits(key: Key) -> tuple[str, str]:
 
 
 class DeltaCheck:
-    """One rank's findings for one checkpoint layout. They are kept on disk if the engine has an `identity`."""
+    """One rank's delta check results for one checkpoint layout.
+
+    They are saved to disk if the engine has an `identity`.
+    """
 
     def __init__(self, model: torch.nn.Module, weights: WeightMap, identity: str, warm: set[tuple[str, str]]) -> None:
-        """Load the saved findings. `warm` are the derived tensors before the first reload, which may drop caches."""
+        """Load the saved results. `warm` lists the derived tensors before the first reload, which may drop caches."""
         self._model, self._weights = model, weights
         with aside():
             self._file = _cache_file(model, weights, identity) if identity else None
@@ -124,7 +134,7 @@ class DeltaCheck:
 
     @property
     def may_sample(self) -> bool:
-        """Whether no comparison has failed."""
+        """Whether the check may reload only a sample of the layers, which it may until a comparison fails."""
         return not (self._findings.stale or self._findings.sample_failed)
 
     @property
@@ -133,17 +143,23 @@ class DeltaCheck:
         return bool(self._findings.compared)
 
     def uncompared(self, tensors: Collection[str], *, reload: bool, full: bool = False) -> set[str]:
-        """Return the kinds of change in a delta that no comparison, or no `full` one, has covered."""
+        """Return the kinds of change in a delta that have not passed a check.
+
+        With `full`, sampled checks do not count.
+        """
         compared = self._findings.compared - self._findings.sampled if full else self._findings.compared
         kinds = self._name_kinds(tensors, self._deriving(tensors), reload=reload)
         return kinds - compared or (kinds if self.has_new_caches() else set())
 
     def kinds(self, tensors: Collection[str], *, reload: bool) -> set[str]:
-        """Return all kinds of change in a delta, also those that need no comparison as far as this rank knows."""
+        """Return all kinds of change in a delta, including those that this rank would not check."""
         return self._name_kinds(tensors, self._vectors.keys() & tensors, reload=reload)
 
     def report(self) -> Findings:
-        """Return the findings for other hosts. A pass counts only if the engine had filled its caches before it."""
+        """Return the results to share with other hosts.
+
+        A check counts as passed only if the engine's caches were filled.
+        """
         is_undecided = self._findings.sample_failed and not (self._findings.compared or self._findings.stale)
         if self._file is None or is_undecided:  # without a key, no vouch applies
             return Findings("")
@@ -159,7 +175,8 @@ class DeltaCheck:
     def _deriving(self, tensors: Collection[str]) -> Iterator[str]:
         """Yield the vectors among `tensors` whose module, or an enclosing one, may hold a derived tensor.
 
-        Vectors such as norms change rarely, so each kind could cost another comparison. Only these are worth it.
+        Vectors such as norms change rarely, so each kind could trigger another check. The other vectors are therefore
+        not checked.
         """
         deriving = {module for module, _ in self._warm | self._findings.derived}
         for name in self._vectors.keys() & tensors:
@@ -179,12 +196,12 @@ class DeltaCheck:
         return {f"{'reload' if reload else 'patch'} {kind}" for kind in kinds}
 
     def has_new_caches(self) -> bool:
-        """Return whether requests have filled caches that were empty in every comparison. Usually none was empty."""
+        """Return whether requests have filled caches that were empty during every check so far. This is rare."""
         unseen = self._warm - self._findings.derived
         return bool(unseen and unseen & derived_tensors(self._model, self._weights))
 
     def distrust_samples(self, held: Iterable[Key]) -> None:
-        """Record that a sample differed or could not be reloaded, which voids all that has passed.
+        """Record that a sample differed or could not be reloaded, and discard all earlier passes.
 
         The reload that follows may drop caches among the `held` tensors, so a full comparison is due once they refill.
         """
@@ -242,7 +259,7 @@ def _read(file: Path) -> _Findings:
 
 
 def _enclosing(parameter: str) -> Iterator[str]:
-    """Yield the modules that contain a parameter, from its own to the model, whose name is ""."""
+    """Yield the names of the modules that contain a parameter, innermost first. The last is "", the whole model."""
     while parameter:
         parameter = parameter.rpartition(".")[0]
         yield parameter

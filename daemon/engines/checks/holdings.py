@@ -22,7 +22,7 @@ _EXPERTS: Final = (".w13_weight", ".w2_weight", ".w13_weight_packed", ".w13_qwei
 
 
 def report(model: torch.nn.Module, weights: WeightMap, causes: Causes, *, reloads_parts: bool = True) -> Holdings:
-    """Return the rank's report without reading a tensor. Unless it `reloads_parts`, any cause reloads everything."""
+    """Return the rank's report without reading a tensor. Without `reloads_parts`, every reload is a full one."""
     trace, formats = weights.trace, weights.source_formats
 
     @cache

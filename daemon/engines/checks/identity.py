@@ -1,4 +1,4 @@
-"""Describe what selects an engine's kernels and derived tensors, in a way that is the same on all equal hosts."""
+"""Identify the software and settings that select an engine's kernels. Equal hosts get the same identity."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _cpu_features() -> str:
 
 
 def _portable(value: object) -> object:
-    """Leave out paths, and the variables that say where an engine runs."""
+    """Remove the host-specific settings: paths, and variables that say where an engine runs."""
     if isinstance(value, Mapping):
         kept = {str(name): _portable(each) for name, each in value.items() if not _OF_THE_HOST.search(str(name))}
         return {name: kept[name] for name in sorted(kept) if kept[name] is not None}

@@ -41,7 +41,7 @@ _INDICES: Final = frozenset({torch.bool, torch.int32, torch.int64})
 
 @dataclass(eq=False)
 class _Layer:
-    """A numbered module, or under the name "" all that lies outside those."""
+    """A numbered module. The layer named "" holds everything outside the numbered modules."""
 
     name: str
     tensors: set[str] = field(default_factory=set)
@@ -53,7 +53,7 @@ class _Layer:
 
 
 class LayerKinds:
-    """One rank's layers by their kind. Make this in a `Job`: it searches the model, and reads from the device."""
+    """One rank's layers, grouped by kind. Create it in a `Job`, because it searches the model and reads the device."""
 
     def __init__(self, model: torch.nn.Module, weights: WeightMap, unmapped: range) -> None:
         """Tensors at the `unmapped` addresses are not read."""
@@ -76,7 +76,7 @@ class LayerKinds:
         self.groups = self._group()
         last = {name.rpartition(".")[0]: name for name in self._modules if name == _prefix(name)}
         self.last = [each for each in self.layers if each.name in last.values()]
-        """Models often single out their last layer by its number alone."""
+        """The last layer of each list. Models often treat it specially, based on its number alone."""
         self.shared_state = self._shared_state(weights)
 
     def is_current(self) -> bool:
@@ -89,7 +89,7 @@ class LayerKinds:
         return checksums(held, self._devices), {key for key, tensor in held if tensor.numel() == 1}
 
     def _others(self) -> list[tuple[Key, torch.Tensor]]:
-        """Return the tensors that can be read, and are neither weights nor a forward pass's own."""
+        """Return the readable tensors that are neither weights nor scratch data of a forward pass."""
         return [each for each in _breathing(reachable_tensors(self._model)) if self._is_other(*each)]
 
     def _is_other(self, key: Key, tensor: torch.Tensor) -> bool:
@@ -162,14 +162,16 @@ class LayerSample:
             inner = [each for each in kind if each not in kinds.last]  # a last layer stands for at most one other
             chosen.update(self._cover(inner if len(inner) > 1 else kind, counts))
         if len(chosen) < len(self._all) and (state := kinds.shared_state):
-            _log.warning("patchswarm: the delta check takes all layers, because any may be the source of %s", state)
+            _log.warning(
+                "patchswarm: the delta check reloads all layers, because %s may be derived from any of them", state
+            )
             chosen.update(self._all)
         self.prefixes: set[str] = set()
         """The prefixes of the layers that this rank reloads."""
         self.add({prefix for layer in chosen for prefix in layer.prefixes})
 
     def add(self, prefixes: Collection[str]) -> None:
-        """Add the layers that this rank holds among another rank's, because a reload may use collectives."""
+        """Add the layers of another rank's sample that this rank holds, because a reload may use collectives."""
         wanted, count = self.prefixes.union(prefixes), -1
         while count != (count := len(self.prefixes)):  # no module may get only a part of its tensors
             for layer in self._all:
@@ -189,7 +191,7 @@ class LayerSample:
         return sum(sizes[each] for each in self.prefixes), sum(sizes[each] for each in held)
 
     def exception(self, before: Mapping[Key, int], after: Mapping[Key, int], steady: AbstractSet[Key]) -> str:
-        """Return a tensor that shows an unsampled layer to differ from the others of its kind, or "".
+        """Return a tensor that shows that an unsampled layer differs from the others of its kind, or "".
 
         A request may have filled a cache since the choice, or the delta may have refreshed a tensor only in other
         layers. The arguments are checksums from around the delta, which may well leave the `steady` ones the same.

@@ -1,4 +1,4 @@
-"""Check the sums of one rank's placements against the signed sums, and fold the rest for `proof.combine`."""
+"""Check one rank's sums against the signed sums, and fold those of partly held tensors for `proof.combine`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class _Part(NamedTuple):
 
 
 class Ledger:
-    """Knows which rows of a table add up to which tensors. `sums` has an entry per row, and `signed` per tensor."""
+    """Maps a placement table's rows to the tensors that they add up to. `sums` is by row, and `signed` by tensor."""
 
     def __init__(self, table: PlacementTable) -> None:
         self._names, self._tensor = list(table.tensors), table.tensor
@@ -58,7 +58,10 @@ class Ledger:
         ]
 
     def mismatched(self, sums: Sums, signed: Sums, known: NDArray[np.bool_] | None = None) -> list[str]:
-        """Return the tensors that this rank alone can tell are wrong. Only the `known` rows count, if that is given."""
+        """Return the tensors that this rank can find wrong without other ranks.
+
+        If `known` is given, only those rows count.
+        """
         known = np.ones(sums.size, bool) if known is None else known
         wrong = self._tensor[(sums != sums[self._first]) & known & known[self._first]]
         if self._local_rows.size:

@@ -14,7 +14,7 @@ from ..checkpoint import Format
 from .repacker import Repacker
 
 _GLOBAL_SCALE: Final = re.compile(r"(scale_2|global_scale|input_scale)$")
-"""A checkpoint with fused experts stores these per-tensor scales as vectors."""
+"""Matches the names of per-tensor scales that a checkpoint with fused experts stores as vectors."""
 
 
 class Cause(enum.Enum):
@@ -72,7 +72,7 @@ def is_tensor_scale(name: str, stored: Format) -> bool:
 
 
 def quantizes(loaded: Iterable[Format], held: Iterable[torch.Tensor]) -> bool:
-    """Return whether the engine holds a quantized matrix although it has loaded none."""
+    """Return whether the engine quantizes while loading: it holds a quantized matrix, but loaded none."""
     return any(each.dim() > 1 and is_narrow(each.dtype) for each in held) and not any(
         len(shape) > 1 and is_narrow(dtype) for dtype, shape in loaded
     )

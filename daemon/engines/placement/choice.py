@@ -1,4 +1,4 @@
-"""Hold what both plugins need to steer an engine to kernels that can be patched.
+"""Provide the helpers with which both plugins select engine kernels that can be patched.
 
 The plugins choose inside each worker, just before it builds the model. Only there are the device and the engine's
 parsed options known, however the engine was started.
@@ -60,7 +60,9 @@ def wants_rounded_scales(model_config: Any) -> bool:
 
 
 def has_unrounded_scales(path: str, model_config: Any, *, drafts: bool) -> bool:
-    """Return whether a checkpoint has block FP8 whose scales are not powers of two. MTP layers count if it `drafts`.
+    """Return whether a checkpoint has block FP8 whose scales are not powers of two.
+
+    With `drafts`, MTP layers count too.
 
     If the weights are not in a local folder, any block FP8 counts, because the other kernels take all scales.
     """

@@ -1,4 +1,4 @@
-"""Find out what works on a rank's devices, and address and sum their memory in that way.
+"""Test which ways of addressing and summing memory work on a rank's devices, and use the best one.
 
 The flat view rests on a private call of torch, and the Triton kernel on a compiler and a driver. Each is therefore
 tested on the device before the first update, and has a fallback. No test writes to a parameter.
@@ -25,7 +25,7 @@ from .table import PlacementTable
 from .tracing import INTEGERS, Axis, Indices
 
 Kernel = Literal["numba", "Triton", "torch", "host"]
-"""With "host", the device only gathers the units, and all of them are downloaded."""
+"""The kernel that computes sums. With "host", the device only gathers the units, and all are downloaded."""
 
 _log = logging.getLogger(__name__)
 _ONE_ADDRESS_SPACE: Final = frozenset({"cpu", "cuda", "xpu"})
@@ -55,7 +55,7 @@ class _Path(NamedTuple):
     kernel: Kernel
     flat: bool
     final: bool
-    """False if a test lacked memory or the model's parameters, and is to be repeated."""
+    """False if the test must be repeated, because memory or the model's parameters were unavailable."""
 
     def __str__(self) -> str:
         return f"{self.kernel} sums, {'flat view' if self.flat else 'one view per allocation'}"
@@ -73,7 +73,7 @@ class Devices:
         return "; ".join(sorted({f"{kind}: {path}" for kind, path in paths}))
 
     def test(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        """Test the host and the parameters' devices, once. What a full device prevented is tested again."""
+        """Test the host and the parameters' devices, once. A test that ran out of memory is repeated."""
         self._homes = {name: each.device for name, each in parameters.items() if not each.is_meta}
         for device in {torch.device("cpu"), *self._homes.values()}:
             if device not in self._paths or not self._paths[device].final:
@@ -143,7 +143,7 @@ def _sum(kernel: Kernel, memory: Memory, owners: Indices, work: Indices, plans: 
 
 
 def _choose(device: torch.device, parameters: Sequence[torch.Tensor] | None) -> tuple[_Path, list[str]]:
-    """Return the best path, and what is wrong with better ones. Raises OutOfMemoryError if no kernel has room."""
+    """Return the fastest working method, and why faster ones failed. Raises OutOfMemoryError if no kernel has room."""
     problems, starved = [], []
 
     def passes(subject: str, test: Callable[[], bool]) -> bool:

@@ -1,4 +1,4 @@
-"""Repeat what an engine's post-processing computes from a module's per-tensor scales, such as NVFP4's global scales.
+"""Replay an engine's post-processing of a module's per-tensor scales, such as NVFP4's global scales.
 
 Kernels get these scales merged, multiplied or inverted. A probe records the torch operations that lead from the scales
 to the module's tensors, and an update replays them on the host. The scales themselves are kept there as the loader
@@ -59,7 +59,10 @@ class Formula:
     buffers: list[torch.Tensor]
     """The bytes that each buffer had when it was first used."""
     shared: frozenset[str] = frozenset()
-    """The inputs with which the engine requantizes the weights. The formula holds only while that changes none."""
+    """The inputs with which the engine requantizes weights.
+
+    The formula is valid only while no weight changes that way.
+    """
 
     def __call__(self, inputs: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor] | None:
         """Return the outputs, or None if the engine might take another branch for these inputs."""
@@ -143,7 +146,7 @@ class Derivation:
     """The inputs that the loader fills by plain copies. The others are read from the module."""
     placements: list[Placement]
     gains: list[Gain] = field(default_factory=list)
-    """The formula was recorded with gains of 1."""
+    """The gains that divide the outputs. The formula itself was recorded with gains of 1."""
     _others: dict[str, torch.Tensor | None] = field(default_factory=dict)
     """The other inputs as they were last read, or None for those that the module does not keep."""
 

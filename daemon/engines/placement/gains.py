@@ -1,4 +1,4 @@
-"""Follow the power of two by which vLLM multiplies NVFP4's block scales for Marlin's kernels.
+"""Track the power of two by which vLLM multiplies NVFP4's block scales for Marlin's kernels.
 
 The *gain* puts the largest scale of a rank's parameter above 224 and at most at 448, and divides the global scale.
 It stays the same while no scale outgrows that range and one scale remains in it. So a delta is checked by its own
@@ -90,7 +90,7 @@ def _largest_byte(tensor: torch.Tensor, copy: Placement) -> int:
 
 
 def outgrown(gains: Sequence[Gain], writes: Iterable[tuple[Indices, NDArray[np.uint8]]]) -> list[Gain]:
-    """Return the gains that may no longer be right after some bytes are written, given with their addresses."""
+    """Return the gains that a write may invalidate, given the new bytes and their addresses."""
     gains = sorted(gains, key=lambda each: each.held.data_ptr())
     places = [(each.held.data_ptr(), len(each.held), each.witness or 0) for each in gains]
     starts, sizes, witnesses = np.array(places, np.int64).T

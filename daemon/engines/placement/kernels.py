@@ -19,7 +19,7 @@ BLOCK: Final = 512
 _AHEAD: Final = 48
 """How many elements ahead `exchange` prefetches."""
 _CACHED: Final = 1 << 10
-"""So many scattered writes are still in the CPU's cache when they are read back."""
+"""The number of scattered writes that are still in the CPU's cache when they are read back."""
 _OUTSIDE: Final = -(2.0**60)
 
 

@@ -41,7 +41,7 @@ _EXPERT: Final = re.compile(r"(?<=experts\.)\d+")
 _SAMPLE: Final = 256
 _BATCH: Final = 1 << 20
 _ON_HOST: Final = " as loaded"
-"""Ends the name under which placements know the host's copy of a parameter."""
+"""The suffix that marks the host's copy of a parameter in a placement's parameter name."""
 
 
 @dataclasses.dataclass
@@ -49,7 +49,7 @@ class _Findings:
     """The result of comparing the modules with a loaded checkpoint."""
 
     differing: set[str] = dataclasses.field(default_factory=set)
-    """Modules that hold other values or formats than their placements say."""
+    """Modules whose values or formats differ from what their placements predict."""
     ambiguous: set[str] = dataclasses.field(default_factory=set)
     """Modules with a constant matrix, which matches in any element order."""
     unequal: list[str] = dataclasses.field(default_factory=list)
@@ -83,7 +83,7 @@ class Layout:
         self.unequal: list[str] = []
         """Unquantized matrices that `calibrate` found different. The engine transforms them, or never loaded them."""
         self.starved: set[str] = set()
-        """Unprobed modules whose probe may work later, because one has run out of memory."""
+        """The unprobed modules whose probe may succeed later, because some probe has run out of memory."""
         self.refreshed: set[torch.nn.Module] = set()
         """The modules with direct tensors from which the loader derives others. The worker must rebuild those."""
         self._model, self._repacker = model, repacker
@@ -121,7 +121,7 @@ class Layout:
         """The inputs of all derivations, by the names that their placements use."""
         self._found = _Findings()
         self._requantized: set[str] = set()
-        """Quantized modules that could not be probed and once differed. A later match may be chance."""
+        """Quantized modules that could not be probed and once differed. A later match may be a coincidence."""
         self._curable: set[str] = set()
         """Modules whose stored values the last load altered, but a later reload may leave unchanged."""
         self._reloaded: tuple[str, ...] = ()
@@ -155,7 +155,7 @@ class Layout:
 
         Returns the matrices and per-tensor scales that were direct before and differ now, which means that the load
         failed. Quantized matrices are exempt, because whether an engine requantizes them can depend on their values.
-        A delta to this checkpoint has kept the gains of the direct tensors right, so `after_delta` does not read those.
+        With `after_delta`, the direct tensors' gains are not read again, because the delta has kept them valid.
         """
         fitted = set(self._deriving if after_delta else ())
         self._fit_gains(set(self._derivations.values()) - fitted, checkpoint)
@@ -204,7 +204,7 @@ class Layout:
         return not all(self._requantizes(each, checkpoint) for each in self._requantizable(self._curable, reloaded))
 
     def underived(self, begin: int, end: int, total: int) -> set[str]:
-        """Check the derivations that belong to one slice of a pass. Return a tensor of each that does not hold."""
+        """Check the derivations that belong to one slice of a pass. Return one tensor of each that fails."""
         first, last = (len(self._deriving) * each // max(total, 1) for each in (begin, end))
         return {min(each.tensors) for each in self._deriving[first:last] if not each.holds()}
 
@@ -229,7 +229,7 @@ class Layout:
             self._classify()
 
     def to_reload(self, changed: Iterable[str], branching: Iterable[Derivation] = ()) -> set[str]:
-        """Return the tensors that must be reloaded when these change: all of each module with a changed repacked one.
+        """Return the tensors to reload when these change: every tensor of each module with a changed repacked tensor.
 
         After `always_reload`, it is not known what depends on what, so all modules with a repacked tensor count.
         So do the modules of the `branching` derivations, whose formulas do not cover the new values.
@@ -546,7 +546,7 @@ class Layout:
                 self._causes.setdefault(cause, set()).add(name)
 
     def _find_causes(self) -> dict[str, Cause]:
-        """Return the tensors that cannot be patched. Of several causes, each gets the one that comes first in a load.
+        """Return the tensors that cannot be patched. Each gets the cause that occurs first during a load.
 
         Only probing shows that a module's tensors are independent. In any other module, all are repacked if one is.
         So are the scales of one formula with the block scales of its gains, and the tensors of a refreshable module.
@@ -712,7 +712,7 @@ class Layout:
 
 
 def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> tuple[object, ...]:
-    """Return a key that modules with the same post-processing share. `calibrate` notices any exception."""
+    """Return a key that is equal for modules with the same post-processing. `calibrate` detects any outlier."""
     method = getattr(module, "quant_method", None)
     return type(module), type(method), tuple(_layout(loaded).items()), tuple(_layout(held).items())
 

@@ -132,7 +132,7 @@ def write_all(writes: Sequence[Elements], *, compare: bool) -> list[str | None]:
 
 
 def _off_their_branch(derivations: Sequence[Derivation], writes: Sequence[Elements]) -> list[Derivation]:
-    """Return the derivations whose formulas will not cover the scales after some writes. Nothing is written."""
+    """Return the derivations whose formulas would not apply to the scales after these writes. Nothing is written."""
     widths = {scales.itemsize for each in derivations for scales in each.loaded.values()}
     plain = [each for each in writes if each.is_plain and each.values.itemsize in widths]
     if not plain:
@@ -270,7 +270,7 @@ class WeightMap(Layout):
         self._test_devices()
 
     def calibrate(self, checkpoint: Checkpoint, *, after_delta: bool = False) -> list[str]:
-        """Like `Layout.calibrate`. It also tests a device that was too full for that before."""
+        """Like `Layout.calibrate`. It also repeats a device test that ran out of memory."""
         self._test_devices()
         return super().calibrate(checkpoint, after_delta=after_delta)
 

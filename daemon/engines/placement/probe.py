@@ -44,11 +44,14 @@ _CHUNK_WORDS: Final = 1 << 22
 _MAX_CHANGED_WORDS: Final = 1 << 22
 _EXPONENT: Final = Field(torch.float32, 23, 8)
 _SIGNED_NIBBLES: Final = bytes(each ^ 0x88 for each in range(256))
-"""TRT-LLM's kernels take INT4 in two's complement, and checkpoints offset it by 8."""
+"""The INT4 conversion for TRT-LLM's kernels, which take two's complement, while checkpoints offset values by 8."""
 _BIASED: Final = {torch.bfloat16: 120, torch.float16: 8}
-"""Marlin widens FP8 without changing its exponent, so its scales make up for the difference of the two biases."""
+"""The difference of the exponent biases, by dtype.
+
+Marlin widens FP8 without changing the exponent, and compensates in its scales.
+"""
 _NO_MEMORY: Final = re.compile(r"out ?of ?memory|MemoryError|alloc_failed|can(no|')t allocate memory", re.IGNORECASE)
-"""torch's allocators, the driver, cuBLAS and Triton each report it in their own way."""
+"""Matches out-of-memory errors, which torch's allocators, the driver, cuBLAS and Triton each word differently."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +63,7 @@ class Repacking:
     rounded: frozenset[str] = frozenset()
     """Scales that are only moved while they are powers of two. Others make the engine requantize the module."""
     formula: Formula | None = None
-    """What the engine computes from all other parameters, if these are only per-tensor scales."""
+    """The formula that the engine applies to the remaining parameters, if all of them are per-tensor scales."""
     gains: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
     """The moved parameters that have a `Gain`, with the outputs of the formula that it divides."""
     shared: frozenset[str] = frozenset()
@@ -100,7 +103,7 @@ def storages(model: torch.nn.Module, depth: int = _LIVE_DEPTH) -> dict[int, torc
 def learn(repacker: Repacker, module: torch.nn.Module, live: Collection[int]) -> Repacking | None:
     """Probe a module, or return None if the engine cannot process a copy of it. `live` are the model's storages.
 
-    If the copy does not fit, which says nothing about the module, this also sets `repacker.starved`.
+    If the copy does not fit in memory, this also sets `repacker.starved`.
     """
     try:
         with contextlib.closing(_Probe(repacker, module, live)) as probe:
@@ -140,7 +143,7 @@ class _Probe:
         self._template = copy_module(module, self._loaded)
         """Every pass starts from this copy, because requests change the module's scratch state in between."""
         self._uncopied = helpers(self._template, _HELPER_DEPTH)
-        """A pass that reaches one of these shares it with the running model."""
+        """The objects that were not copied. A pass that reaches one would share it with the running model."""
 
     def close(self) -> None:
         discard(self._template, {})
@@ -208,7 +211,7 @@ class _Probe:
             return True
 
     def _gains(self, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> dict[str, frozenset[str]]:
-        """Return the block scales that are held the same when all are halved, with the tensors that change instead."""
+        """Return the block scales that stay the same when all are halved, each with the tensors that change instead."""
         gains = {}
         for name in (name for name, each in moves.items() if each[0].field == field_with(1)):
             halved = _uniform(self._loaded[name], float(_constant(UNSIGNED_E5M3.dtype)) / 2)
@@ -221,7 +224,7 @@ class _Probe:
     def _formula(
         self, moves: Mapping[str, list[Rearrangement]], shared: frozenset[str], constant: _Snapshot
     ) -> Formula | None:
-        """Record what becomes of the parameters that are not moved. Return None unless it explains all changes."""
+        """Record the operations on the parameters that are not moved. Return None unless they explain all changes."""
         rest = {name: each for name, each in self._loaded.items() if name not in moves and each.numel()}
         if not (moves and rest and all(_is_scalars(name, each) for name, each in rest.items())):
             return None

@@ -1,4 +1,4 @@
-"""Read checkpoint values back from the parameters: to move them by a relative delta's steps, and to sum them.
+"""Read checkpoint values back from the parameters, to add a relative delta's differences to them or to sum them.
 
 A value may be spread over several fields, repeated, or widened. A row of the table is the placement of a value's lowest
 field in its first copy, and the row's `Form` says where the rest is. If the copies disagree, or a widened value is not
@@ -32,11 +32,11 @@ _FLOATS: Final = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.
 _SMALL_FLOATS: Final = frozenset({torch.float8_e4m3fn, torch.float8_e5m2})
 _WHOLE_NUMBERS: Final = frozenset({torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64})
 _SPOILER: Final = 0x5A5A5A5A5A5A5A5A
-"""It changes every nibble, and therefore every element of a packed value."""
+"""The mask that spoils a value. It changes every nibble, and therefore every element of a packed value."""
 
 
 class Form(NamedTuple):
-    """Where the other parts of a value are, in units from its first."""
+    """The positions of a value's other fields and copies, in units from its first field."""
 
     fields: tuple[int, ...] = (0,)
     copies: tuple[Axis, ...] = ()
@@ -133,7 +133,7 @@ class Batch:
 
     @property
     def is_on_host(self) -> bool:
-        """Whether any thread may read it while the engine waits."""
+        """Whether the batch is in host memory, so that any thread may read it while the engine waits."""
         return self.group.span.device.type == "cpu"
 
     def _places(self) -> Indices:
@@ -158,7 +158,7 @@ class Batch:
         return _spoiled(copies[:, 0].copy(), (copies != copies[:, :1]).any(1))
 
     def move(self, old: NDArray[Any]) -> tuple[NDArray[Any], Sums]:
-        """Return the new values, and how much they move each row's sum."""
+        """Return the new values, and the change in each row's sum."""
         from ....protocol.codec.decode.stepping import take_steps  # brings numba
 
         new, begins = np.empty_like(old), np.r_[0, self.ends[:-1]]

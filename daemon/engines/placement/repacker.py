@@ -28,9 +28,9 @@ class Repacker(ABC):
     """An engine's post-processing: the step between a module's weight loaders and its kernels."""
 
     flags = ""
-    """How to start the engine for other kernels, such as "without OPTION". Empty if that is not known."""
+    """Advice on how to start the engine with other kernels, such as "without OPTION". Empty if unknown."""
     rounding_flags = ""
-    """How to start it so that it keeps FP8 scales that are not powers of two. Empty if the model rules that out."""
+    """Advice on how to start the engine so that it keeps FP8 scales that are not powers of two. Empty if impossible."""
     memory_flag = "the engine's share of the device's memory"
     """The start-up option that decides how much device memory stays free."""
 
@@ -52,7 +52,7 @@ class Repacker(ABC):
         """Convert a module's loaded parameters, in place, to the layout that its kernels read."""
 
     def refreshable(self, model: torch.nn.Module) -> Iterable[torch.nn.Module]:  # noqa: ARG002
-        """Return the modules that can be patched although the loader derives tensors from them. Follows a full load.
+        """Return the modules that can be patched although the loader derives tensors from them. Call after a full load.
 
         The worker must rebuild those tensors after each delta.
         """

@@ -1,4 +1,4 @@
-"""Decide for which FP8 scales an engine holds the weights as they are stored, instead of requantizing them.
+"""Decide which FP8 scales let an engine keep the stored weights, instead of requantizing them.
 
 DeepGEMM needs block scales that are powers of two. The engines derive them from each block's peak, even if the stored
 ones would do, so one new value could change a whole block. The plugins have them skip that for such scales.

@@ -45,9 +45,9 @@ class Located(NamedTuple):
     """A batch of a delta's changes, with their target offsets."""
 
     values: NDArray[Any]
-    """The new values or the steps, as unsigned integers."""
+    """The new values or a relative delta's differences, as unsigned integers."""
     indices: NDArray[Any]
-    """For steps, their indices in the checkpoint's tensors. Otherwise empty."""
+    """For a relative delta, the changes' indices in the checkpoint's tensors. Otherwise empty."""
     targets: Indices
     rows: Indices
     ends: Indices
@@ -167,7 +167,8 @@ class PlacementTable:
         """Map a delta's changes to targets, in batches. `starts` is the offset of each row's parameter, in units.
 
         Batches are smaller if the caller `reads` several units for each change. New values come from `body`. Without
-        it, the batches have the delta's steps and indices. What the batches take must have one width in all rows.
+        it, the batches have a relative delta's differences and indices. The values and indices must each have one width
+        in all rows.
         """
         from . import kernels  # brings numba
 

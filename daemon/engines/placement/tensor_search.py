@@ -76,7 +76,7 @@ def references(
     shared: bool,
     only_tensors: bool = False,
 ) -> Iterator[tuple[Key, Any]]:
-    """Yield all values that `search` passes on its way from some modules. It enters no other of `every` module."""
+    """Yield all values that `search` passes on its way from some modules. Other modules in `every` are not entered."""
     seen: dict[int, object] = {id(module): module for module in every}  # held, so that no ID is reused
     most_seen = len(seen) + _MAX_OBJECTS
     queue = deque((name, "", module, depth) for name, module in modules.items())
@@ -104,7 +104,12 @@ def references(
                 seen[id(value)] = value
                 queue.append((module, f"{prefix}{name}.", value, levels - 1))
         if allowance < 0 or len(seen) > most_seen:
-            _log.warning("patchswarm: the search for tensors ended at %s.%s; the rest is not checked", module, prefix)
+            _log.warning(
+                "patchswarm: the search for the model's tensors reached its limit at %s.%s; the remaining ones are "
+                "not checked",
+                module,
+                prefix,
+            )
             return
 
 

@@ -376,7 +376,7 @@ def storage_id(tensor: torch.Tensor) -> int:
 
 
 class _State:
-    """A snapshot of what a loader can assign: `parameter.data`, and the entries of the dicts that modules hold.
+    """A copy of the state that a loader can assign: `parameter.data`, and the entries of the dicts that modules hold.
 
     A trace swaps states at every pause. Only changed dicts are copied, as more would keep the garbage collector busy.
     """

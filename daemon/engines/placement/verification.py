@@ -32,9 +32,9 @@ _STEP_ELEMENTS: Final = 1 << 24
 _CAST_ELEMENTS: Final = 1 << 19
 """How many elements are cast at once: few enough to stay in the CPU's cache."""
 _MIN_ELEMENTS: Final = 1 << 12
-"""A shorter slice would take no less time."""
+"""The fewest elements in a slice. A smaller slice would be no faster."""
 _ROW_POSITIONS: Final = 1 << 40
-"""Each row has positions of its own, so that two fields of a value cannot change places unnoticed."""
+"""The range of positions reserved for each row, so that swapping two fields of a value changes the sum."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """Rebuild MLA's absorbed projections, which SGLang derives from `kv_b_proj`, after that was patched in place.
 
 SGLang's own hook computes them on a scratch copy of one attention module. At a load, it gets `kv_b_proj` before the
-post-processing, and here it gets the result of that. So it is used only where it reproduces what a load has left.
+post-processing, and here it gets the result of that. So the hook is used only for layers where it reproduces the result
+of a load.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ def reproduced(model: torch.nn.Module) -> Iterator[torch.nn.Module]:
 
 
 def skipping(idle: Collection[torch.nn.Module]) -> contextlib.AbstractContextManager[None]:
-    """Keep the hook away from the layers that a reload leaves out, whose `kv_b_proj` has been post-processed.
+    """Skip the hook for the layers that a reload leaves out, because their `kv_b_proj` is already post-processed.
 
     Some models run it for all layers, whichever tensors they were given.
     """

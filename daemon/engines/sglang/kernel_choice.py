@@ -27,14 +27,17 @@ _ROUNDING_MODELS: Final = ("bailingmoev2_5", "dots3", "deepseekv4", "ernie5")
 
 
 def is_updatable() -> bool:
-    """Return whether this engine may get updates. On several nodes, only the first can tell, and all must agree."""
+    """Return whether this engine may get updates.
+
+    In a multi-node engine only the first node knows, and all must agree.
+    """
     from sglang.srt.runtime_context import get_parallel, get_serving
 
     return bool(get_serving().admin_api_key or get_parallel().nnodes > 1)
 
 
 def choose(model_config: Any) -> list[Choice]:
-    """Change SGLang's defaults in this process, before it builds a model. Return and log what has changed."""
+    """Change SGLang's defaults in this process, before it builds a model. Return and log the changes."""
     return announce(_fp8_linears(model_config) + _mxfp4_experts(model_config)) if model_config.quantization else []
 
 
@@ -75,7 +78,7 @@ def _fp8_linears(model_config: Any) -> list[Choice]:
 
 
 def refusal(model: Any) -> str:
-    """Return why the kernels that a model has got cannot be reloaded, or ""."""
+    """Return why the kernels that were chosen for a model cannot be reloaded, or ""."""
     layers = (each for each in model.modules() if not getattr(each, "is_fallback", False))
     if any("Humming" in type(getattr(each, "quant_method", None)).__name__ for each in layers):
         options = "--quantization humming and --moe-runner-backend humming"

@@ -1,4 +1,4 @@
-"""Hold all that depends on the release of SGLang. `serve` and the gateway read it without SGLang."""
+"""Isolate everything that depends on SGLang's release. `serve` and the gateway import this without SGLang."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final
 from ..release_range import ReleaseRange, numbers
 
 SUPPORTED: Final = ReleaseRange("SGLang", (1, 0, 1))
-"""Earlier releases lack the request field that carries the gateway's commands."""
+"""The supported releases. Earlier ones lack the request field that carries the gateway's commands."""
 
 UPDATABLE: Final = {
     "SGLANG_K3_SHARDED_MOE": "0",
@@ -22,7 +22,10 @@ UPDATABLE: Final = {
 """These variables turn off the default optimizations under which SGLang rejects every update."""
 _INDEXER: Final = "enable-dsa-fused-indexer"
 _REPLICATED_Q: Final = "dcp-replicate-q-proj"
-"""Some models turn it on under decode context parallelism. SGLang accepts updates then, but keeps old copies."""
+"""The option that replicates the Q projection.
+
+Some models enable it under decode context parallelism, and SGLang then accepts updates but keeps old copies.
+"""
 
 
 def _uses_aiter(environment: Mapping[str, str]) -> bool:

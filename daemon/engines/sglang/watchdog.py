@@ -1,4 +1,4 @@
-"""Keep SGLang's watchdog from taking a pause or a long update for a hung forward pass.
+"""Keep SGLang's watchdog from mistaking a pause or a long update for a hung forward pass.
 
 The watchdog kills the engine if requests are running and no batch has run for --watchdog-timeout. A paused scheduler
 feeds it from its own loop, so one that hangs is killed as before. During a long command, a thread feeds it for a
@@ -65,7 +65,7 @@ def note_iteration(scheduler: Any) -> None:
 
 
 def watch(scheduler: Any) -> None:
-    """Start this rank's thread, unless it runs already. An engine that no gateway talks to needs none."""
+    """Start this rank's thread, unless it runs already. An engine without a gateway needs no thread."""
     if hasattr(scheduler, "feed_watchdog") and not hasattr(scheduler, "patchswarm_feeder"):
         from torch.distributed.distributed_c10d import _get_default_store
 

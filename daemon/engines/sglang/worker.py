@@ -26,7 +26,7 @@ from .watchdog import extended
 
 _log = logging.getLogger(__name__)
 _SETTING: Final = re.compile(r"backend|quant|dtype|_size$|^enable_|^disable_|^SGL(ANG)?_")
-"""Arguments and environment variables that can select kernels or weight layouts."""
+"""Matches the arguments and environment variables that can select kernels or weight layouts."""
 
 
 class SglangWorker(Worker):

@@ -1,4 +1,4 @@
-"""Bound the series of vLLM's gauge `lora_requests_info`, whose labels have the names of the running adapters.
+"""Limit the number of series of vLLM's gauge `lora_requests_info`, whose labels name the running adapters.
 
 vLLM never drops a series, and each version of an adapter has a new name. Readers take the series that was set last.
 """

@@ -22,7 +22,7 @@ _KERNEL_DEPTH: Final = 6
 
 
 def keep_integers() -> None:
-    """Stop Humming from recoding a matrix of integers that lacks the lowest one. The next version may have it."""
+    """Stop Humming from recoding an integer matrix that lacks the lowest value. The next version may contain it."""
     with contextlib.suppress(ImportError, OSError):
         kind = importlib.import_module("humming.schema").HummingWeightSchema
         kind.convert_symmetric_integer_weight = lambda schema, tensors, **_: (schema, tensors)

@@ -27,7 +27,10 @@ _DISABLED: Final = "VLLM_DISABLED_KERNELS"
 _E8M0: Final = "VLLM_USE_DEEP_GEMM_E8M0"
 _EXPERTS: Final = "VLLM_MOE_USE_DEEP_GEMM"
 _INVARIANT: Final = "VLLM_BATCH_INVARIANT"
-"""It rules out Marlin, and the dense kernel after Blackwell's DeepGEMM would ignore it."""
+"""The variable for batch invariance.
+
+It rules out Marlin, and the dense kernel that ranks after Blackwell's DeepGEMM would ignore it.
+"""
 _HOPPER: Final = 90
 _NATIVE_FP8: Final = ("fp8", "modelopt", "fp8_per_tensor", "fp8_per_block")
 _SPREADS: Final = (
@@ -39,7 +42,10 @@ _FOR_DEEP_GEMM: Final = ("deepep", "nixl_ep", "mooncake_ep", "alltoall_batched")
 
 
 def is_updatable(config: Any) -> bool:
-    """Return whether this engine may get updates. On several nodes, only the first can tell, and all must agree."""
+    """Return whether this engine may get updates.
+
+    In a multi-node engine only the first node knows, and all must agree.
+    """
     from vllm import envs
 
     has_transfer = getattr(config.weight_transfer_config, "backend", "") == BACKEND

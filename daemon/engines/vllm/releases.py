@@ -1,4 +1,4 @@
-"""Hold all that differs between the supported releases of vLLM.
+"""Isolate the differences between the supported releases of vLLM.
 
 The functions look for features, because a build from source lies between two releases. They import vLLM only when they
 are called, so `serve` can read the range. `scripts/dev/check_engine_releases` compares the plugin with each release.
@@ -21,14 +21,14 @@ from ..release_range import ReleaseRange, numbers
 
 SUPPORTED: Final = ReleaseRange("vLLM", (0, 33), (0, 36))
 DIRECT: Final = "_ckpt_param_names"
-"""From 0.34, a model reloads directly if it has this attribute. From 0.36, most do by default."""
+"""The attribute that marks a model for direct reloads, from 0.34. From 0.36, most models have it by default."""
 _CONFIGS: Final = ("config.json", "hf_quant_config.json")
 _PACKED: Final = re.compile(r'(?i)pack-quantized"|"quant_(algo|method)":\s*"[^"]*(nvfp4|awq|gptq|auto-round)')
 _NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_note.")
 """Model packages that vLLM 0.33 reloads wrongly. Other models' hooks change no weights, or run in their loaders."""
 _MLA: Final = "vllm.model_executor.layers.attention.mla_attention"
 _REFRESHES_MONOKERNEL: Final = "vllm.models.kimi_k3.nvidia."
-MONOKERNEL: Final = "--monokernel decodes with copies of the weights that no update reaches; leave it out"
+MONOKERNEL: Final = "--monokernel decodes with copies of the weights that updates do not change; leave it out"
 
 
 def needed_options(release: str) -> list[str]:
@@ -50,7 +50,7 @@ def needed_variables(release: str, folder: Path) -> dict[str, str]:
 
 @contextlib.contextmanager
 def traceable_loaders() -> Iterator[None]:
-    """Leave out 0.33's check of tied embeddings, which fails under LoRA's names. The plugin finds a missing one too."""
+    """Skip 0.33's check of tied embeddings, which fails under LoRA's names. The plugin detects missing ones itself."""
     from vllm.model_executor.models.utils import AutoWeightsLoader
 
     name = "_check_skipped_aliases"
@@ -266,7 +266,10 @@ def hooks(model: Any, config: Any) -> list[Callable[[], object]]:
 
 
 def refresh_draft(worker: Any) -> None:
-    """Rebuild what a draft derives from the target. Before 0.35, the runner's method for that drops all adapters."""
+    """Rebuild the tensors that a draft derives from the target.
+
+    Before 0.35, the runner's own method drops all adapters.
+    """
     if hasattr(worker.model_runner, "on_target_weights_replaced"):
         worker.model_runner.on_target_weights_replaced()
     elif (draft := worker.get_draft_model()) is not None:

@@ -1,7 +1,8 @@
 """Keep the gateway's commands from making an idle worker spin.
 
 After each message, a vLLM worker busy-waits for a second, because the next step usually follows (`SpinCondition` in
-`shm_broadcast`). One poll per second would therefore cost a core per rank. vLLM's own messages keep their second.
+`shm_broadcast`). One poll per second would therefore cost a core per rank. vLLM's own messages still cause the full
+busy-wait.
 
 The spinning also hides that ZeroMQ drops a notification which closely follows another. A sleeping worker would find
 that message only after five seconds. So after a command, it sleeps for 1 ms, and then for twice as long each time.

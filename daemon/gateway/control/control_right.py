@@ -1,7 +1,7 @@
 """Decide whether a caller may control generation: pause, resume, abort, flush, update or verify.
 
-Every member knows the gateways' addresses, and sees the token and the engine key that routers pass on. So none of
-these shows the right. A call has it in two ways:
+Every member knows the gateways' addresses, and sees the token and the engine key that routers pass on. So none of these
+authorizes a control call. A call is authorized in either of two ways:
 
 - A router on a node with the right has signed it for this host.
 - It is unsigned, and comes from this host, from an address of a node with the right, or from `--control-from`.
@@ -45,7 +45,7 @@ Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class ControlRight:
-    """Checks callers against the daemon's list. While the daemon is down, its last list holds. `run` is its task."""
+    """Checks callers against the daemon's list. While the daemon is down, its last list applies. `run` is its task."""
 
     def __init__(self, client: AsyncClient, streams: AbstractSet[str], access: Access, guest_port: int) -> None:
         self._client = client
@@ -80,18 +80,21 @@ class ControlRight:
                 _log.warning("any member can pause and abort this engine until this host's daemon is upgraded")
             self._is_daemon_old = True
         except (LocalError, TimeoutError) as error:
-            _log.debug("list of controllers not refreshed", reason=str(error))
+            _log.debug("cannot refresh the list of nodes that may control generation", reason=str(error))
         else:
             self._is_daemon_old = False
 
     @property
     def _entitled(self) -> dict[str, Controller]:
-        """The nodes with the right. A stream may get its main stream's name between two lists."""
+        """The nodes that may control generation.
+
+        Not cached, because a stream may gain its main stream's name at any time.
+        """
         streams = set(self._streams)
         return {each.node: each for each in self._known.controllers if each.controls(streams)} if self._known else {}
 
     async def check(self, request: web.Request) -> None:
-        """Raise ControlForbiddenError unless the caller has the right."""
+        """Raise ControlForbiddenError unless the caller may control generation."""
         refuse_routers_guest(request)
         await self.refresh()
         node = request.headers.get(NODE_HEADER, "")
@@ -116,26 +119,29 @@ class ControlRight:
         peer = _address(request.remote)
         if self._is_forwarded(request):  # with --control-from, the proxy's address would admit all of its clients
             raise ControlForbiddenError(
-                f"{what}, and a call through a reverse proxy does not show it",
+                f"{what}, which cannot be verified for a call through a reverse proxy",
                 remedy="call the gateway from its own machine, or pause, abort and update with 'patchswarm route'",
             )
         allow = f"start the gateway with --control-from {peer}"
         raise ControlForbiddenError(
-            f"{what}, and a call from {peer} does not show it",
+            f"{what}, and the address {peer} is not known to have that right",
             remedy=allow if is_entitled else f"{remedy} if that node advertises {peer}, or {allow}",
         )
 
     async def check_pause(self, record: str) -> PauseState:
-        """Return the state in a record if a router with the right signed it for this gateway. Raises ProtocolError."""
+        """Return the state in a pause record that an authorized router signed for this gateway.
+
+        Raises ProtocolError.
+        """
         if self._known is None and not self._is_daemon_old:
             await self.refresh()
         if verify_pause(record, keys_of(self._entitled.values())).stream not in self._streams:
-            raise ProtocolError("it is for another stream")
+            raise ProtocolError("the pause record is for another stream")
         await self.refresh()  # only now, so that a forgery costs the daemon nothing
         return verify_pause(record, keys_of(self._entitled.values()))
 
     def trusts(self, request: web.Request) -> bool:
-        """Return whether an unsigned request comes from a place that has the right, according to the last list."""
+        """Return whether an unsigned request comes from an authorized address, according to the daemon's last list."""
         if self._is_guest(request) or not request.remote:
             return False
         if self._is_daemon_old:
@@ -198,7 +204,7 @@ def keys_of(controllers: Iterable[Controller]) -> dict[bytes, tuple[bytes, int]]
 
 
 def refuse_routers_guest(request: web.Request) -> None:
-    """Raise ControlForbiddenError for a control call from a client to which its router does not lend its right."""
+    """Raise ControlForbiddenError for a control call from a client outside its router's --control-from."""
     if request.headers.get(NODE_HEADER) == GUEST:
         raise ControlForbiddenError(
             f"this router takes {request.path[:200]} only from certain addresses",

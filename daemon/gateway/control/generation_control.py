@@ -40,7 +40,7 @@ from .pause_state import NO_RECORD, PAUSE_CALL_HEADER, PAUSE_HEADER, PauseFile, 
 _log: Final = structlog.get_logger(__name__)
 
 _ABORT_S: Final = 30.0
-"""Requests that the engine has not ended after this long are cut."""
+"""How long the engine gets to end aborted requests before the gateway cancels them."""
 _REPEAT_S: Final = 0.5
 
 
@@ -86,7 +86,7 @@ class _VllmPause(msgspec.Struct):
 
 
 class _Fields(msgspec.Struct):
-    """What an abort needs to know of a generation request."""
+    """The fields of a generation request that an abort needs."""
 
     rid: str | list[str] | None = None
     request_id: str | None = None
@@ -151,7 +151,7 @@ class GenerationControl:
         self._report = {PAUSE_HEADER: NO_RECORD}
         self._file = PauseFile(None, "")
         self._direct_ms = 0
-        """When the last call without a record came."""
+        """The time of the last pause or resume call that carried no pause record."""
         self._calls = 0
         self._expires_s = 0.0
 
@@ -219,7 +219,7 @@ class GenerationControl:
         return _ok("aborted")
 
     async def _abort_all(self) -> None:
-        """Return when every request that came before has ended. Later ones wait, so that none is hit."""
+        """Return when all earlier requests have ended. Later requests wait, so that the abort does not hit them."""
         with self._gate.held():
             self._dismiss(_aborted())
             await self._end_running()
@@ -327,7 +327,7 @@ class GenerationControl:
                 self._renew(self._timeout_s)
 
     async def run(self) -> None:
-        """Finish what a call or a record has begun, and end the pause of a trainer that has gone, until cancelled."""
+        """Complete pending pauses and resumes, and end a pause whose trainer has gone. Runs until cancelled."""
         while True:
             wait_s = _REPEAT_S if self._calls else self._expires_s - time.monotonic()
             await within(wait_s if self._mode else math.inf, self._unsettled.wait())
@@ -343,7 +343,7 @@ class GenerationControl:
     # -- converging -------------------------------------------------------------------------------------------
 
     def converge(self, right: ControlRight, file: PauseFile, health_headers: dict[str, str]) -> Middleware:
-        """Continue from the saved state, and return the middleware that follows the records in requests."""
+        """Restore the saved pause state, and return the middleware that applies the pause records in requests."""
         saved, self._report = file.read(), health_headers
         health_headers[PAUSE_HEADER] = NO_RECORD
         self._direct_ms = min(saved.direct_ms, now_ms())
@@ -362,7 +362,10 @@ class GenerationControl:
                 is_followed = record == self._report[PAUSE_HEADER] or await self._follow(record, right)
                 if self._engine.routes.kind(request.path) in {RouteKind.SALTED, RouteKind.UNSALTED} and not self._mode:
                     if not is_followed:
-                        raise PauseNotFollowedError("the router is paused, and this gateway cannot check its right")
+                        raise PauseNotFollowedError(
+                            "the router reports a pause, but this gateway cannot verify that the router may control "
+                            "generation"
+                        )
                     if self._is_behind():
                         raise _behind()
             return await handler(request)
@@ -375,14 +378,20 @@ class GenerationControl:
         return self._gate.state.model.hold is not None or {each.hold is None for each in streams} == {False}
 
     def step_aside(self) -> None:
-        """Leave the fleet's pause if the engine is held. After its release, the next record counts as new."""
+        """Stop following the fleet's pause while the engine is held.
+
+        After its release, the next record counts as new.
+        """
         if self._is_held and (self._mode or self._state):
             self._state, self._report[PAUSE_HEADER] = None, NO_RECORD
             self._enter("", self._timeout_s)
 
     @property
     def _current(self) -> PauseState | None:
-        """The last pause record, or None from one timeout after its arrival, so a wrong clock does no lasting harm."""
+        """The last pause record, or None once a timeout has passed since it arrived.
+
+        This bounds the harm of a wrong clock.
+        """
         return self._state if time.monotonic() - self._kept_s < self._timeout_s else None
 
     def _keep(self, state: PauseState, record: str) -> None:
@@ -392,14 +401,14 @@ class GenerationControl:
         return left_s(state, self._timeout_s) > 0 and (self._current is None or state.order > self._current.order)
 
     async def _follow(self, record: str, right: ControlRight) -> bool:
-        """Take a record if it is newer. Return False if it announces a pause that cannot be checked."""
+        """Apply a pause record if it is newer. Return False if it announces a pause that cannot be checked."""
         state = None
         try:
             state = peek_pause(record)
             if self._is_news(state):
                 await right.check_pause(record)
         except ProtocolError as error:
-            _log.debug("pause record not followed", reason=str(error))
+            _log.debug("ignoring a pause record that cannot be verified", reason=str(error))
             is_known = state and self._state and state.serial == self._state.serial
             return bool(state is None or not state.mode or is_known)
         if self._is_news(state) and not self._is_held:  # another may have come meanwhile

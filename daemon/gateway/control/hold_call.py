@@ -31,6 +31,6 @@ class HoldState(msgspec.Struct, frozen=True, kw_only=True):
     reached: bool
     """Whether the engine serves `version` or, without a hold, has caught up."""
     reason: str = ""
-    """Why it does not yet."""
+    """Why the hold is not reached yet."""
     also_held: tuple[str, ...] = ()
     """The other streams in which the engine is held."""

@@ -39,10 +39,10 @@ from .hold_call import HOLD_PATH, HoldCall, HoldState
 _log: Final = structlog.get_logger(__name__)
 
 ACCEPT_S: Final = 8.0
-"""A call waits this long for the daemons, whatever its `wait_s`. They take longer only to fetch or copy."""
+"""How long a call waits for the daemons, regardless of its `wait_s`. They take longer only to fetch or copy."""
 _RETRY_S: Final = 1.0
 _REPEAT_S: Final = 10.0
-"""How often the engine's other hosts are told again, because one may have been replaced."""
+"""How often the holds are resent to the engine's other hosts, because one may have been replaced."""
 _FAILURES: Final = (LocalError, GroupNotReadyError)
 
 
@@ -53,9 +53,9 @@ class HoldControl:
         self._streams = StreamNames(updater.context.followers)
         self._updater, self._gate, self._group, self._tasks = updater, updater.gate, updater.context.group, tasks
         self._changes: dict[str, tuple[int | None, asyncio.Task[GatewayError | None]]] = {}
-        """By stream, the last call's version and work, until a caller has heard how that ended."""
+        """By stream, the last call's version and task. An entry stays until a caller has received its outcome."""
         self._previous: dict[str, int | None] = {}
-        """By stream, the hold before the changes that no caller has seen the engine reach."""
+        """By stream, the hold to return to: the one before the changes that no caller has yet seen completed."""
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         tasks.create_task(self._keep_all_stored())
 
@@ -96,7 +96,7 @@ class HoldControl:
         raise _superseded()
 
     async def _undo(self, follower: Follower, refusal: str) -> HoldRefusedError:
-        """Return to the hold before one that the engine has refused, and say how that went."""
+        """Restore the previous hold after the engine has refused a new one, and describe the outcome."""
         if (version := self._previous.get(follower.target.stream, follower.view.hold)) != follower.view.hold:
             with contextlib.suppress(GatewayError):
                 if await self._is_accepted(follower, HoldCall(version=version)):
@@ -194,7 +194,7 @@ class HoldControl:
             except _FAILURES as error:
                 refusal = _refusal(error, follower.view.hold)
                 if failure != (failure := refusal.args[0]) and isinstance(refusal, HoldRefusedError):
-                    _log.error("hold not stored", stream=stream, reason=failure)
+                    _log.error("cannot store the hold", stream=stream, reason=failure)
                 if not follower.view.is_hold_stored:
                     follower.view.hold_problem = failure
             await asyncio.sleep(_RETRY_S if failure else _REPEAT_S)

@@ -2,7 +2,7 @@
 
 A router issues a record for each pause or resume call, and signs it. It then sends the record with every request and
 health check, and gateways report theirs in the answer to /health. Everybody keeps the newest. Only a router with the
-right to control generation can sign one, so a member that passes a record on can only repeat the trainer's word.
+right to control generation can sign one, so a member that passes a record on cannot forge one.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ def now_ms() -> int:
 
 
 def left_s(state: PauseState, timeout_s: float) -> float:
-    """Return how long a record still holds."""
+    """Return how long a pause record remains valid."""
     return timeout_s - max(0, now_ms() - state.renewed_ms) / 1000
 
 
 class Saved(msgspec.Struct, frozen=True):
-    """What a process needs after its restart."""
+    """The pause state that a process restores after a restart."""
 
     record: str = ""
     mode: PauseMode = ""
     """A gateway's own pause mode. Calls that carry no record also change it."""
     expires_ms: int = 0
     direct_ms: int = 0
-    """When the last call without a record came. An older record does not undo it."""
+    """The time of the last call that carried no pause record. An older record does not undo it."""
 
 
 class PauseFile:

@@ -41,11 +41,17 @@ from .weights_checker import WeightsChecker
 _log: Final = structlog.get_logger(__name__)
 
 _REPORT_AFTER_S: Final = 3.0
-"""By then, a delayed call whose caller has gone is cancelled, and many ordinary ones are answered."""
+"""How long a call waits before it is reported to the fleet.
+
+By then, abandoned calls are cancelled and many others are answered.
+"""
 PREVIOUS_HEADER: Final = "X-Patchswarm-Previous-Update"
 """The label of the trainer's previous call. A router sends it, for the gateways that have started since."""
 CONFIRMED_HEADER: Final = "X-Patchswarm-Confirmed"
-"""EPOCH.VERSION with which another gateway has answered this call for an adapter. A stuck one may then decline it."""
+"""EPOCH.VERSION with which another gateway has answered this call for an adapter.
+
+A stuck gateway may then decline it.
+"""
 
 
 class UpdateTimeoutError(GatewayError):
@@ -87,7 +93,7 @@ class _Call(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
-    """A call, the label of the one before it according to its router, and the latest version at its arrival."""
+    """A waiting update call, its router's label of the previous call, and the latest version at its arrival."""
 
     follower: Follower
     call: _Call
@@ -115,7 +121,7 @@ class UpdateCalls:
         self._gate = gate
         self._streams, self._followers = StreamNames(followers), followers
         self.await_adapter: Callable[[str], Awaitable[object]] = lambda _name: asyncio.sleep(0)
-        """Gives the stream of an adapter that a pattern would match time to appear."""
+        """Waits briefly for the stream of an adapter whose name matches a pattern."""
         self._limits = limits
         self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
         self._waiting: dict[str, _Waiting] = {}  # stream -> the last call that has arrived, while it waits
@@ -136,7 +142,7 @@ class UpdateCalls:
         router.add_post(CHECKER, self._checker.handle)
 
     def unpublished(self) -> list[UpdateCall]:
-        """Return each stream's last call, if the latest version will not answer it.
+        """Return each stream's last update call, if the latest published version does not satisfy it.
 
         An earlier call may still wait, on the connection of a dead router or trainer. It must not take the fleet back.
         """
@@ -177,7 +183,11 @@ class UpdateCalls:
             message = f"nothing to do: the engine is held at version {follower.view.hold}"
             return web.json_response({"success": True, "status": "ok", "message": message, "held": follower.view.hold})
         if applied.label != call.label:
-            _log.info("a later step answers an update call", asked=call.label[:80], serving=applied.label)
+            _log.info(
+                "answering an update call with a later step than it asked for",
+                asked=call.label[:80],
+                serving=applied.label,
+            )
         if self._checker:
             self._checker.updated()
         name = self._streams.named(request, follower.target.stream)
@@ -242,7 +252,7 @@ class UpdateCalls:
                     if confirmed and self._is_stuck(follower):
                         follower.floor = confirmed  # the router stops waiting, so the old adapter must serve no more
                         raise UpdateTimeoutError(
-                            f"this host is stuck before {label[:80]!r}", remedy="see patchswarm fleet"
+                            f"this host is stuck on an older version than {label[:80]!r}", remedy="see patchswarm fleet"
                         )
                     # The daemon's problems change nothing in the gate.
                     await (within(LOOK_S, changed.wait()) if confirmed else changed.wait())
@@ -260,7 +270,7 @@ class UpdateCalls:
         return planning.failure(self._gate.state, found) if found else ""
 
     def _is_stuck(self, follower: Follower) -> bool:
-        """Return whether a stream has a problem with its next version, or has loaded nothing since it missed a call."""
+        """Return whether a stream cannot load its next version, or has loaded nothing since it missed a call."""
         stream, status = self._gate.state.stream(follower.target.stream), follower.view.status
         if stream.name in self._missed and self._missed[stream.name] == stream.applied:
             return True

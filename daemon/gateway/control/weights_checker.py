@@ -30,7 +30,7 @@ class WeightsCheckFailedError(GatewayError):
 
 
 class NothingToCompareError(GatewayError):
-    """The gateway has no snapshot, or has seen no update since. Another of the fleet may have both."""
+    """The gateway has no snapshot, or has seen no update since. Another gateway may have both."""
 
     remedy = "take a snapshot, publish to this stream, and then compare"
     status = 409
@@ -168,7 +168,7 @@ class WeightsChecker:
 
 
 def _load(applied: Applied) -> object:
-    """Return a value that differs between versions, and once the weights of one have been in doubt."""
+    """Return a key for one load of a version. It changes with the version, and after the weights were in doubt."""
     return applied.order, applied.salt
 
 

@@ -20,18 +20,18 @@ from .view import HostView
 SUMS_RETRY_S: Final = 6 * 3600.0
 """How long the files are used before the sums get another try, which can cost one more reload."""
 _LABELS: Final = 4096
-"""More versions than any request runs through."""
+"""How many versions' labels are kept. This is more than any request runs through."""
 
 
 class Cut(NamedTuple):
-    """End the running requests of a stream, or of all, with an error."""
+    """An effect that ends the running requests of a stream, or of all, with an error."""
 
     why: str
     stream: str | None = None
 
 
 class Log(NamedTuple):
-    """Write a line to the log."""
+    """An effect that writes a line to the log."""
 
     level: Literal["info", "warning", "error"]
     message: str
@@ -43,17 +43,17 @@ Effects = list[Cut | Log | Literal["wake", "admit", "poll"]]
 
 
 Event = Callable[[GatewayState], Effects | None]
-"""Something that the gateway has done or learned."""
+"""A state change, caused by something that the gateway has done or learned."""
 P = ParamSpec("P")
 
 
 def _event(apply: Callable[Concatenate[GatewayState, P], Effects | None]) -> Callable[P, Event]:
-    """Make a function take all of its arguments but the state, which `handle` supplies."""
+    """Turn a function into an event constructor, which takes all arguments but the state. `handle` supplies that."""
     return lambda *arguments, **options: lambda state: apply(state, *arguments, **options)
 
 
 def handle(state: GatewayState, event: Event, now_s: float) -> Effects:
-    """Apply an event to the state, and return what has to be done about it."""
+    """Apply an event to the state, and return the effects to carry out."""
     state.now_s = now_s
     before, blocked, offer = _snapshot(state), state.blocked, _offer(state)
     effects = event(state) or []
@@ -79,14 +79,14 @@ def _snapshot(state: GatewayState) -> object:
 
 @_event
 def attached(state: GatewayState, profile: EngineProfile) -> None:
-    """The gateway has got an engine, which serves nothing until its first poll."""
+    """An engine was attached to the gateway. It serves nothing until its first poll."""
     state.profile = profile
     _set_fault(state, Fault.UNCHECKED, NOT_CHECKED_YET)
 
 
 @_event
 def diagnosed(state: GatewayState, fault: Fault, why: str = "") -> None:
-    """The engine has a fault or, without a cause, no longer has it."""
+    """The engine has a fault. An empty cause clears the fault."""
     _set_fault(state, fault, why)
 
 
@@ -100,14 +100,17 @@ def mistrusted(state: GatewayState, why: str) -> Effects:
 
 @_event
 def stalled(state: GatewayState, for_s: float) -> Effects:
-    """The gateway has stood still, so it may have missed a restart of the engine."""
-    state.stall = Finding(f"the gateway stood still for {for_s:.0f} s", state.now_s)
+    """The gateway has stalled, so it may have missed a restart of the engine."""
+    state.stall = Finding(f"the gateway was stalled for {for_s:.0f} s", state.now_s)
     return ["poll", Log("info", "checking the engine", {"reason": state.stall.why})]
 
 
 @_event
 def recognized(state: GatewayState, since_s: float, *, may_have_restarted: bool = False) -> Effects:
-    """A check of the engine settles a stall from before `since_s`. If it leaves a restart open, the label goes."""
+    """The engine was checked, which clears a stall from before `since_s`.
+
+    If it may have restarted, its label is dropped.
+    """
     effects: Effects = []
     if state.stall and state.stall.since_s <= since_s:
         if state.model.applied and may_have_restarted:
@@ -118,7 +121,7 @@ def recognized(state: GatewayState, since_s: float, *, may_have_restarted: bool 
 
 @_event
 def polled(state: GatewayState, began_s: float, failure: str) -> None:
-    """A poll has ended. Its success says nothing about what has gone wrong since it began."""
+    """A poll has ended. A successful poll does not clear faults that arose after it began."""
     found = state.faults.get(Fault.UNCHECKED)
     if failure or (found and found.since_s <= began_s):
         _set_fault(state, Fault.UNCHECKED, failure)
@@ -150,7 +153,7 @@ def stopped(state: GatewayState, why: str, *, planned: bool = False) -> Effects:
 
 @_event
 def started(state: GatewayState, why: str) -> Effects:
-    """A new process is up, and the last one's calls have all ended. It stays down until it has been checked."""
+    """A new engine process is up, and all calls to the old one have ended. It counts as down until it is checked."""
     for each in state.streams.values():
         each.refused, each.last_refused = {}, None
         if each.failure:
@@ -170,13 +173,13 @@ def restart_needed(state: GatewayState, restart: Restart) -> None:
 
 @_event
 def postponed(state: GatewayState, version: VersionInfo) -> None:
-    """An adapter's version waits for an engine with other options."""
+    """An adapter's version is postponed until the engine has restarted with other options."""
     state.postponed.append(version.manifest)
 
 
 @_event
 def starts_failed(state: GatewayState, causes: Mapping[str, str]) -> None:
-    """Replace the versions on which the engine fails to start. `causes` has the reason for each, by manifest."""
+    """Set the versions on which the engine fails to start. `causes` has the reason for each, by manifest."""
     state.failed_starts = causes
 
 
@@ -201,13 +204,13 @@ def _set_fault(state: GatewayState, fault: Fault, why: str) -> None:
 
 @_event
 def held(state: GatewayState, holder: object, pause: Pause | None) -> None:
-    """A holder begins or changes its pause or, with None, ends it."""
+    """A holder starts or changes its pause of the engine. None ends the pause."""
     state.holds = {each: how for each, how in {**state.holds, holder: pause}.items() if how}
 
 
 @_event
 def draining(state: GatewayState, name: str, *, waits: bool) -> Effects:
-    """An update begins or ceases to wait for running requests."""
+    """An update starts or stops waiting for running requests."""
     before = state.pause
     state.draining = state.draining | {name} if waits else state.draining - {name}
     return [] if state.pause == before else ["poll"]
@@ -256,7 +259,7 @@ def hold_changed(state: GatewayState, name: str, version: int | None) -> Effects
 
 @_event
 def aimed(state: GatewayState, goal: VersionInfo | None, least: Order = (0, 0)) -> None:
-    """The model is not served before it has reached `goal`, or `least` if that proves difficult."""
+    """The model must reach `goal` before it is served, or `least` if `goal` cannot be reached by deltas."""
     state.model.goal, state.model.least = goal if state.model.hold is None else None, least
 
 
@@ -276,7 +279,7 @@ def confirmed(
     by_delta: bool = False,
     repaired: bool = False,
 ) -> Effects:
-    """The engine holds a version. A delta's result counts only if the weights that it changed are still known."""
+    """The engine has confirmed a version. After a delta, this counts only if the previous weights are still known."""
     stream = state.streams[name]
     # An adapter's load has no resume, which would end a pause that an earlier gateway has left.
     must_resume = bool(stream.adapter) and not any(each.applied for each in state.streams.values())
@@ -305,13 +308,13 @@ def lost(state: GatewayState, name: str, why: str, *, flush: bool = False) -> Ef
 
 @_event
 def doubted(state: GatewayState, by: Doubter, *, is_open: bool) -> None:
-    """A doubt about the model awaits the verdict of the signed sums, or no longer does."""
+    """A doubt about the model was opened or closed. An open doubt awaits a check against the signed sums."""
     state.doubters = state.doubters | {by} if is_open else state.doubters - {by}
 
 
 @_event
 def reported(state: GatewayState, running: Running) -> Effects:
-    """The engine has named its version and path. Any other than ours means a restart, or somebody else's load."""
+    """The engine has reported its version and path. Unexpected values mean a restart, or a load by another client."""
     model, label, path = state.model, running.label, running.path
     if state.stray_pause == "inherited" and not (model.name and (label or "").isdecimal()):
         state.stray_pause = ""  # no gateway has updated this engine
@@ -326,7 +329,7 @@ def reported(state: GatewayState, running: Running) -> Effects:
 
 @_event
 def described(state: GatewayState, engine: str, found: Condition) -> Effects:
-    """The engine has said whether it is paused or asleep, and its workers what they hold."""
+    """The engine has reported whether it is paused or asleep, and its workers have reported their versions."""
     model, state.workers = state.model, found.workers
     if found.asleep:
         state.confirmed = RUNNING if state.confirmed == RUNNING else None  # waking up may end our pause
@@ -352,8 +355,9 @@ def described(state: GatewayState, engine: str, found: Condition) -> Effects:
 def compared(state: GatewayState, check: Check, mismatch: str = "") -> Effects:
     """The model was compared with its version, and differs from it if there is a `mismatch`.
 
-    After one with the files, either side may be damaged, so the slots are hashed before the next load. If a check by
-    the sums fails twice in a row, the files are used for a while, so that reloads cannot follow each other for ever.
+    After a mismatch with the files, either side may be damaged, so the slots are hashed before the next load. If a
+    check by the sums fails twice in a row, the files are used for a while, so that reloads cannot follow each other for
+    ever.
     """
     if not mismatch:
         state.mismatches -= {check}
@@ -362,7 +366,13 @@ def compared(state: GatewayState, check: Check, mismatch: str = "") -> Effects:
     if check in state.mismatches - {"files", "source"}:
         why = f"the signed sums or the plugin are at fault, since a reload did not help: {mismatch}"
         state.sums_fault, state.mismatches = Finding(why, state.now_s), state.mismatches | {"source"}
-        effects.append(Log("error", "using files instead of sums", {"reason": why, "duration_s": SUMS_RETRY_S}))
+        effects.append(
+            Log(
+                "error",
+                "verifying the engine against files instead of the signed sums",
+                {"reason": why, "duration_s": SUMS_RETRY_S},
+            )
+        )
     state.mismatches |= {check}
     return effects
 
@@ -410,7 +420,7 @@ def waited(state: GatewayState, name: str, *, has_version: bool) -> None:
 
 @_event
 def began(state: GatewayState, target: VersionInfo) -> None:
-    """An attempt to reach a version has begun."""
+    """An attempt to update to a version has begun."""
     stream = state.streams[target.stream]
     stream.phase, stream.target = after(stream.phase, Step.COMMITTED), target
     if not stream.adapter:
@@ -422,7 +432,7 @@ def began(state: GatewayState, target: VersionInfo) -> None:
 
 @_event
 def stepped(state: GatewayState, name: str, step: Step) -> None:
-    """A stream's update has taken one step of `transitions`."""
+    """A stream's update has moved to its next state in the table of `transitions`."""
     stream = state.streams[name]
     stream.phase = after(stream.phase, step)
     if step is Step.RESUMED:
@@ -431,7 +441,7 @@ def stepped(state: GatewayState, name: str, step: Step) -> None:
 
 @_event
 def files_needed(state: GatewayState, name: str, reason: str, *, waits: bool = False) -> None:
-    """An update needs files on a host that rebuilds on demand, for this reason if any, and may be waiting for them."""
+    """An update needs files on a host that rebuilds on demand. This records the reason, and whether it is waiting."""
     stream = state.streams[name]
     stream.files_reason, stream.awaits_files = (reason, waits) if stream.view.on_demand else ("", False)
     if stream.awaits_files:
@@ -440,7 +450,7 @@ def files_needed(state: GatewayState, name: str, reason: str, *, waits: bool = F
 
 @_event
 def moved(state: GatewayState, method: str, *, was_stop: bool, checked: bool) -> None:
-    """The model has been updated. It stops less and less often on the way while it loads every version in full."""
+    """The model was updated. While every update is a full load, intermediate versions are tried less and less often."""
     state.lag_before_stop = state.lag if was_stop and not checked else 0
     if method == "delta":
         state.failed_stops = state.loads_without_stop = 0
@@ -453,7 +463,7 @@ def moved(state: GatewayState, method: str, *, was_stop: bool, checked: bool) ->
 
 @_event
 def ended(state: GatewayState, name: str) -> None:
-    """An attempt has succeeded, or has been put off before the pause."""
+    """An update attempt has succeeded, or was postponed before the pause."""
     stream = state.streams[name]
     stream.target = None
     if stream.phase in MOVING:

@@ -1,6 +1,8 @@
-"""Decide which version a stream loads next, where the model stops on the way, and whether it needs the files.
+"""Decide which version a stream loads next, and whether the update needs that version's files.
 
-Invariant: an engine that loads files which are behind takes no request until it has the version that was current then.
+A *stop* is an intermediate version that the model loads on its way to the newest one.
+
+Invariant: an engine that loads outdated files takes no request until it has the version that was current at the load.
 """
 
 from __future__ import annotations
@@ -61,7 +63,10 @@ def awaits_preparation(state: GatewayState, stream: Stream) -> bool:
 
 
 def is_wanted(state: GatewayState, load: Load) -> bool:
-    """Return whether a load leads towards the held version or, without a hold, forwards. A hold may change any time."""
+    """Return whether a load moves towards the held version or, without a hold, to a newer one.
+
+    A hold can change at any time.
+    """
     stream, before, after = state.streams[load.stream], load.before, load.applied
     if before is None or (load.path and load.on_demand and _must_prepare(state, stream)):
         return True
@@ -74,7 +79,7 @@ def is_wanted(state: GatewayState, load: Load) -> bool:
 def refusal(state: GatewayState, stream: Stream) -> str:
     """Return why the held or else the newest version of a stream on this host was refused, or "".
 
-    A start takes longer than a step, so one that failed is reported although newer versions have arrived since.
+    A start takes longer than a step, so a failed start is reported even if newer versions have arrived since.
     """
     if target := stream.view.hold_target:
         return state.refusals(stream.name).get(target.manifest, "")
@@ -102,7 +107,7 @@ def delta_start(state: GatewayState) -> Applied | None:
 
 
 def next_stop(state: GatewayState, newest: VersionInfo) -> tuple[VersionInfo, Literal["delta", "backlog"] | None]:
-    """Return how far the model's next update goes at most, and which limit of the daemon may end it earlier.
+    """Return the furthest version for the model's next update, and the daemon's limit that may end it earlier.
 
     There is no stop while a restart is needed. It might need one too, and hide a later version that does not.
     """
@@ -127,7 +132,7 @@ def _may_grow(state: GatewayState) -> bool:
 
 
 def may_stop(state: GatewayState, stop: VersionInfo, reason: str) -> bool:
-    """Return whether to take the files of a stop on the way, which are needed for this reason."""
+    """Return whether to load the files of an intermediate version, which are needed for this reason."""
     if not (stop.path or stop.on_demand) or stop.manifest == state.not_held or state.model.hold is not None:
         return False
     return reason == CHECK_REASON or not state.uses_sums or not (state.loads_without_stop or _may_grow(state))

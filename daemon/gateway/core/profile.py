@@ -1,4 +1,4 @@
-"""Hold what an engine's workers have shown that they can do, and decide from it how a version is loaded."""
+"""Track the capabilities of an engine's workers, and decide from them how a version is loaded."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ class LoadPlan:
     check: bool = False
     """The delta is followed by a reload, and the workers compare the two results."""
     relative: bool = False
-    """The delta has steps instead of values, and the signed sums have proven the result."""
+    """The delta has differences instead of values, and its result was verified against the signed sums."""
     sample: float = 0.0
     """The share of the model that the check reloads, or 0 if it takes no sample."""
 
     @property
     def files_reason(self) -> str:
-        """Why it needs the version's files, or ""."""
+        """Why the load needs the version's files, or ""."""
         if self.check and not self.sample:
             return CHECK_REASON
         return self.reason if self.method == "full" or (self.reload and not self.relative) else ""
@@ -54,7 +54,7 @@ def delta_plan(staged: Sequence[Reply], *, check: bool, relative: bool, sample: 
 
 @dataclass(eq=False)
 class EngineProfile:
-    """One engine. Its loader reports how each call has ended."""
+    """One engine's known capabilities. Its loader reports the outcome of each call."""
 
     mode: UpdateMode = "auto"
     delta_check: bool = True
@@ -71,9 +71,9 @@ class EngineProfile:
     layout_due: bool = False
     _replies: Sequence[Reply] = ()
     _unproven: str = NO_VERSION
-    """Why the signed sums cannot prove the weights, whatever those replies say."""
+    """Why the signed sums cannot verify the weights, regardless of the workers' replies, or ""."""
     _sample_failed: bool = False
-    """A sample's reload has failed, which may have ended the engine before it could remember that."""
+    """Whether a sample's reload has failed. The engine may have died before it could save that result itself."""
 
     @property
     def calibrating(self) -> bool:
@@ -151,7 +151,10 @@ class EngineProfile:
         self.sliced = True
 
     def prove(self, replies: list[Reply]) -> list[str]:
-        """Return what differs from the signed sums. Raises EngineAnswerError if the replies do not cover the model."""
+        """Return the tensors that differ from the signed sums.
+
+        Raises EngineAnswerError if the replies are incomplete.
+        """
         verdict = proof.combine(replies)
         if mismatched := [name for reply in replies for name in reply.mismatched] or verdict.mismatched:
             self._unproven = NO_VERSION

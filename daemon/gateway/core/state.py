@@ -1,9 +1,10 @@
 """Hold what the gateway knows of its engine, and derive from it what is served and whether the engine is paused.
 
-Anybody may read the state. Only `events` writes it, but for the parts that a follower and the loader fill in.
+Any module may read the state. Only `events` writes it, except for the parts that a follower and the loader fill in.
 
 Invariant: a stream has a label only while the engine is known to hold those weights. A pause lasts until its holder
-ends it. An adapter's trouble stays with that adapter, while the model's reaches all, because they run on its weights.
+ends it. An adapter's failure affects only that adapter. The model's failure affects all streams, because adapters run
+on its weights.
 """
 
 from __future__ import annotations
@@ -43,19 +44,19 @@ class Fault(IntEnum):
     BLOCKED = auto()
     """A program that embeds the gate has blocked it."""
     DOWN = auto()
-    """Its supervisor is replacing it. It is polled only until it is drained, and new requests may wait."""
+    """The supervisor is replacing the engine. It is polled only until it is drained, and new requests may wait."""
     NODE = auto()
-    """Another of its nodes is out of contact."""
+    """Another node of the engine is out of contact."""
     OVERDUE = auto()
     """A call has passed its time limit. The weights stay known, so a late answer costs no reload."""
     UNCHECKED = auto()
     """The last poll failed, or a request has cast doubt on its result."""
     SUSPENDED = auto()
-    """Somebody else has paused it or put it to sleep. Only they may end that."""
+    """Another client has paused the engine or put it to sleep. Only that client may undo this."""
     PAUSED = auto()
-    """It has not confirmed a resume. Updates go on."""
+    """The engine has not confirmed a resume. Updates go on."""
     UNHEALTHY = auto()
-    """It answers, but cannot generate. Updates go on."""
+    """The engine answers, but cannot generate. Updates go on."""
 
 
 STUCK: Final = (Fault.OVERDUE, Fault.PAUSED, Fault.UNHEALTHY)
@@ -70,7 +71,7 @@ class Finding(NamedTuple):
 
 
 class Pause(NamedTuple):
-    """For whom and how the engine is paused. `idle` and `keep_cache` are those of `Engine.pause`."""
+    """How a holder wants the engine paused. `idle` and `keep_cache` are those of `Engine.pause`."""
 
     holder: Holder | None
     idle: bool = False
@@ -88,21 +89,21 @@ class Stream:
     adapter: str = ""
     view: HostView = field(default_factory=HostView)
     applied: Applied | None = None
-    """The label of its responses."""
+    """The confirmed version, which labels the stream's responses."""
     labels: dict[int, str] = field(default_factory=dict)
-    """The publisher's labels of the versions that it has served recently. Changed in place."""
+    """The publisher's labels of the versions that were served recently. Changed in place."""
     path: str | None = None
-    """What the engine should report: the path of the last full load."""
+    """The path that the engine should report, which is that of the last full load."""
     lost: str = ""
-    """Why its weights are unknown until the next load. It is empty for the engine's start-up weights."""
+    """Why the stream's weights are unknown until the next load. It is empty for the engine's start-up weights."""
     losses: int = 0
-    """How often its weights, or all of the engine's, have become unknown."""
+    """How often the stream's weights, or all of the engine's, have become unknown."""
     goal: VersionInfo | None = None
-    """The version that it takes after a load, before it is served."""
+    """The version that the engine must catch up to after a load, before the stream is served."""
     least: Order = (0, 0)
-    """The version that will do if the way to the goal fails, or needs files."""
+    """The version that suffices if catching up to `goal` fails or needs files."""
     missed_goal: bool = False
-    """Whether its weights were lost on that way, so that the next load should not be of older files."""
+    """Whether the weights were lost while catching up, so that the next load should not use older files."""
     phase: State = State.IDLE
     target: VersionInfo | None = None
     """The version of the running attempt, or of the last one if that failed."""
@@ -112,29 +113,32 @@ class Stream:
     failure: Finding | None = None
     """Why the last update failed, until one succeeds."""
     was_superseded: bool = False
-    """Whether that was only because a newer version had replaced its files."""
+    """Whether the last update failed only because a newer version had replaced its files."""
     failed_moves: int = 0
     refused: Mapping[str, str] = field(default_factory=dict)
     """Why the engine cannot load a version, by manifest, until it restarts or its availability changes."""
     last_refused: tuple[VersionInfo, str] | None = None
-    """The last refused version, and why. It outlasts the engine's process, so the next does not start on it."""
+    """The last refused version, and why. It outlasts the engine's process, so the next process avoids that version."""
     hold: int | None = None
-    """The version at which it is held."""
+    """The version at which the stream is held."""
 
     @property
     def is_behind(self) -> bool:
-        """Whether it follows the latest version, and the fleet has announced a newer one."""
+        """Whether the stream follows the latest version, and the fleet has announced a newer one."""
         head = self.view.head
         return self.hold is None and head is not None and (self.applied is None or head > self.applied.order)
 
     @property
     def is_absent(self) -> bool:
-        """Whether requests cannot use it. An adapter from the engine's command line serves until a version is here."""
+        """Whether requests cannot use the stream.
+
+        An adapter from the engine's command line serves until a version arrives.
+        """
         return bool(self.lost or (self.adapter and self.view.held and not self.applied))
 
     @property
     def catches_up(self) -> bool:
-        """Whether its weights are known, but older than its goal."""
+        """Whether the stream's weights are known, but older than its goal."""
         return bool(self.applied and self.goal and self.applied.order < identity(self.goal).order)
 
     def reasons(self, lag: str, *, is_blocked: bool) -> list[str]:
@@ -151,7 +155,7 @@ class Stream:
 
 @dataclass
 class GatewayState:
-    """One engine. A change wakes the tasks only if a shallow copy shows it, so most collections are replaced."""
+    """One engine's state. Changes are detected with a shallow copy, so most collections are replaced, not mutated."""
 
     now_s: float = 0.0
     """The time of the last event."""
@@ -163,21 +167,27 @@ class GatewayState:
     workers: tuple[Reply, ...] = ()
     """How the workers last described themselves."""
     holds: Mapping[object, Pause] = field(default_factory=dict)
-    """By `Holder`, or by a token of whoever else holds. A hold of RUNNING only keeps new requests waiting."""
+    """The pauses, by `Holder` or by another holder's token. A pause of RUNNING only keeps new requests waiting."""
     draining: frozenset[str] = frozenset()
     """The streams whose updates wait for running requests."""
     confirmed: Pause | None = RUNNING
     """The last pause or resume, or None if the engine has not confirmed it."""
     stray_pause: Literal["", "inherited", "failed"] = "inherited"
-    """Why the engine may have a pause that nobody holds: from an earlier gateway, or from a call that acts late."""
+    """Why the engine may have a pause that nobody holds: from an earlier gateway, or from a delayed call."""
     unsalted: frozenset[str] = frozenset()
     """The streams whose cached prefixes may be wrong or lack a version key."""
     mismatches: frozenset[Check] = frozenset()
     """The checks that have failed, and have not passed since."""
     doubters: frozenset[Doubter] = frozenset()
-    """What has cast a doubt on the model that the signed sums may clear. All output and updates wait meanwhile."""
+    """The sources of open doubts about the model, which the signed sums may clear.
+
+    Output and updates wait meanwhile.
+    """
     stall: Finding | None = None
-    """Set when the gateway itself has stood still, until the engine proves not to have restarted. Requests wait."""
+    """Set from a stall of the gateway until a check shows that the engine has not restarted.
+
+    Requests wait meanwhile.
+    """
     sums_fault: Finding | None = None
     """Why the files are used instead of the signed sums."""
     failed_starts: Mapping[str, str] = field(default_factory=dict)
@@ -185,21 +195,24 @@ class GatewayState:
     start_failure: str = ""
     """Why the engine's last start failed, whether the version or the host is at fault, until one succeeds."""
     postponed: deque[str] = field(default_factory=lambda: deque(maxlen=256))
-    """The manifests of the last versions that need a restart. Changed in place, so the attempt ends before a wake."""
+    """The manifests of the last versions that need a restart.
+
+    It is changed in place, so no task wakes before the attempt ends.
+    """
     took_relative: bool | None = None
     """Whether the engine could take relative deltas at its last update. It outlasts the engine's process."""
     not_held: str = ""
     """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
     failed_stops: int = 0
-    """How many stops on the way to a later version have ended in a full load since the last delta."""
+    """How many updates to an intermediate version have ended in a full load since the last delta."""
     loads_without_stop: int = 0
-    """How many full loads of the latest version come before the next stop."""
+    """How many full loads of the latest version come before an intermediate version is tried again."""
     began_on_demand: bool = False
     """Whether the host rebuilt on demand when the model's last attempt began. A new hold changes that."""
     lag: int = 0
-    """How many versions the model was behind then."""
+    """How many versions the model was behind when its last attempt began."""
     lag_before_stop: int = 0
-    """The value of `lag` at the model's last update if that was a stop without a delta check, or else 0."""
+    """`lag` at the model's last update, if that went to an intermediate version without a delta check. Otherwise 0."""
 
     def __post_init__(self) -> None:
         self.restarts = Restarts(self._start_failure)
@@ -216,7 +229,7 @@ class GatewayState:
 
     @property
     def loses_ground(self) -> bool:
-        """Whether the last stop has brought the model no closer to the latest version."""
+        """Whether the last update to an intermediate version brought the model no closer to the latest one."""
         return 0 < self.lag_before_stop <= self.lag
 
     @property
@@ -272,7 +285,7 @@ class GatewayState:
 
     @property
     def trouble(self) -> str:
-        """Why nothing is served, unless a new engine process would be no help."""
+        """Why nothing is served, or "" if restarting the engine would not help."""
         if self.why(Fault.DOWN, Fault.SUSPENDED):
             return ""
         model = self.model
@@ -296,12 +309,12 @@ class GatewayState:
 
     @property
     def owed(self) -> Pause | None:
-        """The pause or resume that has to be sent, if any."""
+        """The pause or resume that still has to be sent to the engine, if any."""
         return None if self.pause == self.confirmed or Fault.SUSPENDED in self.faults else self.pause
 
     @property
     def generates(self) -> bool:
-        """Whether nobody has stopped the engine, so that it can be expected to generate."""
+        """Whether the engine is expected to generate, because it is not paused or stopped."""
         return self.pause == self.confirmed == RUNNING and not self.why(Fault.DOWN, Fault.SUSPENDED)
 
     def needs_flush(self, stream: str) -> bool:

@@ -1,4 +1,4 @@
-"""Define the states and transitions of one stream's update."""
+"""Define the state machine of one stream's update."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Final
 
 
 class State(StrEnum):
-    """What is being done about the next version."""
+    """The phase of the update to the next version."""
 
     IDLE = "idle"
     """Nothing newer is known."""
@@ -19,21 +19,21 @@ class State(StrEnum):
     """Requests that the version would break are drained, then the engine is paused."""
     LOADING = "loading"
     RESUMING = "resuming"
-    """The engine has confirmed the weights: the label has moved."""
+    """The engine has confirmed the weights, and the label has changed."""
     ERROR = "error"
-    """The last move failed; the reason is kept, and the move is tried again."""
+    """The last update failed. The reason is kept, and the update is retried."""
 
 
 class Event(StrEnum):
-    """What happens."""
+    """An event that changes the update's state."""
 
     ANNOUNCED = "announced"
     COMMITTED = "committed"
     """A newer version can be leased on this host."""
     GONE = "gone"
-    """The newer version is not wanted, or not here, any more."""
+    """The newer version is no longer wanted, or is no longer on this host."""
     HELD = "held"
-    """Every host holds it: the move begins."""
+    """Every host holds the version, so the update begins."""
     PAUSED = "paused"
     RETRY = "retry"
     """A load failed and is tried again."""
@@ -42,7 +42,7 @@ class Event(StrEnum):
     RESUMED = "resumed"
     FAILED = "failed"
     ABANDONED = "abandoned"
-    """The move is put off, or the gateway stops, before the engine was paused."""
+    """The update is postponed, or the gateway stops, before the engine was paused."""
 
 
 S, E = State, Event
@@ -55,7 +55,7 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     S.RESUMING: {E.RESUMED: S.IDLE, E.FAILED: S.ERROR},
     S.ERROR: {E.ANNOUNCED: S.ERROR, E.COMMITTED: S.REBUILT, E.GONE: S.IDLE},
 }
-"""State, event: next state. What is not in the table cannot happen."""
+"""The next state for each state and event. Any other combination is a bug."""
 
 MOVING: Final = frozenset({State.PAUSING, State.LOADING, State.RESUMING})
 

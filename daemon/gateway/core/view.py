@@ -1,4 +1,4 @@
-"""Hold what the local daemon has said about a stream: its versions, its files and this engine's hold."""
+"""Store the local daemon's reports about a stream: its versions, its files and this engine's hold."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ class HostView:
     holder: str = ""
     """The name under which the daemon stores this engine's hold."""
     initial_hold: int | None = None
-    """The hold with which the gateway was started. It replaces a stored one only if it differs from the last."""
+    """The hold with which the gateway was started.
+
+    It replaces a stored hold only if it differs from the previous start's.
+    """
     status: StreamStatus | None = None
     failure: str = "the daemon has not been contacted yet"
     """Why `status` is missing or old, or ""."""
@@ -42,7 +45,7 @@ class HostView:
     format: str = ""
     """The format of the newest version, or "" if the stream has no formats."""
     main_stream: str = ""
-    """The stream of which this one is a further format, or ""."""
+    """The main stream, if this stream holds one of its other formats. Otherwise ""."""
     absence: str = ""
     """Why this format's stream does not exist although its main stream does, with the remedy, or ""."""
     _last_stop = "", 0  # the manifest where `logged_stop` last ended, and how many steps were pending then
@@ -52,7 +55,7 @@ class HostView:
         return self.status is None or bool(self.failure) or _seen(status) != _seen(self.status)
 
     def observe(self, status: StreamStatus, known: list[VersionInfo] | None, now_s: float) -> None:
-        """Take the daemon's status and, if that is news, its versions."""
+        """Store the daemon's status and, if it has changed, the list of versions."""
         before, self.status, self.failure, self.absence = self.current, status, "", ""
         if status.head:  # a daemon that has lost its records changes nothing in the engine
             self.format, self.main_stream = status.head.format, status.head.main_stream
@@ -125,7 +128,8 @@ class HostView:
     def logged_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
         """Return how far the files can be rebuilt on the way to `version`, and still give an absolute delta.
 
-        Each stop costs a pass over the model, so an engine that has gained no ground by its last one gets `version`.
+        Each stop costs a pass over the model, so this returns `version` if the last stop did not reduce the engine's
+        lag.
         """
         files = self.status.files if self.status else None
         if files is None or files.version is None or applied.epoch != version.epoch:
@@ -148,7 +152,7 @@ class HostView:
         return way[count - 1]
 
     def find(self, order: Order) -> VersionInfo | None:
-        """The held version of that order."""
+        """Return the held version with this (epoch, version)."""
         return next((each for each in self.held if (each.epoch, each.version) == order), None)
 
     def on_its_way(self) -> dict[str, Any] | None:

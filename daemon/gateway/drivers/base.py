@@ -72,7 +72,7 @@ class EngineRefusedError(EngineError):
         self.status = status
         self.unauthorized = status in {401, 403}
         self.failed = status >= 500 and status != 501
-        """Whether the engine has failed at the call, which does not mean that it lacks it."""
+        """Whether the engine failed while handling the call, as opposed to not supporting it."""
 
 
 class EngineAnswerError(EngineError):
@@ -105,11 +105,11 @@ class Load:
     stream: str
     path: str
     applied: Applied
-    """What the engine holds afterwards."""
+    """The version that the engine holds after the load."""
     before: Applied | None
-    """What it holds now, when that is known."""
+    """The version that the engine holds now, if known."""
     adapter: str = ""
-    """Name of the LoRA adapter that the version is; "" for the model's own weights."""
+    """The name of the LoRA adapter to load, or "" for the model's own weights."""
     idle: bool = False
     """Whether every request that went through the gateway has ended."""
     keep_cache: bool = False
@@ -119,7 +119,7 @@ class Load:
     relative: bool = False
     """Whether a relative delta is tried."""
     after_doubts: tuple[str, ...] = ()
-    """The doubts about `before` that the engine's weights are clear of."""
+    """The doubts about `before` that are known not to affect the engine's weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,11 +145,11 @@ class Selection:
 
 @dataclass(frozen=True, slots=True)
 class AdapterLimits:
-    """What an engine has room for. None stands for a limit that it does not reveal."""
+    """An engine's limits on adapters. None means that the engine does not report that limit."""
 
     rank: int | None = None
     count: int | None = None
-    """How many adapters it keeps in memory."""
+    """How many adapters the engine keeps in memory."""
     flag: str = "limit on adapters"
     """The option that sets `count`."""
 
@@ -169,17 +169,17 @@ class Engine(Protocol):
     ranks: int = 1
     """How many data-parallel ranks a request can choose from."""
     device_kind: str = ""
-    """What its workers run on. Without the plugin, it is only the type that the engine reports, such as "cuda"."""
+    """The workers' kind of device. Without the plugin, it is only the reported type, such as "cuda"."""
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Stop generating. `idle`: requests were drained. `keep_cache`: running requests need no new prefill."""
 
     async def has_kept_pause(self) -> bool:
-        """After a pause, return whether the engine is paused, or cannot tell."""
+        """After a pause, return whether the engine is still paused. Return True if it cannot report that."""
         return True
 
     def may_hide_restart(self, from_s: float, until_s: float) -> bool:
-        """Return whether the last poll could confirm the label despite a restart between these monotonic times."""
+        """Return whether a restart between these monotonic times could have escaped the last poll."""
         del from_s, until_s
         return False
 
@@ -265,7 +265,7 @@ class Engine(Protocol):
         return []
 
     async def adapter_limits(self) -> AdapterLimits:
-        """Return what the engine has room for."""
+        """Return the engine's limits on adapters."""
         return AdapterLimits()
 
     async def unload_adapter(self, name: str) -> None:
@@ -299,7 +299,7 @@ class Engine(Protocol):
         return rank_in(headers.get(RANK_HEADER))
 
     def select_rank(self, path: str, rank: int) -> Selection:
-        """Return what to set so that this route uses a data-parallel rank."""
+        """Return the fields and headers that make this route use a data-parallel rank."""
         del path
         return Selection(headers={RANK_HEADER: str(rank)})
 
@@ -309,12 +309,12 @@ class Engine(Protocol):
         return {str(member(request, "model") or "")}
 
     def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
-        """Return what to set so that this route uses `adapter`. Raises InvalidRequestError if it cannot."""
+        """Return the fields and headers that make this route use `adapter`. Raises InvalidRequestError if none do."""
         del request, path, adapter
         return Selection()
 
     def rename_adapters(self, request: Members, headers: Mapping[str, str], names: Mapping[str, str]) -> Selection:
-        """Return what to set so that a request has the value in `names` wherever it selects an adapter by a key."""
+        """Return the fields and headers that rename a request's adapters according to `names`."""
         del headers
         model = member(request, "model")
         return Selection({"model": encode(names[model])} if isinstance(model, str) and model in names else {})
@@ -403,7 +403,7 @@ class HttpEngine(Engine):
     async def call(self, method: str, path: str, body: object = None, *, timeout_s: float | Work = CONTROL_S) -> Any:
         """Send one request and return its JSON or text. Raises EngineError for any status but 2xx.
 
-        It is given up after a number of seconds, or tracked by `limits` as a kind of work.
+        The time limit is either a number of seconds or a kind of `Work`, which `limits` tracks.
         """
         what, began_s = f"{self.name} at {self._url}: {method} {path.partition('?')[0]}", time.monotonic()
         is_tracked = isinstance(timeout_s, Work)
@@ -418,7 +418,7 @@ class HttpEngine(Engine):
         raise EngineHungError(f"{what} did not answer within {time.monotonic() - began_s:.0f} s")
 
     async def _post_each(self, path: str, bodies: Iterable[object]) -> None:
-        """Send these at once, and raise the first failure only when none is under way any more."""
+        """Send these requests concurrently. Raise the first failure only after all have ended."""
         for outcome in await asyncio.gather(
             *(self.call("POST", path, each) for each in bodies), return_exceptions=True
         ):
@@ -538,7 +538,7 @@ class PluginEngine(HttpEngine):
             self.limits.overtaken(sent_s)
 
     async def _ping(self, timeout_s: float) -> None:
-        """Send one such call. By default, none is known."""
+        """Send one call for `ping`. The default does nothing, because no suitable call is known."""
         del timeout_s
         raise EngineAnswerError(f"the workers of {self.name} cannot be pinged")
 

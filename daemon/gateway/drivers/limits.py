@@ -20,20 +20,20 @@ from ...engines.plugin_protocol import Command, Commit, Describe, Inspect, Loade
 STALL_S: Final = 25.0
 LOAD_S: Final = 600.0
 _MARGIN: Final = 3.0
-"""A load may take this many times as long as the longest so far. The delta check reloads and reads the model again."""
+"""A load's limit as a multiple of the longest load so far. The delta check reloads and reads the model again."""
 _LOST: Final = 2.0
 """A call is given up only after this many times its limit."""
 _OVERTAKE_S: Final = 5.0
-"""By how much an answer may overtake an earlier one, on its way from the workers."""
+"""How far an answer may overtake an earlier answer on its way from the workers."""
 
 
 class Work(Enum):
-    """How much a call asks of the engine."""
+    """How much work a call causes in the engine."""
 
     STEP = auto()
-    """It waits for the current forward pass, and then works for seconds at most."""
+    """The call waits for the current forward pass, and then works for seconds at most."""
     LOAD = auto()
-    """It may read the whole model."""
+    """The call may read the whole model."""
 
 
 def work_of(command: Command, *, sliced: bool) -> Work:
@@ -60,7 +60,7 @@ class EngineLimits:
     def __init__(self, load_s: float = LOAD_S) -> None:
         self.stall_s = STALL_S
         self.is_watched = False
-        """Whether somebody acts on `overdue`. Otherwise, every call is given up after `load_s`."""
+        """Whether a monitor acts on `overdue`. Otherwise, every call is given up after `load_s`."""
         self.stopped = ""
         """Why the engine's process must not be called, or ""."""
         self._least_load_s = load_s
@@ -106,7 +106,7 @@ class EngineLimits:
                     queued.began_s = time.monotonic()
 
     def overtaken(self, sent_s: float) -> None:
-        """Give up long overdue calls, because the workers have answered one that was sent after them, at `sent_s`.
+        """Abandon long overdue calls, because the workers have answered a later call that was sent at `sent_s`.
 
         Workers take calls in order, so they have finished those calls or never got them.
         """
@@ -121,7 +121,10 @@ class EngineLimits:
             _end(call, 0.0)
 
     def _foremost(self) -> list[_Call]:
-        """Return the calls whose time runs. During a load, all others wait for it."""
+        """Return the calls whose time limits apply now.
+
+        During a load that is only the load, as all others wait for it.
+        """
         return [call for call in self._calls if call.work is Work.LOAD] or self._calls
 
     def _limit_s(self, call: _Call) -> float:

@@ -19,7 +19,7 @@ from .routes import GENERATION, Routes
 
 _HICCUP_S: Final = 5.0
 _HICCUP_SHARE: Final = 0.25
-"""A restart includes a load, so it does not fit into this share of the last one. That is trusted up to `_HICCUP_S`."""
+"""A stall shorter than this share of the last load, and than `_HICCUP_S`, is too short to hide a restart."""
 
 
 class OpenAiEngine(HttpEngine):
@@ -82,7 +82,7 @@ class OpenAiEngine(HttpEngine):
         return Running(self._label, None)
 
     def may_hide_restart(self, from_s: float, until_s: float) -> bool:
-        """Return True, unless the label is from a later load, or the gateway was away too briefly for a restart."""
+        """Return True, unless the label is from a later load, or the gateway stalled too briefly to miss a restart."""
         is_hiccup = time.monotonic() - from_s <= min(_HICCUP_S, _HICCUP_SHARE * self._load_took_s)
         return not (is_hiccup and self._lists_models) and self._load_sent_s < until_s
 

@@ -43,9 +43,9 @@ GENERATION: Final = "/generate /v1/completions /v1/chat/completions /v1/response
 PAUSES: Final = ("/pause_generation", "/pause")
 RESUMES: Final = ("/continue_generation", "/resume")
 UPDATES: Final = ("/pull_weights", "/update_weights_from_disk", "/update_weights", "/load_lora_adapter")
-"""What trainers call on either engine. A gateway with `--update-calls wait` serves these three groups itself."""
+"""The update routes of both engines. A gateway with `--update-calls wait` serves these three groups itself."""
 CHECKER: Final = "/weights_checker"
-"""Such a gateway also serves this route of SGLang."""
+"""SGLang's weights checker, which a gateway with `--update-calls wait` also serves itself."""
 _COMMON_PASSIVE: Final = """
     / /docs /docs/oauth2-redirect /redoc /openapi.json /health /health_generate /ready /ping /metrics /server_info
     /v1/models /tokenize /detokenize /v1/messages/count_tokens /start_profile /stop_profile

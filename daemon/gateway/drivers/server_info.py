@@ -34,7 +34,7 @@ def vllm_settings(info: Mapping[str, Any]) -> ActualSettings:
 
 
 def sglang_settings(info: Mapping[str, Any], context: int | None) -> ActualSettings:
-    """Read the launch arguments. `context` is from /v1/models, because they have one only if it was given."""
+    """Read the launch arguments. `context` is from /v1/models, because the arguments include it only if it was set."""
     if "dtype" not in info:
         return ActualSettings("sglang")
     states = info.get("internal_states")

@@ -146,7 +146,7 @@ class SglangEngine(PluginEngine):
         return "without the plugin, SGLang keeps the old experts and scales of the layers that --enable-lora wraps"
 
     async def _plugin_problem(self) -> str:
-        """Send no command to an old release, whose scheduler a plugin before 0.4 would end."""
+        """Refuse to send commands to an old SGLang release, where a plugin before 0.4 would crash the scheduler."""
         return SUPPORTED.too_old(self._release)
 
     async def _ping(self, timeout_s: float) -> None:

@@ -251,7 +251,10 @@ class VllmEngine(PluginEngine):
         return ""
 
     async def _worker_count(self) -> object:
-        """Count this server's workers and ranks. Raises EngineError if they are a part of those in lockstep."""
+        """Count this server's workers and ranks.
+
+        Raises EngineError if other servers' ranks run in lockstep with them.
+        """
         world = (await self.optional_table("GET", "/get_world_size")).get("world_size")
         replica = (await self.optional_table("GET", "/get_world_size?include_dp=false")).get("world_size")
         if world == replica or not (isinstance(world, int) and isinstance(replica, int)):

@@ -37,7 +37,7 @@ _ROUTES: Final = {"vllm": _VLLM_IDS.keys(), "sglang": {"/generate", "/v1/complet
 """The routes that have the finish reason `abort`. /v1/messages would report a normal end."""
 _ID_HEADER: Final = "X-Request-Id"
 _DROPPED: Final = b'"routed_experts":""'
-"""SGLang returns no tokens for a queued request whose routed experts it does not have. slime fails on that answer."""
+"""Marks SGLang's answer to a queued request without routed experts. It has no tokens, and slime fails on it."""
 _REPEAT_S: Final = 0.5
 _MAX_IDS: Final = 1024
 """The most engine IDs that are aborted for one request. Each takes a call on SGLang."""
@@ -70,7 +70,7 @@ class PartialResults:
         return response
 
     def _mark(self, exchange: ProxiedRequest) -> None:
-        """Note what an abort needs to know of a request. Raises InvalidRequestError for a malformed header."""
+        """Record the details needed to abort a request. Raises InvalidRequestError for a malformed header."""
         request, admission, sent = exchange.request, exchange.admission, exchange.sent
         is_default = self._by_default and TAG_HEADER not in request.headers  # a router repeats the request instead
         choice = request.headers.get(PARTIAL_HEADER, str(is_default)).lower()
@@ -101,7 +101,9 @@ class PartialResults:
                     async with asyncio.timeout(PARTIAL_S):
                         await self._abort(preempted, is_repeat=is_repeat)
                 except (EngineError, TimeoutError) as error:
-                    _log.warning("requests not aborted", reason=str(error) or "the engine did not answer")
+                    _log.warning(
+                        "cannot abort the preempted requests", reason=str(error) or "the engine did not answer"
+                    )
                 is_repeat = True
                 await asyncio.sleep(_REPEAT_S)
 

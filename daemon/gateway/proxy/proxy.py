@@ -122,7 +122,7 @@ class Proxy:
         staleness: Staleness | None = None,
     ) -> None:
         self.await_adapters: Callable[[Collection[str], float], Awaitable[str]] | None = None
-        """Waits for adapters that a pattern would match, and returns one that has not appeared."""
+        """Waits for adapters whose names match a pattern, and returns the name of one that has not appeared."""
         self._staleness = staleness or Staleness()
         self._may_control = may_control
         self._numbers = numbers
@@ -305,7 +305,7 @@ class Proxy:
             raise EngineUnavailableError(f"the engine is not responding ({str(error) or 'timed out'})") from None
 
     async def _require_known(self, request: web.Request, named: set[str], constraint: Constraint) -> None:
-        """Refuse a name under which the engine would answer with other weights than the label says."""
+        """Refuse a model name for which the engine would use other weights than the response's label names."""
         for name in named - self._followers.keys():
             if public_name(name) != name and (self.await_adapters or any(self._followers)):
                 raise InvalidRequestError(
@@ -398,7 +398,7 @@ class Proxy:
         try:
             await self._engine.abort(sent)
         except EngineError as error:
-            _log.warning("request not aborted", reason=str(error))
+            _log.warning("cannot abort a request in the engine", reason=str(error))
         finally:
             self._gate.leave(admission)
 
@@ -493,7 +493,7 @@ class Proxy:
         elif passed:
             why = f"that version is being superseded: {delay}" if is_leaving else "that version has been superseded"
         elif follower is None:
-            why = "this gateway follows no stream for it"
+            why = "this gateway follows no stream for the requested model"
         elif not self._engine.loads:
             why = "this engine cannot be updated without --reload-path"
         elif delay:

@@ -52,11 +52,11 @@ class ProxiedRequest:
         self.cache_version: int | None = None
         """The oldest version that its cached prefix may come from, once it is admitted under known weights."""
         self.format = self.device_kind = ""
-        """What it was admitted to run on, if the stream has formats."""
+        """The format of the weights that the request was admitted under, if the stream has formats."""
         self.counts = contextlib.ExitStack()
         """Closed when the request ends, which removes it from the counts of running requests."""
         self.response: web.StreamResponse | None = None
-        """The answer, once its head has gone out."""
+        """The response, once its headers have been sent."""
         self.renamed: tuple[str, str] | None = None
         """The original and the current model name, if the response must get the original back."""
         self.hides_versions = False
@@ -64,7 +64,7 @@ class ProxiedRequest:
         self.broken = False
         """Whether the request was cancelled or failed before the engine's response was complete."""
         self.heard_s = time.monotonic()
-        """When the engine was last heard of."""
+        """When the engine last sent data."""
 
     @property
     def start(self) -> Applied | None:

@@ -86,7 +86,7 @@ def find_constraint(request: web.Request, body: Members) -> Constraint:
 
 
 def refuse_misplaced_formats(request: web.Request, body: Members) -> None:
-    """Refuse what looks like a demand for formats. Without formats, these names may be the engine's own."""
+    """Refuse a misplaced demand for formats. If the stream has no formats, these fields may be the engine's own."""
     found = [name for name in ("X-Weight-Format", "X-Weight-Formats") if name in request.headers]
     if found := found or sorted(name for name in _FORMAT_FIELDS if name in body or name in request.query):
         raise InvalidConstraintError(

@@ -1,4 +1,4 @@
-"""Let a router that stops end its own requests in order. HAProxy could only cut them, without an error event.
+"""Let a stopping router end its own requests cleanly. HAProxy could only cut them off, without an error event.
 
 The router tags each request with the hash of a secret, and reveals the secret to end them, so no other member can.
 It does that in a health check, which needs no token and which a gateway of an earlier release answers without effect.

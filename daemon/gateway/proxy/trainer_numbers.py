@@ -14,14 +14,14 @@ from ..version_policy import Applied
 SLIME: Final = "weight_v"
 PRIME: Final = "step_"
 REPORTING_ROUTES: Final = frozenset({"/model_info", "/get_model_info", "/weight_info"})
-"""Where the engines report the version that they hold."""
+"""The routes on which the engines report the version that they hold."""
 
 # Quotes inside a JSON string are escaped, so text that the model wrote never matches.
 _FIELD: Final = re.compile(rb'("weight_version":\s*")([0-9]{1,18})(?=")')
 _STAMP: Final = re.compile(rb'("weight_version":")([0-9]{1,18})(?=","weight_version_start":)')
 _SPAN: Final = re.compile(rb'("version":\s*")([0-9]{1,18})(?=",\s*"start":)')
 _ECHOING_ROUTES: Final = ("/v1/responses", "/v1/messages")
-"""Their responses contain objects that the client or the model wrote."""
+"""The routes whose responses contain objects that the client or the model wrote."""
 
 
 def step_of(label: str, prefix: str) -> int | None:

@@ -56,11 +56,14 @@ _SURVEY_S: Final = 10.0
 
 @dataclass
 class _Version:
-    """A name that the engine has, or may have after a failed call."""
+    """An adapter version that the engine has loaded, or may have loaded in a failed call."""
 
     stream: str
     background: deque[str] = field(default_factory=lambda: deque(maxlen=_BACKGROUND_IDS))
-    """The IDs of requests that go on after their answer. Their end is not known, so it stays while there is room."""
+    """The IDs of requests that continue after their response.
+
+    Their end is unknown, so the version stays while there is room.
+    """
 
 
 class AdapterSwitch:
@@ -68,9 +71,12 @@ class AdapterSwitch:
 
     def __init__(self, context: UpdateContext, pauses: PauseControl, slots: SlotHealth, switch: VersionSwitch) -> None:
         self.ranks: dict[str, int] = {}
-        """By stream, the rank of the last version that was looked at."""
+        """By stream, the LoRA rank of the last version that was inspected."""
         self.rank_obstacle: Callable[[int], str | None] = lambda _rank: ""
-        """Returns None if a supervisor will restart the engine with room for a rank. Otherwise, it may say why not."""
+        """Returns None if a supervisor will restart the engine with room for a LoRA rank.
+
+        Otherwise, the reason or "".
+        """
         self._context, self._engine, self._slots, self._switch = context, context.engine, slots, switch
         self._gate, self._state, self._pauses = context.gate, context.gate.state, pauses
         self._versions: dict[str, _Version] = {}
@@ -179,7 +185,7 @@ class AdapterSwitch:
     async def _make_room(self, load: Load, limits: AdapterLimits, room: contextlib.AsyncExitStack) -> None:
         """Return with `_lock` in `room`, and with room in the engine for one more version.
 
-        If the served version has had to go, the gate stays closed until `room` ends.
+        If the served version had to be unloaded, the gate stays closed until `room` ends.
         """
         cut = WeightVersionMovedError(f"the engine needs room for version {load.applied.version}; retry")
         while True:
@@ -202,7 +208,10 @@ class AdapterSwitch:
                     await self._unload(victim)
 
     async def _victim(self, load: Load, limits: AdapterLimits) -> str | None:
-        """Unload what is unused. Return the version that must make way, if one must. A stream's own go first."""
+        """Unload unused versions.
+
+        Return the version to evict if there is still no room, preferring the stream's own.
+        """
         present = await self._engine.adapter_paths()
         streams = {each.adapter: each.name for each in self._state.streams.values() if each.adapter}
         for name in present:  # an earlier gateway's, or one from the engine's command line
@@ -226,7 +235,7 @@ class AdapterSwitch:
     async def _replace(
         self, load: Load, limits: AdapterLimits, cut: WeightVersionMovedError, room: contextlib.AsyncExitStack
     ) -> bool:
-        """Drain the stream, close the gate and unload its served version. Return False if that is of no use now."""
+        """Drain the stream, close the gate and unload its served version. Return False if that would not help now."""
         async with contextlib.AsyncExitStack() as attempt:
             drain_s, load_s = self._switch.drain_s, self._context.limits.load_s
             await attempt.enter_async_context(
@@ -250,7 +259,7 @@ class AdapterSwitch:
 
     @contextlib.asynccontextmanager
     async def _alone(self, load: Load) -> AsyncIterator[None]:
-        """Keep out other loads and the polls, which would miss the served version. Raises PutOffError."""
+        """Block other loads, and the polls, which would find the served version missing. Raises PutOffError."""
         async with self._lock, self._switch.checked(load):
             self._has_engine_lock = True
             try:
@@ -302,7 +311,7 @@ class AdapterSwitch:
         del self._versions[name]
 
     async def _suspend_pause(self) -> Never:
-        """Let a trainer's pause give way to an unload that takes long, as to a drain, until cancelled.
+        """Suspend a trainer's pause during a slow unload, as during a drain. Runs until cancelled.
 
         SGLang's unload waits for the adapter's aborted requests, which it ends only while it runs.
         """

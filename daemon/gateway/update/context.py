@@ -1,4 +1,4 @@
-"""Hold what the parts of one engine's updater share. `updater` states the rules for the locks."""
+"""Hold the objects that the parts of one engine's updater share. `updater` states the locking rules."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class UpdateContext:
     watch_s: float
     """Interval at which the engine and the group's other hosts are polled."""
     followers: dict[str, Follower] = field(default_factory=dict)
-    """By stream."""
+    """The followers, by stream."""
     model_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     engine_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 

@@ -1,4 +1,4 @@
-"""Follow the streams that match a pattern of `--lora` as they appear, and let go of those that are deleted."""
+"""Follow the streams that match a pattern of `--lora` as they appear, and drop those that are deleted."""
 
 from __future__ import annotations
 

@@ -29,11 +29,14 @@ class DoubtTracker:
         self._committed: Order | None = None
 
     def heard(self, host: str, doubts: list[Doubt]) -> None:
-        """Note what the daemon on one host lists now."""
+        """Record the doubts that the daemon on one host lists now."""
         self._by_host[host] = doubts
 
     def observe(self, status: StreamStatus) -> None:
-        """Note the local daemon's status. An older daemon lists no doubts, but its version goes back on a finding."""
+        """Note the local daemon's status.
+
+        An older daemon lists no doubts, but lowers its version when it finds damage.
+        """
         current = None if status.current is None else (status.current.epoch, status.current.version)
         if status.doubts is not None:
             self.heard("", status.doubts)
@@ -55,11 +58,11 @@ class DoubtTracker:
         return not known <= before
 
     def against(self, applied: Applied) -> Doubt | None:
-        """Return a doubt that the engine's weights are not clear of."""
+        """Return a doubt that may affect the engine's weights, if any."""
         return next(iter(self.all_against(applied)), None)
 
     def all_against(self, applied: Applied) -> list[Doubt]:
-        """Return all such doubts."""
+        """Return all doubts that may affect the engine's weights."""
         open_ones = (each for each in (*self._listed(), *self._inferred) if each.id not in self._cleared)
         return [each for each in open_ones if each.covers(*applied.order)]
 

@@ -56,11 +56,14 @@ class Follower:
     def __init__(self, client: AsyncClient, target: Target, changed: Callable[[], None]) -> None:
         self.target, self.view, self.doubts = target, HostView(), DoubtTracker()
         self.former_holder = ""
-        """The name that its hold had before a restart, until the engine's other hosts have dropped it."""
+        """The name of this gateway's hold before a restart.
+
+        It is kept until the engine's other hosts have dropped it.
+        """
         self.floor: Order = (0, 0)
-        """The version of an update call that has gone on without this gateway. Routed requests get no older one."""
+        """The version of an update call that completed without this gateway. Routed requests get no older version."""
         self.has_hold = asyncio.Event()
-        """Set while the daemons have, or must be told of, a hold."""
+        """Set while the daemons store a hold, or still have to be sent one."""
         self._client, self._changed = client, changed
         self._looking = asyncio.Lock()  # or an older answer could replace a newer one
 
@@ -109,7 +112,7 @@ class Follower:
             await within(GLANCE_S, self.look())
 
     async def unless_silent(self, work: Awaitable[T]) -> T:
-        """Await long work of the daemon's for as long as that answers other calls. Raises LocalError."""
+        """Await a long daemon call for as long as the daemon answers other calls. Raises LocalError."""
 
         async def watch() -> Never:
             while True:
@@ -156,7 +159,7 @@ class Follower:
         return ready is not None
 
     async def first_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
-        """Return how far one delta leads on the way to `version`. Raises LocalError."""
+        """Return the furthest version that one delta reaches on the way to `version`. Raises LocalError."""
         if self.view.hold is not None and abs(version.version - applied.version) > 1:
             with contextlib.suppress(LoadInFullError, UnknownVersionError):
                 way = self.target.stream, applied.version, version.version, self.doubts.cleared(applied)
@@ -212,7 +215,7 @@ class Follower:
         return await self._client._turns(self.target.stream)  # noqa: SLF001
 
     def waiting_s(self, applied: Applied | None) -> float:
-        """Seconds for which this host has had something newer than is applied."""
+        """How long this host has had a newer version than the applied one."""
         behind = self.view.current is not None and (applied is None or self.view.current > applied.order)
         return time.monotonic() - self.view.since_s if behind else 0.0
 

@@ -45,7 +45,7 @@ PATH: Final = "/patchswarm/holds"
 SLOTS_PATH: Final = "/patchswarm/slots"
 KEEP_PATH: Final = "/patchswarm/kept"
 FOR_LEADER: Final = "~"
-"""Begins the name of a hold whose gateway runs on another host."""
+"""The name prefix of a hold whose gateway runs on another host."""
 TTL_S: Final = 60.0
 HOLD_WAIT_S: Final = 20.0
 """How long a host may take to commit a version that the leader has."""
@@ -122,15 +122,18 @@ class Member:
 
     @property
     def headers(self) -> dict[str, str]:
-        """What each request to it carries."""
+        """The headers of each request to this member."""
         return {"Authorization": f"Bearer {self.token}"} if self.token else {}
 
     async def until_committed(self, version: VersionInfo) -> None:
-        """Wait until it has a version or a later one, if it reports that. Raises GroupNotReadyError."""
+        """Wait until the member has this version or a later one, if it reports its versions.
+
+        Raises GroupNotReadyError.
+        """
 
 
 class _Leases:
-    """Takes attached leases. One that cannot be released because the daemon is down is released when it is back.
+    """Takes attached leases. If the daemon is down at a release, the release is repeated when it is back.
 
     Leases outlive the daemon, so such a lease has protected its files, unless it was voided before the daemon died.
     A daemon answers a release without waiting for its disk, so one that is silent for GLANCE_S counts as down too.
@@ -495,7 +498,7 @@ class HoldBook:
         return (await self._client.status(query.stream)).doubts or []
 
     def renew(self, hold: str, ttl_s: float) -> Held | None:
-        """Keep a hold longer; None when there is none (any more)."""
+        """Extend a hold. Return None if it does not exist."""
         if kept := self._held.get(hold):
             kept.timer.cancel()
             kept.timer = self._expiry(hold, ttl_s)
@@ -512,7 +515,7 @@ class HoldBook:
                     self._held[hold].detached = True
 
     async def release(self, hold: str) -> Held | None:
-        """End a hold; None when there is none (any more). Raises LocalError when it was lost on the way."""
+        """End a hold. Return None if it does not exist. Raises LocalError if its lease was lost meanwhile."""
         if kept := self._held.pop(hold, None):
             self._emptied.set()
             kept.timer.cancel()
@@ -528,7 +531,7 @@ class HoldBook:
             await self._emptied.wait()
 
     async def close(self) -> None:
-        """End all of them."""
+        """End all holds."""
         for hold in list(self._held):
             await self._drop(hold)
         if self._tasks:
@@ -537,7 +540,7 @@ class HoldBook:
 
     @property
     def count(self) -> int:
-        """Holds kept."""
+        """The number of holds."""
         return len(self._held)
 
     def _expiry(self, hold: str, ttl_s: float) -> asyncio.TimerHandle:

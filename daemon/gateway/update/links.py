@@ -1,4 +1,4 @@
-"""Give the nodes of one engine equal paths for files that each of them keeps somewhere else.
+"""Give all nodes of one engine the same paths to files that each node stores in a different place.
 
 An engine sends one path to all of its ranks. On every node, that path is a symbolic link into the node's own home.
 """
@@ -50,7 +50,7 @@ class Links:
         return self.root / f"version-{hashlib.sha256(manifest.encode()).hexdigest()[:16]}"
 
     def restore(self) -> None:
-        """Make the links again that are gone. systemd empties the folder when its owner logs out."""
+        """Recreate missing links. systemd empties the folder when its owner logs out."""
         for name, target in list(self._targets.items()):
             if not (self.root / name).is_symlink():
                 self.put(name, target)

@@ -48,7 +48,7 @@ from .shared_check import SharedCheck
 _log: Final = structlog.get_logger(__name__)
 
 _MAX_SAMPLE_SHARE: Final = 0.5
-"""The delta check reloads the whole model in place of a larger sample, which would save little."""
+"""The largest share of the model in a sample. Above it, the delta check reloads the whole model."""
 _POLL_S: Final = 0.01
 _MAX_POLL_S: Final = 1.0
 _GENERATE_S: Final = 0.1
@@ -62,7 +62,7 @@ class VersionRefusedError(EngineError):
 
 
 class PartlyLoadedError(VersionRefusedError):
-    """The engine's loader leaves weights that the model needs on no rank. No reload changes that."""
+    """No rank loads some weights that the model needs. A reload cannot fix that."""
 
     remedy = "check that config.json fits the tensors, or use other parallelism options or another engine release"
 
@@ -103,7 +103,10 @@ class Loader:
         self._socket = address if isinstance(address, str) else str(address.absolute())
         self._timeout_s = timeout_s
         self.vet: Callable[[Load], Awaitable[None]] | None = None
-        """Sees each version of the model whose files are needed, before it is planned. It may raise EngineError."""
+        """A callback for each model version whose files are needed, called before planning.
+
+        It may raise EngineError.
+        """
         self._combine = lru_cache(2)(coverage.combine)
         self._base: tensor_names.Shapes = {}
         self._loaded: tensor_names.Shapes = {}
@@ -158,7 +161,7 @@ class Loader:
         return not (found and found.gap)
 
     async def _coverage(self, replies: list[Reply], settings: model_config.Settings) -> coverage.Coverage | None:
-        """Combine the workers' holdings. Returns None if one has an older plugin, because that may hold anything."""
+        """Combine the workers' holdings. Returns None if one has an older plugin, whose holdings are unknown."""
         if not (replies and all(reply.holdings for reply in replies)):
             return None
         reports = tuple(each for reply in replies for each in reply.holdings)
@@ -261,7 +264,7 @@ class Loader:
     async def clear_doubt(
         self, stream: str, applied: Applied, tensors: tuple[str, ...] | None, stall_s: float
     ) -> list[Reply]:
-        """Prove by the signed sums that the engine holds a version, including `tensors` (None for all).
+        """Verify against the signed sums that the engine holds a version, including `tensors` (None for all).
 
         Raises EngineError if it differs, if the sums cannot tell, or after `stall_s` without progress.
         """
@@ -291,7 +294,7 @@ class Loader:
         """Do the next slice of the pass with this name, against the signed sums of the version that the engine holds.
 
         A difference ends the pass, and one that only all ranks together show is in the first reply. Raises
-        EngineAnswerError if the sums cannot prove the weights. A gap between the ranks' parts also becomes the
+        EngineAnswerError if the sums cannot verify the weights. A gap between the ranks' parts also becomes the
         `relative_problem`.
         """
         if self.profile.relative_problem:
@@ -368,7 +371,7 @@ class Loader:
             if 0 < _share(replies) <= _MAX_SAMPLE_SHARE:
                 layers = tuple(sorted({layer for reply in replies for layer in reply.layers}))
                 return _share(await self._repeat(Sample(staged.manifest, layers), staged.timeout_s))
-            reason = f"a sample would have {_share(replies):.0%} of it"
+            reason = f"a sample of layers would cover {_share(replies):.0%} of the model"
         except (EngineAnswerError, EngineRefusedError) as error:  # as from an older plugin or daemon
             reason = error.args[0]
         _log.info("the delta check needs the whole model", reason=reason)
@@ -390,7 +393,7 @@ class Loader:
             await asyncio.sleep(min(_POLL_S + (now_s - read_s) / 20, _MAX_POLL_S))
 
     async def _check(self, load: Load, *, reloads: bool = True) -> list[Reply]:
-        """Raise VersionRefusedError unless a version fits the model. Return what the workers found in it."""
+        """Raise VersionRefusedError unless a version fits the model. Return the workers' inspection results."""
         if self._engine.name == "openai":
             return []  # its own reload route decides what it accepts
         refused = f"version {load.applied.version} cannot be loaded"

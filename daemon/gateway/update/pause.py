@@ -17,12 +17,15 @@ from .context import UpdateContext
 _log: Final = structlog.get_logger(__name__)
 
 RESUMES: Final = 3
-"""Attempts to resume the engine at once. After them, each poll tries again."""
+"""The number of immediate attempts to resume the engine. After them, each poll tries again."""
 _LAST_RESUME_S: Final = 1.5
 
 
 class PauseControl:
-    """Methods raise EngineError. Their callers hold the engine lock, except those of `for_trainer` and `at_exit`."""
+    """Pauses and resumes the engine.
+
+    Methods raise EngineError, and all but `for_trainer` and `at_exit` need the engine lock.
+    """
 
     def __init__(self, context: UpdateContext) -> None:
         self._engine, self._lock = context.engine, context.engine_lock
@@ -98,4 +101,4 @@ class PauseControl:
         try:
             await asyncio.wait_for(self.settle(), _LAST_RESUME_S)
         except (EngineError, TimeoutError) as error:
-            _log.warning("resume not confirmed", reason=str(error) or "the engine is busy")
+            _log.warning("the engine did not confirm the resume", reason=str(error) or "the engine is busy")

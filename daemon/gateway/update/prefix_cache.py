@@ -76,7 +76,10 @@ class PrefixCache:
             self.media_requests -= 1
 
     def _check_served(self) -> None:
-        """Compare by identity, because an equal version that was loaded again has another history."""
+        """Restart all sessions if the served weights changed.
+
+        Compares by identity, because a reloaded version has another history.
+        """
         models = [each for each in self._followers if not each.target.adapter]
         streams = [each.target.stream for each in models]
         served = {stream: applied for stream in streams if (applied := self._gate.applied(stream))}

@@ -21,7 +21,10 @@ _ASK_S: Final = 10.0
 
 
 class SharedCheck:
-    """One engine's own result, and the vouch for it. The workers never learn of a vouch, so they cannot repeat it."""
+    """One engine's own delta check result, and any vouch for it.
+
+    Workers never learn of a vouch, so they cannot pass it off as their own result.
+    """
 
     def __init__(self) -> None:
         self.ask: Callable[[], Awaitable[Vouches]] | None = None
@@ -33,7 +36,7 @@ class SharedCheck:
 
     @property
     def result(self) -> CheckResult | None:
-        """What the engine has found by itself, if anything."""
+        """The result of the engine's own delta checks, if any."""
         return self._own if self._own and (self._own.passed or self._own.failed) else None
 
     def note(self, replies: Sequence[Reply]) -> None:
@@ -48,7 +51,10 @@ class SharedCheck:
             self._own = CheckResult.of(key, passed, failed=any(each.failed for each in found))
 
     async def covers(self, staged: Sequence[Reply]) -> bool:
-        """Return whether a vouch replaces the check that these replies ask for. None does after an own failure."""
+        """Return whether a vouch replaces the check that these replies ask for.
+
+        No vouch applies once the engine's own check has failed.
+        """
         own = self._own
         if own is None or own.failed or self.ask is None:
             return False
@@ -65,8 +71,10 @@ class SharedCheck:
         if self._logged != (own.key, covered):
             self._logged = own.key, covered
             if covered:
-                _log.info("skipping the delta check, for which an issuer vouches", id=own.key.hex())
+                _log.info(
+                    "skipping the delta check, because an issuer vouches for an equal engine's result", id=own.key.hex()
+                )
             else:
-                remedy = "'patchswarm vouch grant' on the head lets one host's check serve all"
+                remedy = "'patchswarm vouch grant' on the head lets equal hosts share one host's check"
                 _log.info("this engine runs its own delta check", id=own.key.hex(), remedy=remedy)
         return covered

@@ -39,7 +39,10 @@ Meaning = dict[str, object]
 
 
 class StartupFiles:
-    """What the start-up files of one checkpoint folder mean. Construction, `compare` and `change_in` read files."""
+    """The normalized contents of one checkpoint's start-up files.
+
+    Construction, `compare` and `change_in` read files.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._settings = model_config.read_settings(folder)
@@ -47,7 +50,7 @@ class StartupFiles:
         """The files that were read last. Parsing a tokenizer at every step would take too long."""
         self._meaning = _DEFAULTS | self._last[1]
         self.setup = _setup(self._meaning, self._settings)
-        """A digest of the meaning, which is the same on every host."""
+        """A digest of the normalized contents, which is the same on every host."""
 
     def compare(self, folder: Path) -> tuple[str, str]:
         """Return the first difference for which an engine must start again on `folder`, or "", and its `setup`."""
@@ -117,7 +120,7 @@ def _picked(table: dict[str, Any], keys: Iterable[str]) -> Meaning:
 
 
 def _plain(value: object) -> object:
-    """Undo two respellings: a token as a table, and one token ID as a list."""
+    """Normalize two alternative spellings: a token written as a table, and a single token ID written as a list."""
     if isinstance(value, list) and len(value) == 1:
         return value[0]
     return value.get("content", value) if isinstance(value, dict) else value

@@ -95,7 +95,10 @@ class SupervisedUpdater(Updater):
             self.gate.dispatch(events.diagnosed(Fault.DOWN))
 
     async def wait_outdated(self) -> str:
-        """Wait until a version needs a new engine and it is this one's turn, and drain it for `drain_s`. Return why."""
+        """Wait until a version needs a restart and it is this engine's turn, then drain for `drain_s`.
+
+        Return the reason.
+        """
         while True:
             await self.turns.wait()
             until_s = time.monotonic() + _TURN_S

@@ -1,9 +1,9 @@
 """Switch the model to one version: lease it, stage it, drain, pause, load, check, label and resume.
 
 Invariant: the label changes only while the gate is closed and the engine is paused, after the engine has confirmed the
-load and every host has released its lease in good order, as `Group.holding` judges that. A failed delta or load is
-followed by a full reload, then by one that also aborts requests. If that fails too, the stream has no version until a
-later attempt succeeds.
+load and every host has released its lease successfully; see `Group.holding`. A failed delta or load is followed by a
+full reload, then by one that also aborts requests. If that fails too, the stream has no version until a later attempt
+succeeds.
 
 Two steps take a lease under a lock: the reload after a delta that had none, and a load that leaves a calibration.
 Neither does so if the lease would wait for a rebuild.
@@ -53,11 +53,11 @@ LOADS: Final = (False, False, True)
 """For each attempt at a load, whether it also aborts the running requests and clears the caches."""
 _RARE: Final = ("relative", "files_reason", "checked_share")
 _UNHEARD_S: Final = 0.1
-"""How long a pause waits for doubts that no poll has shown yet. One that is missed costs another reload."""
+"""How long a pause waits for doubts that no poll has shown yet. A missed doubt costs another reload."""
 
 
 class PutOffError(Exception):
-    """Ends an attempt before the pause, without a failure. The state says what has to happen first."""
+    """Postpones an update attempt before the pause. It is not a failure, and the state says what must happen first."""
 
 
 class MoveInfo(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ class MoveInfo(msgspec.Struct, frozen=True):
     checked: bool = False
     """The delta was compared with a reload, which the pause includes."""
     relative: bool = False
-    """The delta had steps instead of values, and was checked against the signed sums."""
+    """The delta had differences instead of values, and was checked against the signed sums."""
     files_reason: str = ""
     """Why the update needed the files, on a host that rebuilds them on demand."""
     checked_share: float = 0.0
@@ -169,7 +169,7 @@ class VersionSwitch:
         return report
 
     def on_overwritten_weights(self) -> list[Admission]:
-        """Return the running requests for which the present weights cannot vouch.
+        """Return the running requests that may have used wrong weights which a check can no longer detect.
 
         A relative delta keeps a wrong element wrong. Any other update may have overwritten one that they have used.
         """
@@ -184,7 +184,7 @@ class VersionSwitch:
         _log.info("moved", **fields, paused_s=round(report.paused_s, 3), **rare)
 
     async def _plan(self, load: Load, size_bytes: int) -> LoadPlan:
-        """Stage the version, unless a restart or a mismatch came between the choice of this update and its lock."""
+        """Stage the version, unless a restart or a mismatch occurred while this update waited for its lock."""
         is_outdated = not planning.is_wanted(self._state, load) if load.before else not load.path
         if is_outdated or self._state.doubters or self._state.mismatches & {"files", "source"}:
             raise PutOffError
@@ -317,7 +317,7 @@ class VersionSwitch:
                 failure, was_wrong = error, was_wrong or isinstance(error, FilesDifferError)
                 continue
             if plan.method == "delta" and self._gate.applied(load.stream) is None:
-                failure = EngineAnswerError("the weights that it was applied to are no longer known")
+                failure = EngineAnswerError("the weights that the delta was applied to are no longer known")
                 continue
             return load, plan, attempt, lease
         why = f"loading version {version.version} failed: {failure}"
@@ -325,9 +325,12 @@ class VersionSwitch:
         raise failure
 
     async def _require_same_process(self) -> None:
-        """Raise EngineGoneError after an unseen restart. vLLM's label has its own call, which a new process accepts."""
+        """Raise EngineGoneError after an unseen restart.
+
+        vLLM's label is set separately, and a new process would accept it.
+        """
         if self._gate.has_stalled and not await self._context.engine.has_kept_pause():
-            raise EngineGoneError("the engine has restarted while the gateway stood still", remedy="")
+            raise EngineGoneError("the engine has restarted while the gateway was stalled", remedy="")
 
     async def _release(
         self,
@@ -373,7 +376,12 @@ class VersionSwitch:
         """Lease the files after a delta has failed without them."""
         limit_s = self._context.limits.load_s
         try:
-            with phase(_log.info, "waiting for the files in a pause", quiet_s=USUALLY_BRIEF_S, stream=version.stream):
+            with phase(
+                _log.info,
+                "waiting for the version's files while the engine is paused",
+                quiet_s=USUALLY_BRIEF_S,
+                stream=version.stream,
+            ):
                 async with asyncio.timeout(limit_s):
                     return await self._context.model.unless_silent(self.lease(version, reason, holds))
         except TimeoutError:

@@ -1,6 +1,6 @@
 """Wait for an engine's turn in the fleet to restart or to do a long reload. `protocol.gossip.turns` decides.
 
-Invariant: only a version that this host has vetted makes either necessary. The fleet decides no more than when.
+Invariant: only a version that this host has checked makes either necessary. The fleet decides only the timing.
 
 Locking: none. An update that has to wait is put off, so it keeps no lock or lease, and is planned again in its turn.
 """
@@ -31,7 +31,7 @@ _NO_DAEMON: Final = "waits for the daemon"
 
 
 class Turns:
-    """One engine's part in the fleet's turns."""
+    """One engine's place in the fleet's queue for restarts and long reloads."""
 
     def __init__(self, context: UpdateContext) -> None:
         self.times = ReloadTimes()
@@ -54,7 +54,7 @@ class Turns:
         return "; ".join(filter(None, self._delays.values()))
 
     def turn(self) -> Turn:
-        """Return what the other engines are told."""
+        """Return this engine's queue state, which is reported to the other engines."""
         self._state.needed_restart()
         model, is_suspended, reload = self._state.model, Fault.SUSPENDED in self._state.faults, self._reload
         if reload in {Reload.SERVING, Reload.WAITING} and (self._state.blocked or not model.applied):
@@ -79,7 +79,7 @@ class Turns:
                 elif self._state.model.applied is None or self._state.model.catches_up:
                     return  # it has no weights to go on with
                 elif cause := self._state.restarts.back_off(time.monotonic()):
-                    queue, why = None, f"that failed here: {cause}"
+                    queue, why = None, f"a restart has failed on this host: {cause}"
                 elif self.percent >= 100 or self._state.model.hold is not None:
                     return
                 else:
@@ -110,7 +110,8 @@ class Turns:
     async def begin_reload(self, version: VersionInfo, share: float, drain_s: float) -> bool:
         """Return whether an update that reloads this share of the model may begin. If not, it joins the queue.
 
-        In its turn, the routers first get time to turn away, and the running requests to end. None is cut for that.
+        In its turn, the routers first get time to turn away, and the running requests to end. No request is cancelled
+        for it.
         """
         limits = self._context.limits
         load_s = self.times.expected_s(share, version.size_bytes, limits.longest_s)
@@ -152,7 +153,10 @@ class Turns:
             self._enter(Reload.WAITING if goes_on else Reload.SERVING)
 
     def _is_urgent(self, queue: ReloadQueue, listed: FleetTurns | None) -> bool:
-        """Return whether the old version is not served anyway, or a barrier, a trainer or most requests wait."""
+        """Return whether an update is urgent.
+
+        It is if the old version is not served, or if a barrier, a trainer or most requests wait.
+        """
         model = self._state.model
         if self.percent >= 100 or model.applied is None or "trainer" in self._state.holds or self.is_unready():
             return True

@@ -1,4 +1,4 @@
-"""Keep one engine on the latest versions: assemble the parts that update and watch it, and do what `core` decides.
+"""Keep one engine on the latest versions: assemble the parts that update and watch it, and apply `core`'s decisions.
 
 Each stream has its own update task. All tasks share one event loop with the request handlers, and one state, `core`.
 
@@ -87,14 +87,14 @@ class Updater:
         self.verifier = EngineVerifier(context, verify_period_s, self.doubt_check)
         self.turns = self.switch.turns
         self.notes: list[Callable[[], str]] = [self.turns.note, self._hold_note]
-        """Each says what keeps a model that is still served from its next version, such as another of its nodes."""
+        """Reasons why a served model has not loaded its next version, such as a problem on another node."""
         self.on_hold: Callable[[], None] = lambda: None
         """Called when a hold is set, moved or released."""
         gate.dispatch(events.attached(self.loader.profile), quiet=True)
 
     @property
     def followers(self) -> Sequence[Follower]:
-        """One for each stream. They must call `wake`."""
+        """The followers, one for each stream. They must call `wake`."""
         return tuple(self.context.followers.values())
 
     @followers.setter
@@ -105,7 +105,10 @@ class Updater:
 
     @contextlib.contextmanager
     def following(self, follower: Follower) -> Iterator[None]:
-        """Have one more adapter in the block, which must run `keep_current`. Its requests may outlast the block."""
+        """Follow one more adapter during the block, which must run `keep_current`.
+
+        Its requests may outlast the block.
+        """
         self.followers = (follower,)
         self.gate.changed()
         try:
@@ -139,7 +142,7 @@ class Updater:
         )
 
     def delay(self) -> str:
-        """Return what keeps the model from its next version, or ""."""
+        """Return why the model has not loaded its next version, or ""."""
         return "; ".join(filter(None, (note() for note in self.notes)))
 
     def refusal(self, follower: Follower) -> str:
@@ -256,7 +259,7 @@ class Updater:
         return files
 
     async def _aim(self, least: VersionInfo) -> None:
-        """Admit no request before the engine has `least` and, if that goes well, the steps that have arrived since."""
+        """Block requests until the engine has reached `least` and, if possible, the steps that have arrived since."""
         goal = least
         with contextlib.suppress(LocalError, GroupNotReadyError, TimeoutError):
             backlog = await self.context.model.backlog(least.version) if self.state.uses_sums else None
@@ -267,7 +270,7 @@ class Updater:
         self.gate.dispatch(events.aimed(goal, identity(least).order))
 
     async def _by_deltas(self, follower: Follower, newest: VersionInfo) -> tuple[VersionInfo, MoveInfo | str]:
-        """Go towards `newest` without files. Return the last version tried, and its report or why it needs them.
+        """Update towards `newest` by deltas. Return the last version tried, and its report or why it needs files.
 
         Deltas do not grow for an engine that loses ground. If its drains are the cause, new requests wait instead, so
         that one drain serves for all the deltas up to `newest`. They wait no longer for a delta than a drain took.

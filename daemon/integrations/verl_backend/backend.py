@@ -62,7 +62,7 @@ class _RemoteLedger:
 
 
 class FleetClient(LLMServerClient):
-    """What the agent loops call. Each of their processes gets a copy, and sends its requests to the router itself."""
+    """The agent loops' client. Each of their processes gets a copy, and sends its requests to the router itself."""
 
     def __init__(self, config: Any, options: Options, policy: Policy, ledger: Any, same_keys: bool = False) -> None:
         super().__init__(config)
@@ -131,7 +131,7 @@ class FleetReplica(RolloutReplica):
         return metrics
 
     def client(self, config: Any, kind: type, ranks: list[int]) -> FleetClient:
-        """Return what stands in for verl's client class `kind`, and say where it differs."""
+        """Return the replacement for verl's client class `kind`, and log how it differs."""
         is_async = issubclass(kind, FullyAsyncLLMServerClient)
         differences = list(self.setup.differences(is_async=is_async))
         if kind not in {LLMServerClient, FullyAsyncLLMServerClient}:

@@ -27,7 +27,7 @@ _SESSIONS: Final = 100_000
 _BANNED: Final = -100.0
 """The lowest logit bias that vLLM takes."""
 MAX_BIASES: Final = 1024
-"""vLLM's worker raises an error for a request with more."""
+"""The most logit biases in a request. vLLM's worker raises an error for more."""
 
 
 class Steps(Protocol):
@@ -42,7 +42,7 @@ class Steps(Protocol):
 
 @dataclass(frozen=True)
 class Policy:
-    """What verl's rollout and model configurations say about every request.
+    """The settings from verl's rollout and model configurations that apply to every request.
 
     `sampling` holds defaults. `routing` is (layers, experts per token) if the routed experts are wanted.
     `placeholders` are a vision model's tokens for an image and a video. A sampled one would crash the actor.
@@ -226,7 +226,7 @@ class Generator:
         }
 
     def _request(self, session: str, prompt_ids: list[int], given: Mapping[str, Any]) -> tuple[Request, int]:
-        """Return the request, and its token limit before the context has cut that."""
+        """Return the request, and its token limit before it was capped at the context length."""
         policy, sampling = self._policy, {**self._policy.sampling, **given}
         if sampling.get("prompt_logprobs") is not None or sampling.get("n", 1) != 1:
             raise BadInputError("the patchswarm rollout returns one sample and no prompt logprobs: remove that option")
@@ -264,7 +264,7 @@ class Generator:
         images = Images(await asyncio.to_thread(tuple, map(_data_url, given)), token_id, kwargs)
         if (places := images.collapsed(request.prompt_ids).count(token_id)) != len(given):
             raise BadInputError(
-                f"a prompt has places for {places} images, and comes with {len(given)}",
+                f"a prompt has {places} image placeholders, but {len(given)} images",
                 remedy="pass the images of all turns, and do not truncate the prompt",
             )
         self._has_seen_images = True

@@ -39,7 +39,7 @@ class Ledger:
             self._changed.notify_all()
 
     async def make_due(self, step: int) -> None:
-        """Require this step of all later requests, less `max_lag`."""
+        """Require this step, minus `max_lag`, for all later requests."""
         async with self._changed:
             self._due.append(step)
             self._changed.notify_all()

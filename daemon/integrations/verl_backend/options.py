@@ -49,7 +49,10 @@ def options_of(given: Mapping[str, Any]) -> Options:
             remedy=f"give endpoint and any of {', '.join(Options.__struct_fields__[1:])}",
         ) from None
     if options.adapter and options.model not in {None, options.adapter}:
-        raise BadInputError("requests name the adapter instead of the model", remedy="remove patchswarm.model")
+        raise BadInputError(
+            "patchswarm.model conflicts with patchswarm.adapter, because requests must name the adapter",
+            remedy="remove patchswarm.model",
+        )
     stream = options.stream or settings_of().stream
     formats = formats_for(stream, options.formats, quantize_like=options.quantize_like, fp8_block=options.fp8_block)
     if formats and options.adapter:

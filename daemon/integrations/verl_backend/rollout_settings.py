@@ -16,13 +16,13 @@ _APPLIED: Final = """
     prompt_length response_length max_model_len calculate_log_probs topk_log_probs enable_rollout_routing_replay
 """
 _REPORTED: Final = "quantization_config_file qat skip_tokenizer_init router_config_path limit_images"
-"""`Setup` or the actor refuses these, or says how the fleet differs."""
+"""The settings that `Setup` or the actor refuses, or reports as differing on the fleet."""
 _OF_VERL: Final = """
     mode n do_sample over_sample_rate log_prob_micro_batch_size log_prob_micro_batch_size_per_gpu
     log_prob_use_dynamic_bsz log_prob_max_token_len_per_gpu moe_load_balance_metrics_interval custom trace
     checkpoint_manager_class checkpoint_engine
 """
-"""verl's trainer and agent loops apply these with any backend."""
+"""The settings that verl's trainer and agent loops apply with any backend."""
 _OF_HOSTS: Final = """
     nnodes n_gpus_per_node data_parallel_size expert_parallel_size tensor_model_parallel_size
     pipeline_model_parallel_size moe_tensor_parallel_size gpu_memory_utilization standalone_gpu_memory_utilization
@@ -31,7 +31,7 @@ _OF_HOSTS: Final = """
     external_kv_cache_invalidation prefix_cache_namespace load_format layered_summon layer_name_map sglang_engine_mode
     disable_log_stats prometheus profiler server disaggregation
 """
-"""These concern the placement, speed and monitoring of verl's own engines. They do not change samples."""
+"""The settings for the placement, speed and monitoring of verl's own engines. They do not change samples."""
 _SECTIONS: Final = {
     "val_kwargs": "temperature top_k top_p do_sample n",
     "quantization": "linear moe moe_activation ignore config_file",
@@ -65,7 +65,7 @@ def unknown(config: Any, prefix: str = "rollout.") -> Iterator[Setting]:
 
 
 def _default(name: str, of_class: Any) -> Any:
-    """Return the value that a user gets who sets nothing. verl's YAML goes before its dataclasses."""
+    """Return a setting's default value. verl's YAML takes precedence over its dataclasses."""
     text = (importlib.resources.files("verl.trainer.config") / "_generated_ppo_trainer.yaml").read_text()
     return OmegaConf.select(OmegaConf.create(text), f"actor_rollout_ref.{name}", default=of_class)
 

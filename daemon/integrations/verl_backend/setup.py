@@ -26,7 +26,10 @@ from .rollout_settings import unknown
 _SGLANG_MARGIN: Final = 8
 """SGLang refuses a prompt within a few tokens of its context, which verl leaves at the model's."""
 _IS_OLDEST: Final = () < numbers(verl.__version__) < (0, 10)
-"""verl 0.9 calls a cut answer completed, and sends SGLang neither `ignore_eos` nor the end tokens."""
+"""Whether this is verl 0.9.
+
+It calls a truncated answer completed, and sends SGLang neither `ignore_eos` nor the end tokens.
+"""
 
 
 def _quantization(rollout: Any) -> str:
@@ -47,8 +50,8 @@ def _end_tokens(model: Any) -> tuple[int, ...]:
 class Setup:
     """One job's settings, from verl's RolloutConfig and HFModelConfig. Raises BadInputError.
 
-    `batch_invariant` says that a trainer's engine has that option, which verl also applies to vLLM.
-    Whatever would change the samples of a released script needs a binding declaration.
+    `batch_invariant` says that a trainer's engine has that option, which verl also applies to vLLM. Any setting that
+    would change the samples of an existing script applies only with a binding declaration.
     """
 
     def __init__(self, rollout: Any, model: Any, options: Options, *, batch_invariant: bool = False) -> None:
@@ -104,7 +107,7 @@ class Setup:
         return declarer_of(publisher).declaration or Declaration()
 
     def policy(self, ranks: Sequence[int], *, is_async: bool = False) -> Policy:
-        """Return what verl's servers with these replica ranks would add to each request. Raises BadInputError."""
+        """Return the `Policy` that verl's servers with these replica ranks would apply. Raises BadInputError."""
         rollout, routing, text = self._rollout, None, self._model.hf_config.get_text_config()
         if rollout.enable_rollout_routing_replay:
             if not getattr(text, "num_experts_per_tok", None):

@@ -22,14 +22,14 @@ from .conversion import checkpoint_groups
 from .template import Placeholder
 
 _TRAINING_ONLY: Final = ("velora_config", "monteclora_config")
-"""Variants that change only how LoRA is trained."""
+"""LoRA variants that affect only training, so engines can ignore them."""
 _TRAINING_STATE: Final = re.compile(r"\.lora_(velora|monteclora)_")
 _FUSED: Final = {"gate_up_proj": ".base_layer", "down_proj": ""}
-"""How vLLM tells the two parameters of fused experts apart."""
+"""The module names by which vLLM distinguishes the two parameters of fused experts."""
 _FUSED_IN_VLLM: Final = ("gemma4", "gpt_oss", "interns1_pro", "llama4", "qwen3_5", "qwen3_omni", "qwen3_vl")
-"""The model types for which vLLM takes PEFT's fused factors, and one whose experts are transposed without a mark."""
+"""The model types for which vLLM accepts PEFT's fused factors, and one type with implicitly transposed experts."""
 _SEPARATE_IN_VLLM: Final = "Qwen3_5MoeForCausalLM"
-"""The one class of those types for which vLLM takes only separate factors."""
+"""The only class of those model types for which vLLM needs separate factors."""
 _TOWER: Final = re.compile(r"\.(visual|(vision|audio)_(tower|model)|multi_modal_projector)\.")
 
 
@@ -37,7 +37,7 @@ class Layer(NamedTuple):
     """One pair of factors: A is (experts * rank, in), and B is (out, rank * experts)."""
 
     module: str
-    """Its name in PEFT's file."""
+    """The layer's name in PEFT's file."""
     rank: int
     scaling: float
     is_embedding: bool = False
@@ -47,7 +47,7 @@ class Layer(NamedTuple):
     is_transposed: bool = False
     """Whether that parameter is (experts, in, out)."""
     beside: tuple[tuple[str, tuple[int, ...]], ...] = ()
-    """The names and shapes of all the parameters of these experts."""
+    """The names and shapes of all parameters of the same experts module."""
 
     @property
     def names(self) -> tuple[str, str]:
@@ -63,7 +63,7 @@ class Conversion:
     groups: Sequence[Group]
     outputs: Mapping[str, Placeholder]
     settings: Mapping[str, Any] = field(default_factory=dict)
-    """What changes in its configuration."""
+    """The changes to the adapter's configuration."""
     warnings: Sequence[str] = ()
 
 
@@ -115,7 +115,7 @@ def plan(
     config: Mapping[str, Any],
     architectures: Sequence[str],
 ) -> Conversion:
-    """Plan the conversion of the `tensors` that PEFT would save. One that no engine serves stays as it is.
+    """Plan the conversion of the `tensors` that PEFT would save. An adapter that no engine serves is left unchanged.
 
     `architectures` are those of the base checkpoint, if it is known. An engine chooses its class by them.
     """
@@ -166,7 +166,7 @@ def _unchanged(tensors: Mapping[str, Placeholder]) -> list[Group]:
 
 
 def _by_owner(layers: Sequence[Layer]) -> list[list[Layer]]:
-    """Put the layers on one module of experts together."""
+    """Group the layers by the experts module that they adapt."""
     found = defaultdict(list)
     for each in layers:
         found[each.parameter.rpartition(".")[0] if each.experts > 1 else each.module].append(each)
@@ -244,7 +244,7 @@ def _experts(shape: tuple[int, ...], views: Mapping[str, View]) -> list[_Part]:
 def _convert(
     sources: Sequence[_Source], rank: int, scaling: float, whole: Mapping[str, Any]
 ) -> Iterator[tuple[str, Any]]:
-    """Pad the factors with zeros to `rank`, and multiply B by what its scaling exceeds `scaling`."""
+    """Pad the factors with zeros to `rank`, and multiply B by the ratio of the layer's scaling to `scaling`."""
     for layer, shape, parts in sources:
         if layer.rank:
             first, second = (whole[name].detach() for name in layer.names)

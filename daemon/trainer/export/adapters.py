@@ -28,7 +28,7 @@ class BaseWeights:
     adapted: set[str] = field(default_factory=set)
     """The weights to which an adapter is added."""
     replaced: set[str] = field(default_factory=set)
-    """The tensors that may differ from the base: the adapter is merged into them for now, or has its own copy."""
+    """The tensors that may differ from the base, because the adapter is temporarily merged in or has its own copy."""
     quantized: set[str] = field(default_factory=set)
     """The tensors of quantized layers, which may have been repacked on loading."""
 
@@ -111,7 +111,7 @@ def suspect_option(settings: Mapping[str, Any]) -> str:
 
 
 def initialization_warnings(settings: Mapping[str, Any]) -> list[str]:
-    """Judge an adapter by its configuration, because its base weights cannot be compared."""
+    """Return warnings based on an adapter's configuration, for when its base weights cannot be compared."""
     option = suspect_option(settings)
     return [f"{option} may have changed the base weights, which an adapter lacks: {ADVICE}"] if option else []
 

@@ -24,7 +24,7 @@ class Base:
     paths: Mapping[str, Path] = field(default_factory=dict)
     """The file of each tensor that engines load."""
     left_out: Sequence[str] = ()
-    """Files that may belong to the model, but that a version does not get."""
+    """Files that may belong to the model, but are not copied into versions."""
 
     def loaded(self) -> Known:
         """Return the tensors that engines load."""

@@ -1,4 +1,4 @@
-"""Notice that the weights under an adapter are not those of the base checkpoint, on which engines serve the adapter.
+"""Detect that an adapter's base weights differ from the base checkpoint, on which engines serve the adapter.
 
 Each rank compares its own shards with the files: first one row of each tensor, which shows any dense change, then the
 rest. That has a time limit, and continues at the next publish. A checksum on each tensor's device shows later changes.
@@ -55,7 +55,7 @@ class BaseChanges:
         self._first_sums: dict[tuple[str, object], int] = {}
         self._sums: dict[str, tuple[object, int]] = {}
         self._progress: dict[str, int] = {}
-        """How many pieces have been compared, for each tensor that has more."""
+        """The number of pieces compared so far, for each tensor that has pieces left."""
         self._compared: set[str] = set()
         self._changed: set[str] = set()
 
@@ -121,7 +121,7 @@ class BaseChanges:
                 self._changed.add(name)
 
     def _compare(self, tensors: Mapping[str, Any], deadline_s: float) -> None:
-        """Compare one piece of each tensor in turn, starting with those of which the least is known."""
+        """Compare one piece of each tensor in turn, starting with the tensors that have been compared least."""
         queue = deque(
             (name, islice(self._pieces(name, tensors[name]), done, None))
             for name, done in sorted(self._progress.items(), key=lambda each: each[1])

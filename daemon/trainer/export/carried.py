@@ -91,7 +91,7 @@ class Carried:
             if any(re.search(each, name) for each in skipped) and (same_class or not ENCODER.search(name))
         }
         self._names = sorted(safe)
-        self._drop([name for name in left if name not in safe], f"{type(model).__name__} has no place for them")
+        self._drop([name for name in left if name not in safe], f"{type(model).__name__} has no matching parameters")
 
     def added_to(self, export: Export, fp8_block: int | None, *, power_of_two: bool = False) -> Export:
         """Return `export` with the carried tensors. FP8 ones are dequantized unless the version has their format."""

@@ -37,7 +37,7 @@ class _KeepViews(TorchFunctionMode):
 def checkpoint_groups(model: Any, state: Mapping[str, Any]) -> tuple[list[Group], dict[str, Any]]:
     """Return the groups that convert `state`, and a meta tensor with each output's shape and dtype.
 
-    The groups need the model, but do not keep it alive.
+    The groups need the model, but hold no strong reference to it.
     """
     revert, shared_view = _reverter(model), cache(View)
     with torch.inference_mode(False):  # inference tensors do not track their base

@@ -60,7 +60,10 @@ class Choice:
 
 
 def check_request(model: Any, block: int) -> None:
-    """Raise BadInputError for a bad block size or a model that is quantized already. None stands for a mapping."""
+    """Raise BadInputError for a bad block size or a model that is quantized already.
+
+    Pass None as the model of a mapping.
+    """
     if isinstance(block, bool) or block < 1:
         raise BadInputError(f"fp8_block={block!r} is not a block size", remedy="pass a number such as 128, or None")
     if model is not None and getattr(model.config, "quantization_config", None):
@@ -92,7 +95,7 @@ def choose(export: Export, model: Any, block: int, *, power_of_two: bool = False
 
 
 def _choose(export: Export, model: Any, block: int) -> tuple[set[str], dict[str, list[str]]]:
-    """Return the outputs to quantize, and by reason the projections whose kind of layer or shape rules that out."""
+    """Return the outputs to quantize, and the projections that cannot be quantized, grouped by reason."""
     modules = {prefix[:-1]: module for prefix, _, module in plain_modules(model)}
     decoder = {id(each) for each in model.get_decoder().modules()}
     in_fp32 = tuple(getattr(model, "_keep_in_fp32_modules", None) or ())
@@ -120,9 +123,9 @@ def _choose(export: Export, model: Any, block: int) -> tuple[set[str], dict[str,
                     "loaders do not all read block FP8 for fused 3-D experts or a model's own kinds of layer"
                 ].append(name)
             elif any(side % block for side in export.specs[name].shape):
-                reasons["a side is not a multiple of the block, which also holds back the layers beside them"].append(
-                    name
-                )
+                reasons[
+                    "a dimension is not a multiple of the block size, which also leaves related layers unquantized"
+                ].append(name)
             elif not any(fnmatch.fnmatchcase(name, pattern) for pattern in export.cast.keep):
                 chosen.add(name)
     projections = {

@@ -1,4 +1,4 @@
-"""Read from a base checkpoint in block FP8 which weights a version quantizes: those that have scales there.
+"""Quantize the same weights as a base checkpoint in block FP8: those that have scales in that checkpoint.
 
 Engines load that base, so they load a version with the same tensors and `quantization_config`. This holds for layers
 that `fp8.choose` avoids too, such as DeepSeek's `kv_a_proj_with_mqa`, whose 576 rows end in a partial block.
@@ -53,7 +53,7 @@ class Fp8Base:
     def conflict(self, keep: Sequence[str], latest: Known | None) -> str | None:
         """Return why a version cannot be quantized like the base, or None. `latest` is a layout that must stay."""
         if any(fnmatch.filter(self.names, pattern) for pattern in keep):
-            return "keep exempts some of its FP8 weights"
+            return "the keep argument excludes some of its FP8 weights"
         before = {name for name, (dtype, _) in (latest or {}).items() if dtype == FP8}
         if latest and before and before != self.names and before != self.names & latest.keys():
             return "the latest version has other weights in FP8, so pass layout_change=True once to follow the base"

@@ -100,7 +100,7 @@ def _only(parameters: Mapping[Any, Any], keys: frozenset[Hashable]) -> dict[Any,
 
 
 def _own_part(sizes: Mapping[str, int]) -> frozenset[str]:
-    """Divide tensors evenly among the ranks that get the same ones, and return this rank's."""
+    """Divide tensors evenly among the ranks that compute the same ones, and return this rank's share."""
     digest = hashlib.sha256(repr(list(sizes.items())).encode()).digest()
     digests = collective.from_all_ranks(digest)
     rank = collective.distributed().get_rank() if len(digests) > 1 else 0

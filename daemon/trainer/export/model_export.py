@@ -78,7 +78,7 @@ class ReadModel:
     """A model whose state dict has been read, which may have taken a gather. Several exports can share it."""
 
     module: Any
-    """None for a mapping."""
+    """The torch module, or None if the model is a mapping."""
     state: Mapping[str, Any]
 
 
@@ -130,7 +130,7 @@ class ModelExporter:
         return self._served.get((base, latest), merge)
 
     def saved_adapter_warnings(self, directory: Path) -> list[str] | None:
-        """Judge a saved adapter by the base weights of its live model. Return None if those are not at hand."""
+        """Return a saved adapter's warnings from its live model's base weights, or None if those are unavailable."""
         model = self._adapted() if self._adapted else None
         if model is None or not (saved := saved_settings(directory)):
             return None
@@ -162,7 +162,7 @@ class ModelExporter:
         return self._reference[1]
 
     def settle_scales(self) -> None:
-        """Note that a publish has succeeded, so that the rule for scales which it followed is the stream's."""
+        """Record that a publish has succeeded, so the scale rule that it used is now the stream's rule."""
         if self._reference is not None:
             self._reference[1].scaling.settle()
 
@@ -247,7 +247,7 @@ class ModelExporter:
     def _reused(self, plan: Callable[..., Export], model: Any, *inputs: object, also: object = None) -> Export:
         """Return `plan(model, *inputs)`, or the last template if the inputs are the same.
 
-        An outline among them stands for the model. `also` has whatever else the plan reads.
+        The model is represented by an `_Outline` among the inputs. `also` holds any other values that the plan reads.
         """
         return self._template.get((plan.__name__, *inputs, also), partial(plan, model, *inputs))
 

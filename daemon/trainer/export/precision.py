@@ -70,7 +70,7 @@ def may_widen(served: Known, latest: Known | None) -> bool:
     """Return whether "auto" gives a 16-bit tensor the FP32 that it has in `served`.
 
     FP32 tensors in a 16-bit checkpoint are deliberate, and the engines of an FP32 stream run in FP32. An FP32 base
-    alone says nothing: widening a 16-bit model would only double its size.
+    alone is no reason to widen: widening a 16-bit model would only double its size.
     """
     return main_dtype(served) in HALVES or main_dtype(latest or {}) in ("F32", "F64")
 
@@ -90,7 +90,7 @@ def other_halves(specs: Mapping[str, Spec], served: Known) -> list[str]:
 
 
 def master_warnings(specs: Mapping[str, Spec], served: Known, dtype: Any) -> list[str]:
-    """Return a warning if a checkpoint is mostly FP32, or not in the served 16-bit dtype, without the caller asking."""
+    """Return a warning if a checkpoint is mostly FP32, or not in the served 16-bit dtype, and no dtype was given."""
     if is_auto(dtype) and (names := other_halves(specs, served)):
         ours, theirs = (TORCH[each] for each in (specs[names[0]].dtype, served[names[0]][0]))
         problem = f"the model was {theirs} before, but a cast would alter {counted(names)}, now {ours}"

@@ -42,7 +42,7 @@ _FREQUENCIES: Final = re.compile(r"\.inv_freq$")
 _UNTRAINED: Final = re.compile(f"{CALIBRATED.pattern}|{_FREQUENCIES.pattern}")
 _PROJECTOR: Final = re.compile(r"(mm|modal)_projector")
 _INCIDENTAL: Final = re.compile(r"^_|dtype|quantiz|version|architectures|auto_map|use_cache|dropout|_token_id|tie_word")
-"""Matches the settings in which a trainer's config.json may differ without computing another function."""
+"""Matches the config.json settings that may differ on the trainer without changing the model's output."""
 _SAMPLE_BYTES: Final = 1024
 
 
@@ -115,7 +115,7 @@ class Reference:
         cast = replace(self._cast, keep=(keep,) if isinstance(keep, str) else tuple(keep))
         if kept := [name for pattern in cast.keep for name in fnmatch.filter(self._weights, pattern)]:
             raise BadInputError(
-                f"keep exempts {counted(kept)} that {self.directory} quantizes",
+                f"the keep argument excludes {counted(kept)} that {self.directory} quantizes",
                 remedy="narrow the pattern, or name a checkpoint that leaves them unquantized",
             )
         return cast
@@ -234,7 +234,7 @@ class Reference:
             )
         remedy = "name a quantized checkpoint of this model, and pass the tensors under its names"
         if unknown:
-            raise BadTensorError(f"{self.directory} has no place for {counted(unknown)}", remedy=remedy)
+            raise BadTensorError(f"{self.directory} has no counterpart of {counted(unknown)}", remedy=remedy)
         for name, spec in specs.items():
             if name in self.served and spec.shape != (shape := self.served[name][1]):
                 raise BadTensorError(

@@ -16,7 +16,7 @@ from ..tensors.description import Export, Group
 
 
 class Placeholder(NamedTuple):
-    """All that planning may know of a tensor."""
+    """A tensor's description without its data. Planning may use nothing else of the tensor."""
 
     shape: tuple[int, ...]
     library: type
@@ -30,7 +30,7 @@ def placeholders(state: Mapping[str, Any]) -> dict[str, Placeholder]:
 
 
 def traits_of(model: Any) -> object:
-    """Return what planning reads from a transformers model besides its tensors, in a form that can be compared."""
+    """Return the properties of a transformers model that planning reads, besides its tensors, in a comparable form."""
     from .conversion import conversion_rules
 
     layers = [(name, type(each), bool(getattr(each, "has_bias", False))) for name, each in model.named_modules()]
@@ -52,5 +52,5 @@ def bound(template: Export, state: Mapping[str, Any], model: Any) -> Export:
 
 
 def _convert(_model: Any, group: Group, whole: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
-    """Convert a group. The first argument keeps the model alive for a background publish, which a template does not."""
+    """Convert a group. The first argument keeps the model alive during a background publish, unlike the template."""
     return group.convert(whole)

@@ -55,7 +55,7 @@ class Trace:
 
 
 def trace(convert: Convert, parameters: Mapping[Any, Any]) -> Trace:
-    """Run a conversion on stand-ins for the parameters. Raises whatever it raises, as when it reads a value."""
+    """Run a conversion on stand-ins for the parameters. Its errors propagate, as when it tries to read a value."""
     result = Trace()
     stand_ins = {key: _stand_in(key, tensor, result.computed) for key, tensor in parameters.items()}
     previous: frozenset[Hashable] = frozenset()

@@ -1,4 +1,4 @@
-"""Remember what a publish needs to know from the daemon, so that a snapshot can proceed while the daemon restarts."""
+"""Cache the daemon's answers that a publish needs, so that weights can be copied while the daemon restarts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class StreamCache:
         return self._root
 
     def latest(self, target: Target) -> Known | None:
-        """Return the latest version's tensors. In an outage that is waited out, the remembered ones stand in."""
+        """Return the latest version's tensors. While an outage is waited out, return the cached ones."""
         stream = target.stream
         self._last.setdefault(stream, None)
 

@@ -18,7 +18,7 @@ from .request import Request
 
 
 class Checker:
-    """Judges a version's names, dtypes and shapes against the latest version and the exporter's base checkpoint."""
+    """Checks a version's names, dtypes and shapes against the latest version and the exporter's base checkpoint."""
 
     def __init__(self, exporter: ModelExporter) -> None:
         self._exporter = exporter
@@ -26,7 +26,7 @@ class Checker:
         self._warned: Memo[tuple[list[str], list[str]]] = Memo()
 
     def check(self, specs: Mapping[str, Spec], request: Request, export: Export | None = None) -> None:
-        """Raise if these tensors may not follow the latest version. What has just passed is not checked again."""
+        """Raise if these tensors may not follow the latest version. The last accepted layout is not checked again."""
         expected = export and (export.omitted, export.quantization and export.quantization.required)
         options = request.allow_incomplete, request.layout_change
         uses_base = is_auto(request.dtype) and request.latest is not None and not request.layout_change
@@ -59,7 +59,7 @@ class Checker:
         check_layout(request.target.stream, latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
 
     def warnings(self, specs: Mapping[str, Spec], request: Request, export: Export | None) -> list[str]:
-        """Return how a version with these tensors departs from its base and from what the engines serve."""
+        """Return warnings about how these tensors differ from the base checkpoint and from the served version."""
         if export and export.quantization and export.quantization.reference:  # that decides what a version has
             return [*export.warnings, *export.departures()]
         served, paths, dtype = self._exporter.served(request.latest)[0], self._exporter.base().paths, request.dtype

@@ -49,7 +49,7 @@ class Dispatcher:
             return self._sender.send_staged(staged, request)
 
     def checked(self, plan: Plan, request: Request) -> Finish:
-        """Return the function that does `publish`. With formats, check first, so that a refusal publishes none."""
+        """Return a function that runs `publish`. With formats, check now, so that a refusal publishes no format."""
         if request.target.format and isinstance(plan, Export):
             self._checker.check(plan.specs, request, plan)
             with_checked_basis(plan)
@@ -64,7 +64,7 @@ class Dispatcher:
         return self._snapshot_on_disk(self._stager.stage(plan, request), request)
 
     def has_room_for_copy(self, target: Target, local_ranks: int, world: int) -> bool:
-        """Return whether RAM holds a snapshot like the last version, if `local_ranks` of `world` run here."""
+        """Return whether RAM holds a copy the size of the last version, if `local_ranks` of `world` run here."""
         size_bytes = target.last.full_bytes if target.last else 0
         if not (is_whole := bool(self._sent_layouts)):  # one rank copies all of an unsharded model
             size_bytes = size_bytes * local_ranks // world

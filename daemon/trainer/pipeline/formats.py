@@ -1,4 +1,4 @@
-"""Publish one step in each of a publisher's formats, until all have it under one number.
+"""Publish one step in each of a publisher's formats, and repeat until all have the same version number.
 
 Each format has stages of its own. The head chooses the number: it gives the same one to the versions that carry the
 same step ID, and never to another step. A publisher without formats has one output, with an empty name.
@@ -31,12 +31,12 @@ from .stages import Stages
 
 _log: Final = logging.getLogger("patchswarm")
 _ROUNDS: Final = 4
-"""A round is repeated only if a head was lost or another publish came between two formats."""
+"""The most rounds of sending. A round is repeated only if a head was lost or another publish intervened."""
 
 
 @dataclass(frozen=True)
 class Output:
-    """What one format of one publish is made with."""
+    """The stages, request and quantization options for one format of one publish."""
 
     stages: Stages
     request: Request
@@ -51,7 +51,7 @@ class Output:
 
     @contextlib.contextmanager
     def named_in_errors(self) -> Iterator[None]:
-        """Begin an error's message with the format."""
+        """Prefix the messages of errors in the block with the format's name."""
         try:
             yield
         except LocalError as error:
@@ -64,18 +64,18 @@ class Output:
 
 
 class Formats:
-    """A publisher's formats, with what each keeps from one publish to the next."""
+    """A publisher's formats, with the state that each keeps between publishes."""
 
     def __init__(self, recipes: Mapping[str, Recipe], stages: Mapping[str, Stages], patience: Patience) -> None:
         self.recipes = recipes
         self.stages = stages
         self.results: dict[str, PublishResult] = {}
         self.main: dict[tuple[str, bool], str] = {}
-        """What `find_main` said, by stream and by whether all ranks asked. A rank may also publish alone."""
+        """The results of `find_main`, by stream and by whether all ranks asked. A rank may also publish alone."""
         self._patience = patience
 
     def find_main(self, stream: str) -> str:
-        """Ask which format the stream itself holds. If none yet, that is the first. Raises LocalError."""
+        """Ask the daemon which format the main stream holds. A new stream gets the first format. Raises LocalError."""
 
         def ask() -> ClusterStreams:
             self._patience.require_caught_up()
@@ -86,8 +86,9 @@ class Formats:
         own = (name for name, each in known.items() if name and each == stream)
         if not (main := next(own, None) or next((name for name in self.recipes if name not in known), None)):
             raise BadInputError(
-                f"stream {stream} has no version with a format of its own, and these formats have other streams",
-                remedy="also name the format that the stream itself is to hold",
+                f"stream {stream} does not hold a format itself yet, and each named format already has a separate "
+                "stream",
+                remedy="also name the format that the main stream should hold",
             )
         used = {each.stream for each in cluster.streams if each.version is not None and not each.deleted}
         for name in self.recipes.keys() - {main, *known}:
@@ -130,7 +131,7 @@ def _is_block_fp8(output: Output) -> bool:
 def publish_all(
     sends: Sequence[tuple[Output, Finish]], note: Callable[[Output, PublishResult], PublishResult]
 ) -> PublishResult:
-    """Send each format, and then again those that got a lower number than another. `note` sees each version.
+    """Send each format, then resend those that got a lower number than another. `note` is called for each version.
 
     The result is the first format's, with the sizes and warnings of all. If a format fails, the others still get the
     version, and then its error is raised. Only an outage, which they would all wait for in turn, ends that early.
@@ -160,7 +161,7 @@ def publish_all(
             return _joined(results, first)
     numbers = ", ".join(f"{each.version} in {name}" for name, each in results.items())
     raise PublishBusyError(
-        f"these weights have no common number, but {numbers}, because something else keeps publishing the stream",
+        f"the formats got different version numbers ({numbers}), because another publisher is writing to the stream",
         remedy="stop the other publisher, and publish again",
     )
 

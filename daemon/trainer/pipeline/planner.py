@@ -107,7 +107,10 @@ class Planner:
         )
 
     def scale_rule(self, target: Target, quantize_like: Name | None, *, is_rank: bool = False) -> Found:
-        """Return the stream's rule. A rank does not wait for it, because the ranks wait out an outage together."""
+        """Return the stream's scale rule.
+
+        A rank does not wait for the daemon, because ranks wait out outages together.
+        """
         if quantize_like is None:
             return Rule.SERVED
         if (scaling := self._exporter.reference(quantize_like).scaling).is_settled:

@@ -1,4 +1,4 @@
-"""The values that every stage of a publish gets."""
+"""Define the values that every stage of a publish receives."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RANKS_TIMEOUT_S: Final = 600.0
 
 @dataclass(frozen=True)
 class Target:
-    """A publisher's settings and previous result. Take it after a background publish has ended, which sets `last`."""
+    """A publisher's settings and previous result. Create it after any background publish has ended and set `last`."""
 
     stream: str
     client: Client
@@ -28,7 +28,7 @@ class Target:
     shard_bytes: int
     last: PublishResult | None
     format: Format | None = None
-    """With formats, `stream` and `last` are those of this one."""
+    """The format to publish, if any. `stream` and `last` then refer to that format."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,10 @@ class Request:
     held: ExitStack = field(default_factory=ExitStack)
     """Releases the copies of the weights, once no format may have to be sent again."""
     check_source: Callable[[], None] = lambda: None
-    """Runs before each attempt to send a directory, and raises if that no longer has the step of the other formats."""
+    """Runs before each attempt to send a directory.
+
+    Raises if the directory has changed since another format was sent.
+    """
 
     def __post_init__(self) -> None:
         require_label(self.label)

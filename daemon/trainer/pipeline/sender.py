@@ -84,11 +84,11 @@ class CheckpointSender:
         return self._repeat(partial(self._send_once, directory, request), request)
 
     def send_staged(self, staged: Prepared, request: Request) -> PublishResult:
-        """Do `send_directory` for a snapshot, and add its warnings."""
+        """Like `send_directory`, for a staged checkpoint, whose warnings are added to the result."""
         return self._finish(staged, self.send_directory(staged.path, request))
 
     def send_copy(self, staged: Staged, request: Request, copy: HostCopy, copied: CopiedCheckpoint) -> PublishResult:
-        """Do `send_staged` for files that `copy` holds. They are spilled if the daemon cannot take them from RAM."""
+        """Like `send_staged`, for files in `copy`. They are spilled to disk if the daemon cannot read them from RAM."""
 
         def send(version: int | None) -> PublishResult:
             with copy.lock:

@@ -19,7 +19,7 @@ from .stager import Stager
 
 
 class Stages:
-    """The stages, with what they keep from one publish to the next."""
+    """One publisher's stages, with the state that they keep between publishes."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Check that what a version copies from the served checkpoint fits the trainer's weights.
+"""Check that the tensors which a version copies from the served checkpoint fit the trainer's weights.
 
 Smoothing and rotation keep a model's function, but change the basis of its activations. The trainer's weights undo that
 change, so calibrated scales, draft layers and encoders that were made for the other basis would be wrong. The same
@@ -35,10 +35,16 @@ from .weights import Weight
 ROWS: Final = 64
 """A sample comes from this many first rows of a matrix, or of the first expert of a stack."""
 _COLUMNS: Final = 512
-"""Enough for a rotation within heads. One of the hidden states needs whole rows, but shows in every layer."""
+"""The sampled columns, which suffice to detect a rotation within heads.
+
+A rotation of the hidden states needs whole rows, but shows in every layer.
+"""
 _MOST_ELEMENTS: Final = 1 << 26
 _UNSCALED: Final = 4
-"""FP8 values without their scales have a larger peak than this, and than this many times the weights' peak."""
+"""The threshold for FP8 values that lack their scales.
+
+Their peak exceeds this, and this multiple of the weights' peak.
+"""
 
 _NUMBER: Final = re.compile(r"\.[0-9]+\.")
 _LATER_EXPERT: Final = re.compile(r"experts\.[1-9]")
@@ -87,7 +93,10 @@ class BasisCheck:
         self._was_accepted = False
 
     def check_whole(self, source: Export) -> list[str]:
-        """Judge an unquantized model that this process has whole, if that is due. Return the warnings."""
+        """Run the comparison, if it is due, on an unquantized model that this process holds whole.
+
+        Return the warnings.
+        """
         if self.warnings is None:
             groups = (each for each in source.groups if any(name in self._boxes for name in each.outputs))
             outputs = (each.convert({key: gathered(live) for key, live in each.inputs.items()}) for each in groups)
@@ -101,7 +110,10 @@ class BasisCheck:
         return [warning] if self._may_copy else []
 
     def sample(self, source: Export, parts: Iterable[tuple[str, Any, Box | None]]) -> Sample:
-        """Copy what `judge` needs from a rank's tensors. A part has its box, in which a stack counts as one matrix."""
+        """Copy the values that `judge` needs from a rank's tensors.
+
+        A part has its box, in which a stack counts as one matrix.
+        """
         found = []
         for name, part, box in parts:
             if name not in self._boxes:
@@ -181,8 +193,8 @@ class BasisCheck:
     def _refusal(self, name: str, kind: Relation, stale: list[str]) -> BadTensorError:
         tools = "SmoothQuant or AWQ" if kind == "smoothed" else "SpinQuant or QuaRot"
         return BadTensorError(
-            f"{self._directory} was {kind} relative to the trainer's weights, as by {tools}: the values of "
-            f"{name!r} show it, so the version cannot copy {counted(stale)} from there",
+            f"{self._directory} was {kind} relative to the trainer's weights, probably by {tools}, as the values of "
+            f"{name!r} show. So the version cannot copy {counted(stale)} from that checkpoint",
             remedy="name a checkpoint that was quantized from the trainer's weights without smoothing or rotation, "
             "or start the training from this one's dequantized weights",
         )
@@ -214,7 +226,7 @@ class BasisCheck:
         return boxes
 
     def _layers(self, samples: Sequence[Sample]) -> Iterator[dict[str, Pair]]:
-        """Yield both sides' samples of one layer at a time."""
+        """Yield the trainer's and the served checkpoint's samples, one layer at a time."""
         layers: defaultdict[str, list[tuple[str, Box, Floats]]] = defaultdict(list)
         for part in sorted((part for each in samples for part in each.parts), key=lambda each: each[:2]):
             layers[_layer(part[0])].append(part)

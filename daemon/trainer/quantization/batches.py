@@ -1,4 +1,4 @@
-"""Work on many small tensors in few launches, and wait for the device only once for many batches.
+"""Process many small tensors in few kernel launches, and wait for the device only once for many batches.
 
 A launch or a wait costs the host more time than a GPU needs for a small shard, and a rank may have 70,000 of those.
 Tensors of one kind are therefore copied into a *batch* of bounded size. Each batch's results go to pinned memory
@@ -31,7 +31,7 @@ class Job(Generic[T]):
     kind: Hashable
     """Equal for items that can share a batch."""
     item: T | None
-    """None needs no work, and only takes its place in the order and in the window."""
+    """The item to process. None needs no work, and only keeps its place in the order and in the window."""
     tensor: Any
     elements: int
 
@@ -112,6 +112,6 @@ def upload(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tenso
 
 
 def _pinned(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor | None:
-    """Return memory from torch's cache, which reuses it only after the copies that it takes part in."""
+    """Return pinned memory from torch's cache, which reuses it only after its pending copies have finished."""
     found = pin(prod(shape) * dtype.itemsize, 1) if device.type == "cuda" else []
     return found[0].view(dtype).view(shape) if found else None

@@ -48,7 +48,7 @@ class BlockFp8(_Fp8):
     side: int
     power_of_two: bool = False
     scales_dtype: str = "F32"
-    """Any other needs `power_of_two`, because it would round other scales."""
+    """The dtype of the scales. Any but F32 needs `power_of_two`, because it would round other scales."""
     keeps_scales = False
 
     @property

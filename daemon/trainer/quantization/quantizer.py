@@ -37,7 +37,7 @@ from .weights import NOT_FINITE, GlobalGains, Part, Weight
 _NVFP4_LIMIT: Final = 7 * 448
 """The largest peak that fits. Clipping it to NVFP4's maximum, 6 * 448, errs no more than rounding 5 * 448 does."""
 _UNKNOWN: Final = -(2**15)
-"""The exponent of a family of which a rank holds nothing, or only zeros."""
+"""The exponent that a rank reports for a family of which it holds no weights, or only zeros."""
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _DIVERGED: Final = "check whether the training has diverged"
 
@@ -255,7 +255,7 @@ class Quantizer:
     # -- whole weights ----------------------------------------------------------------------------------------
 
     def outputs(self, groups: Iterable[tuple[Group, Mapping[str, Any]]]) -> Iterator[tuple[str, Any]]:
-        """Yield the outputs of groups of the `view`, given each one's whole inputs. Raises BadTensorError."""
+        """Yield the outputs of groups of the `view`, given each group's whole inputs. Raises BadTensorError."""
         waiting: deque[tuple[str, Any, int | None]] = deque()
         """For each job, a name and either the tensor as it is, or nothing and the number of its matrix."""
 
@@ -315,7 +315,7 @@ class Quantizer:
 
 @lru_cache(4096)
 def _placed(box: Box, block: tuple[int, int]) -> tuple[Box, int]:
-    """Return a box that lies alike in its blocks but begins in the first, and its elements with their padding."""
+    """Return the box moved into the first block at the same offset, and its number of elements with padding."""
     return Box.at(tuple(map(mod, box.start, block)), box.shape), box.shape[0] * padded_columns(box, block)
 
 

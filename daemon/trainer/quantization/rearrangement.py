@@ -22,7 +22,7 @@ _PROJECTIONS: Final[Mapping[str, list[tuple[str, ...]]]] = {
     "down_proj": [("down_proj",), ("w2",)],
 }
 _OUTPUT_AXES: Final[Mapping[str, tuple[int, ...]]] = {"llama4": (2, 1), "qwen3_vl_moe": (1, 2)}
-"""The models whose stacks may be (experts, inputs, outputs). The axis that transformers uses comes first."""
+"""The model types whose expert stacks may be (experts, inputs, outputs). transformers' axis is listed first."""
 _STACKING: Final = frozenset({"MergeModulelist", "Concatenate"})
 """The operations of transformers that leave each loaded tensor's elements in their order."""
 _PREFIX: Final = "model."
@@ -113,7 +113,7 @@ class ServedNames:
         return names
 
     def _spellings(self, name: str) -> set[str]:
-        """Return a name as it is and as transformers renames it, or nothing if loading also moves its elements."""
+        """Return a name and its renamed form in transformers, or nothing if loading also reorders the elements."""
         (renamings, reorderings), loaded = self._conversions, name
         for renaming in renamings:
             loaded = renaming.rename_source_key(loaded)[0]

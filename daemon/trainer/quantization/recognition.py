@@ -1,7 +1,7 @@
 """Recognise the quantized weights of a checkpoint by their tensors' names, dtypes and shapes.
 
-The configuration says only what those cannot: the tool that wrote the checkpoint, and the size of FP8 blocks. Whatever
-is not recognised exactly is refused, because an engine would read a near miss as other numbers.
+The configuration supplies only the rest: the tool that wrote the checkpoint, and the size of FP8 blocks. A format that
+does not match exactly is refused, because an engine would decode it as other numbers.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class Recognition:
         return digest.digest()
 
     def _join_families(self) -> None:
-        """Give each family its coarsest global scale. Engines keep only that one for a fused layer."""
+        """Give each family its coarsest global scale, because engines keep only that scale for a fused layer."""
         scales = {name: each.global_scale for name, each in self.weights.items() if each.global_scale}
         values: dict[int, float] = {}
         for scale in scales.values():
@@ -160,7 +160,7 @@ class Recognition:
     def _weight(self, values: str, prefix: str, scale_key: str, others: list[str]) -> tuple[Weight, tuple[int, ...]]:
         """Return a matrix or a stack, and its shape. `prefix` makes tensor names of `scale_key` and `others`."""
         if key := next((each for each in _UNSUPPORTED if each in others), None):
-            raise UnknownFormatError(f"it has {_UNSUPPORTED[key]} with the tensor {prefix + key!r}")
+            raise UnknownFormatError(f"it has {_UNSUPPORTED[key]} (tensor {prefix + key!r})")
         number_format, global_scale = self._format(values, scales := prefix + scale_key), None
         if isinstance(number_format, RowGroups) and number_format.name == "NVFP4":
             if (key := next((each for each in _GLOBAL_SCALES if each in others), None)) is None:
@@ -168,7 +168,7 @@ class Recognition:
             global_scale = self._global_scale(prefix, key)
             others.remove(key)
         if odd := [each for each in others if each != "weight_shape" and not CALIBRATED.search(prefix + each)]:
-            raise UnknownFormatError(f"it has a format with the tensor {prefix + odd[0]!r}")
+            raise UnknownFormatError(f"it has an unknown format that uses the tensor {prefix + odd[0]!r}")
         *experts, rows, columns = self._tensors[values].spec.shape
         shape = *experts, rows, columns * number_format.packing
         stated = as_torch(self._small[f"{prefix}weight_shape"]).tolist() if "weight_shape" in others else [*shape]
@@ -228,7 +228,7 @@ class Recognition:
         return GlobalScale(name, stored.shape, value, _GLOBAL_SCALES.get(key, False), family, stored.dtype)
 
     def _packs_int4(self, values_name: str) -> bool:
-        """Return False if the weight may have other widths, and no `weight_shape` will settle that."""
+        """Return False if the values may not be 4 bits wide, and no `weight_shape` tensor gives their width."""
         widths = {each.get("num_bits") for each in _weight_settings(self._scheme)}
         return widths == {4} or (4 in widths and values_name.replace("weight_packed", "weight_shape") in self._small)
 

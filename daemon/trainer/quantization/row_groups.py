@@ -27,7 +27,7 @@ _PACKING: Final = {"MXFP8": 1, "MXFP4": 2, "NVFP4": 2, "INT4": 8}
 _LARGEST_EXPONENT: Final = {"MXFP8": 8, "MXFP4": 2}
 _LARGEST_FP8: Final = 448.0
 _EMPTY_NVFP4_SCALE: Final = 0.125
-"""Replaces a scale that rounds to zero."""
+"""The NVFP4 scale that replaces one that rounds to zero."""
 _SMALLEST_PEAK: Final = 2.0**-100
 """Keeps the power-of-two scale of a group of zeros a normal FP32 number."""
 _SMALLEST_INT4_SCALE: Final = 2.0**-24
@@ -38,7 +38,12 @@ _INT4_FITS: Final = 6.5, 8.0
 _INT4_ERROR: Final = 1 / 15
 """The largest error that a fresh scale gives, as a share of the peak."""
 _FP4_ERROR: Final = 1 / 32
-"""Less than half the distance between two NVFP4 scales, so a peak that was served as 6 always has its fresh scale."""
+"""The largest error, as a share of the peak, at which a served FP4 scale is kept.
+
+It is under half the distance between two NVFP4 scales, so a peak that was served as 6 always has its fresh scale.
+
+It is under half the distance between two NVFP4 scales, so a peak that was served as 6 always has its fresh scale.
+"""
 
 
 @dataclass(frozen=True)
@@ -129,8 +134,9 @@ class RowGroups:
 class ServedGroups(RowGroups):
     """Groups that keep their served scales while they fit. Each peak comes paired with the group's `errors`.
 
-    The peak alone cannot tell: GPTQ and searched scales leave it anywhere, and INT4 reaches -8 but only 7. Trainers
-    imitate FP4, and INT4 without -8, with fresh scales. There, only weights that still are the served ones fit.
+    The peak alone does not show whether a scale fits: GPTQ and searched scales leave it anywhere, and INT4 reaches -8
+    but only 7. Trainers imitate FP4, and INT4 without -8, with fresh scales. In those formats, a scale is kept only
+    while its weights equal the served ones.
     """
 
     keeps_scales = True

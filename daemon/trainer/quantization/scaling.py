@@ -1,4 +1,4 @@
-"""Choose the rule for a stream's scales, and give the served checkpoint's weights the formats that follow it."""
+"""Choose a stream's scale rule, and the formats that apply this rule to the served checkpoint's weights."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Scaling:
         joined: The weights that got the global scale of another.
 
     Attributes:
-        warnings: What the rule costs, if that is news.
+        warnings: Warnings about the rule's cost that have not been given before.
         is_settled: Whether the rule is known without asking the daemon.
     """
 
@@ -103,12 +103,15 @@ class Scaling:
 
     @property
     def identity(self) -> bytes:
-        """A hash of the rule and the samples. All ranks must agree on it, besides what ranks of 0.4.0 compare."""
+        """A hash of the rule and the samples.
+
+        All ranks must agree on it, in addition to the values that 0.4.0 compares.
+        """
         samples = (each.data for _, each in sorted(self._samples.items()))
         return hashlib.sha256(b"".join((bytes([self.rule]), *samples))).digest() if self.rule else b""
 
     def rule_of(self, client: Client, stream: str, shard_bytes: int | None = SHARD_BYTES) -> Found:
-        """Return the rule that a stream has so far, or that the user sets. Raises LocalError or BadInputError.
+        """Return the stream's current scale rule, or the one that the user has set. Raises LocalError or BadInputError.
 
         `shard_bytes` is for `recognize`. A rank passes None, because it does not have the whole layout.
         """
@@ -130,9 +133,11 @@ class Scaling:
         return NoRule.NEW if rule is Rule.FRESH and self._is_foreign(client, stream, latest) else rule
 
     def follow(self, found: Found, *, power_of_two: bool = False) -> None:
-        """Go on with the result of `rule_of`, or change to powers of two. Raises BadInputError."""
+        """Adopt the rule that `rule_of` returned, or switch to power-of-two scales. Raises BadInputError."""
         if found is NoRule.OLD_RANK and os.environ.get(_VARIABLE) == "served":
-            raise BadInputError(f"a rank of 0.4.0 cannot follow {_VARIABLE}=served", remedy="upgrade every rank")
+            raise BadInputError(
+                f"a rank runs patchswarm 0.4.0, which does not support {_VARIABLE}=served", remedy="upgrade every rank"
+            )
         rule = found if isinstance(found, Rule) else Rule.SERVED if found is NoRule.NEW else Rule.FRESH
         is_costly = power_of_two and self.needs_rounding() and rule is Rule.SERVED
         self.rule = Rule.POWER_OF_TWO if power_of_two and rule is Rule.SERVED else rule
@@ -152,14 +157,14 @@ class Scaling:
             self._advice = advice
 
     def recognize(self, export: Export) -> bool:
-        """Follow an unreadable rule if this quantized export's layout reveals it, and return whether it does."""
+        """If the daemon could not report the rule, infer it from this export's layout. Return whether that worked."""
         found, self._unread = rule_of_layout(*self._unread, export), (b"", 0)
         if isinstance(found, Rule):
             self.follow(found, power_of_two=self._power_of_two)
         return isinstance(found, Rule)
 
     def settle(self) -> None:
-        """Keep the rule after a successful publish. The answer before a failed one may have been out of date."""
+        """Fix the rule after a successful publish. A rule that was read before a failed publish may be out of date."""
         self.is_settled = self._has_followed
 
     @property
@@ -202,7 +207,7 @@ class Scaling:
     def _is_foreign(self, client: Client, stream: str, latest: Described) -> bool:
         """Return whether the latest version is the served checkpoint itself, or has scales that are not our fresh ones.
 
-        The evidence is the best that this node has: the bytes, their signed sums, or the order of the tensors.
+        This uses the best evidence on this node: the bytes, their signed sums, or the order of the tensors.
         """
         known = latest.tensors or {}
         with contextlib.suppress(DaemonError, OSError, KeyError):

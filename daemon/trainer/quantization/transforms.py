@@ -1,4 +1,4 @@
-"""Tell from the values whether a served matrix is a trainer's matrix with its inputs smoothed or rotated.
+"""Detect from the values whether a served matrix is the trainer's matrix with smoothed or rotated inputs.
 
 Distance proves nothing, because training may move a weight arbitrarily far. Each test therefore looks for a structure
 that the transform has and training lacks. Zeros and values that are not finite give NaN, which passes no test.
@@ -15,10 +15,14 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.floating[Any]]
 Relation = Literal["smoothed", "rotated", "rescaled", "unrelated"]
-"""Only the first two are proof. A *rescaled* matrix has factors that nothing undoes, as after training with IA3."""
+"""How a served matrix relates to the trained one.
+
+Only "smoothed" and "rotated" are conclusive. A *rescaled* matrix has factors that no other tensor cancels, as after
+training with IA3.
+"""
 
 FEWEST: Final = 16
-"""Fewer rows or channels than this could agree by chance."""
+"""The fewest rows or channels that a test needs. Fewer could agree by chance."""
 _PARALLEL: Final = 0.7
 """The cosine above which one channel counts as a multiple of another."""
 _UNRELATED: Final = 0.25
@@ -34,7 +38,7 @@ _RIDGE: Final = 0.3
 
 
 class Pair(NamedTuple):
-    """The same part of a norm's weight, or of a matrix whose columns are its inputs, on both sides."""
+    """The same part of a norm's weight or of a matrix (columns are inputs), as trained and as served."""
 
     trained: Floats
     served: Floats

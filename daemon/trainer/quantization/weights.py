@@ -55,10 +55,10 @@ class Format(Protocol):
         """Whether `factors` needs the served checkpoint's scales."""
 
     def factors(self, peaks: Any, gains: GlobalGains | None, served: Any, /) -> Any:
-        """Return what `values` and `scales` need to know about blocks with these FP32 peaks and served scales."""
+        """Return the per-block input of `values` and `scales`, given the blocks' FP32 peaks and served scales."""
 
     def faults(self, peaks: Any, factors: Any, /) -> Mapping[str, Any]:
-        """Return a mask of the blocks that the format cannot hold, by what is wrong with their tensor."""
+        """Return masks of the blocks that the format cannot represent, keyed by a description of the problem."""
 
     def values(self, part: Any, box: Box, dtype: Any, factors: Any, gains: GlobalGains | None, /) -> Any:
         """Quantize a part of a matrix after a cast to `dtype`. `factors` are those of the blocks that it touches."""
@@ -81,7 +81,7 @@ class GlobalScale:
     shape: tuple[int, ...]
     value: float
     divides: bool
-    """compressed-tensors divides by it, and ModelOpt multiplies."""
+    """Whether weights are divided by the scale, as in compressed-tensors. ModelOpt multiplies by it."""
     family: int
     """The ID of the group of weights that must keep equal global scales, because engines fuse them."""
     dtype: str = field(default="F32", repr=False)  # ranks compare the repr, also with those of 0.4.0
@@ -94,7 +94,7 @@ class Weight:
     format: Format
     values: str
     scales: str | None
-    """None if the weight has only a global scale."""
+    """The name of the tensor with the block scales, or None if the weight has only a global scale."""
     global_scale: GlobalScale | None = None
     constants: Mapping[str, Raw] = field(default_factory=dict)
     """Tensors that training does not change, such as the calibrated scale of the layer's input."""
@@ -105,7 +105,7 @@ class Weight:
     scales_shape: tuple[int, ...] | None = None
     """The stored shape of the scales, if it differs from their grid by dimensions of size 1."""
     memo: dict[object, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
-    """Results that every publish would compute again."""
+    """Cached results, which every publish would otherwise compute again."""
 
     @property
     def stored_block(self) -> tuple[int, int]:

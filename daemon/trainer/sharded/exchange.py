@@ -1,8 +1,8 @@
 """Carry out a rank's schedule: read its boxes, swap them with other ranks, and yield the pieces that it supplies.
 
-Boxes are cast and quantized where they are, so they travel in the checkpoint's dtype. If a border between two boxes
-cuts a quantized block, the ranks swap only their largest magnitudes and rounding errors in that block.
-Quantized boxes reach host memory in batches, a little before they are needed.
+Boxes are cast and quantized where they are, so they travel in the checkpoint's dtype. If a boundary between two boxes
+cuts a quantized block, the ranks swap only their largest magnitudes and rounding errors in that block. Quantized boxes
+reach host memory in batches, a little before they are needed.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _BYTES: Final = Spec("U8", (), 1, 1)
 _STATUS_BYTES: Final = 8
 """The size of the status that begins each message. A nonzero status means that the sender failed: ignore the rest."""
 _APART_BYTES: Final = 1024 * 1024
-"""A value of this size goes to another node in a transfer of its own, so it need not be copied into the message."""
+"""A value of at least this size is sent to another node separately, which avoids a copy into the message."""
 
 
 class Buffer:
@@ -78,7 +78,7 @@ def inventory_of(export: Export, parts: Parts) -> RankInventory:
 def samples_of(parts: Parts, reader: Reader) -> dict[Cut, bytes]:
     """Return a few bytes of each box of a matrix, to tell replicas from different tensors that share a name.
 
-    Vectors give none: running statistics rightly differ between replicas.
+    Vectors are not sampled, because running statistics may differ between replicas.
     """
     found: dict[Cut, _Bytes] = {}
     with reader.batch():
@@ -106,7 +106,7 @@ class Exchange:
         }
         self._quantized_names: Container[str] = ()
         self._quantized: Iterator[tuple[Cut, Any]] = iter(())
-        """The cuts that have those names, in the order in which this rank reads them."""
+        """The quantized cuts with their bytes, in the order in which this rank reads them."""
         self._outbox, self._inbox, self._slab, self._download = Buffer(), Buffer(), Buffer(), Buffer()
         self._failure: Exception | None = None
         self._rounds: Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]] = iter(())
@@ -118,7 +118,7 @@ class Exchange:
         return [piece for task in tasks for piece in task.pieces]
 
     def read_served(self) -> list[str]:
-        """Read what this rank needs of the served checkpoint. Return the names of the tensors that it could not read.
+        """Read the parts of the served checkpoint that this rank needs. Return the names of unreadable tensors.
 
         It reads the scales of all its boxes, because a later plan may give it other cuts when the files are gone.
         """
@@ -291,7 +291,7 @@ class Exchange:
         return data
 
     def _scattered(self, cut: Cut, sources: Sequence[tuple[int, Box]], received: Mapping[Cut, _Bytes]) -> Scattered:
-        """Bring the parts of a cut to host memory. The result is valid until the next call."""
+        """Copy the parts of a cut to host memory. The result is valid until the next call."""
         spec, own = self._schedule.specs[cut.name], self._group.rank
         parts = {box: received[Cut(cut.name, box)] for rank, box in sources if rank != own}
         cuts = [Cut(cut.name, box) for rank, box in sources if rank == own]
@@ -336,7 +336,7 @@ class Exchange:
             self._group.release()
 
     def _start_quantizing(self, reads: Iterable[Cut]) -> None:
-        """Swap the peaks of the blocks on borders, and prepare to quantize these cuts in turn."""
+        """Swap the peaks of the blocks that span two cuts, and prepare to quantize these cuts in turn."""
         if self._quantization is None:
             return
         own = self._group.rank
@@ -426,7 +426,7 @@ def _sizes(cuts: Iterable[Cut], specs: Mapping[str, Spec]) -> list[int]:
 
 
 def _merged(sizes: Iterable[int]) -> list[int]:
-    """Return the sizes of fewer values that give the same message and the same transfers."""
+    """Merge the sizes of small consecutive values. The message and its transfers stay the same."""
     merged: list[int] = []
     for size in sizes:
         if merged and padded(merged[-1]) + size < _APART_BYTES:

@@ -40,7 +40,8 @@ class _Scattered(NamedTuple):
 class RankGroup:
     """All ranks of the job. Creating it is a collective call, which raises ShardedPublishError.
 
-    A rank is given up after `timeout_s` without progress. If a rank gives no beats, that is the limit of each wait.
+    A rank counts as failed after `timeout_s` without progress. If a rank sends no beats, `timeout_s` limits each wait
+    instead.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -51,7 +52,7 @@ class RankGroup:
         self.root = 0
         self.timeout_s = timeout_s
         self.root_wait_s = 0.0
-        """How much longer the root may take if a rank gives no beats, because it may be waiting out an outage."""
+        """How much longer the root may take if a rank sends no beats, because it may be waiting out an outage."""
 
     @property
     def usable(self) -> bool:
@@ -73,7 +74,7 @@ class RankGroup:
         return self._pulse.is_alive()
 
     def count_waits(self, longest_s: float) -> None:
-        """Count each of this rank's waits for its daemon as progress for only so long."""
+        """Limit how long each of this rank's waits for its daemon counts as progress."""
         self._pulse.progress.longest_wait_s = longest_s
 
     def close(self) -> None:
@@ -148,11 +149,11 @@ class RankGroup:
             raise self._lost(lost[0], "exchanging shards")
 
     def release(self) -> None:
-        """End a swap. What was received is no longer valid."""
+        """End a swap. The received arrays are no longer valid."""
         self._neighbours.release()
 
     def _wait(self, call: Callable[[float], T]) -> T:
-        """Wait for some ranks, but watch all: any that is stalled will fail the phase."""
+        """Wait for some ranks, but fail the phase if any rank of the job stalls."""
         return self._pulse.wait(call, self._pulse.others, self.timeout_s + _GRACE_S)
 
     def _shared(self, error: Exception, doing: str) -> DaemonError:

@@ -42,7 +42,7 @@ class _Alone(RankGroup):
 
 
 class LoneRank:
-    """One publish of `source`, for the job of this name. `is_alive` says whether the source's trainer is."""
+    """One publish of `source` under a job's name. `is_alive` returns whether the source's trainer still runs."""
 
     def __init__(
         self,

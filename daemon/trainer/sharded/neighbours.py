@@ -39,7 +39,10 @@ _DONE: Final = -2
 
 
 class _Line:
-    """The connection to one neighbour. The steps from `bind` to `attach` take its name, and raise OSError."""
+    """The connection to one neighbour.
+
+    The set-up steps from `bind` to `attach` take a socket name, and raise OSError.
+    """
 
     connection: socket.socket
     outbox: _Bytes
@@ -125,7 +128,7 @@ class Neighbours:
         return self._outbox[:size] if size <= len(self._outbox) and not self._lost else None
 
     def swap(self, sends: Mapping[int, _Bytes], receives: dict[int, _Bytes], deadline: float) -> list[int]:
-        """Do as `Link.swap`, but replace a neighbour's entry in `receives` by a view that lasts until `release`.
+        """Like `Link.swap`, but replace a neighbour's entry in `receives` by a view that lasts until `release`.
 
         The entries of the ranks that were passed to `outbox` must be single arrays.
         """

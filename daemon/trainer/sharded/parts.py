@@ -48,7 +48,10 @@ class Parts:
         self.own_views: OwnViews = {}
         self._earlier = earlier or {}
         self.boxes: dict[str, dict[Box, Any]] = {}
-        """The values in each box, by name. A scalar counts as a vector. Outputs without a box here are left out."""
+        """The values of each box, by tensor name.
+
+        A scalar counts as a vector. Outputs with no box on this rank are omitted.
+        """
         self.specs: dict[str, Spec] = {}
         """The whole tensor for each name in `boxes`, after the cast and before quantization."""
         self.conversions: dict[str, Group] = {}
@@ -59,7 +62,7 @@ class Parts:
         """The outputs that come from no DTensor. Their replicas may differ, so the leader compares samples."""
         self.is_sharded = False
         self.weights: dict[str, str] = {}
-        """The unquantized name of each quantized weight in `boxes`, which has it under the name of its values."""
+        """Maps the name under which `boxes` holds each quantized weight's values to the weight's unquantized name."""
         self._quantizer: Quantizer | None = export.quantization
         source = self._quantizer.source if self._quantizer else export
         carried = export.groups[len(source.groups) :]

@@ -57,7 +57,7 @@ T = TypeVar("T")
 
 _OUTCOME_S: Final = 5.0
 _RELEASED_RETRIES: Final = 2
-"""How often a rank of 0.4.0 or earlier tries again, without asking, if it was given a `retry_s`."""
+"""How often a rank of 0.4.0 or earlier retries if it has a `retry_s`. It does not consult the other ranks."""
 _AWAY: Final = b"away"
 """Replaces the layout's root in a cached `Welcome` while the daemon restarts, because the real root is unknown."""
 _GATHERED: Final = (
@@ -83,7 +83,10 @@ class Job:
     publish_alone: Callable[[Export, Known | None, Iterable[tuple[str, Any]] | None], PublishResult]
     """Makes an ordinary publish on the leader, of the gathered tensors if it is given any."""
     stage_alone: Callable[[Export, Known | None], Callable[[], PublishResult]] | None = None
-    """Set for a background publish. Stages a model that the leader has whole, and returns a function to publish it."""
+    """Stages a model that the leader holds whole, and returns a function to publish it.
+
+    Set for a background publish.
+    """
     gather: bool = False
     """Whether to gather the model on the leader for an ordinary publish, even if every node has a daemon."""
     last: PublishResult | None = None
@@ -145,7 +148,7 @@ class ShardedPublisher:
         self.patience = retry_s if isinstance(retry_s, Patience) else Patience(Client(socket), retry_s)
         self.plan: _Plan | None = None
         self.inputs: object = None
-        """What this rank has contributed to `plan`."""
+        """The inputs that this rank contributed to `plan`."""
         self.own_views: OwnViews = {}
         self.latest: tuple[bytes, Known | None] = b"", None
         """The root hash of the latest version's layout, and its tensors."""
@@ -209,7 +212,7 @@ class ShardedPublisher:
         return channel
 
     def misses_daemon(self) -> bool:
-        """Return whether a rank without a tensor socket should wait for one. Others have their shards gathered."""
+        """Return whether a rank without a tensor socket should wait for its daemon. If not, its shards are gathered."""
         patience = self.patience
         return self.retry_s > 0 and (self.had_daemon or (patience.expects_daemon() and not patience.answers()))
 
@@ -357,7 +360,7 @@ class _Publish:
         calls.settle()
 
     def _meet(self, connect: Callable[[], messages.Welcome | str], check: Callable[[], None] = lambda: None) -> None:
-        """Find each rank's daemon, and whether any rank uses `quantize_like`. Ranks of 0.4.0 do not say that."""
+        """Find each rank's daemon, and whether any rank uses `quantize_like`. Ranks of 0.4.0 do not report this."""
         extra = [self._job.scale_rule is not None] * self._group.waits_together
 
         def compare(ranks: list[tuple[Any, ...]]) -> list[Any]:
@@ -424,7 +427,8 @@ class _Publish:
             self._export = self._job.export(self._latest, *[found] if find else [])
             if found is NoRule.OLD_RANK and find and self._connection and find() in RECORDED:
                 raise BadInputError(
-                    f"stream {self._publisher.stream} keeps the served scales, which a rank of 0.4.0 cannot",
+                    f"stream {self._publisher.stream} keeps the served scales, but a rank runs patchswarm 0.4.0, "
+                    "which does not support that",
                     remedy="upgrade every rank, or set PATCHSWARM_SCALES=fresh to round all weights again",
                 )
             self._parts = Parts(self._export, self._publisher.own_views)
@@ -452,7 +456,7 @@ class _Publish:
         self._warnings = warnings if layout else []  # an ordinary publish makes its own
 
     def _check_basis(self) -> list[str]:
-        """Compare all ranks' weights with the checkpoint of `quantize_like`, unless each rank has seen that pass."""
+        """Compare all ranks' weights with the checkpoint of `quantize_like`, unless this has passed on every rank."""
         group, basis = self._group, self._export.quantization and self._export.quantization.basis
         if not basis:
             return []
@@ -733,7 +737,7 @@ def _reserve_indexes(nodes: Sequence[Sequence[messages.Joined]], mode: Mode) -> 
 
 
 def _number_chunks(counts: Sequence[list[int]], numberings: Sequence[Numbering]) -> list[messages.Seal]:
-    """Give each node its first chunk index in each patch. Streamed chunks keep theirs if no node ran out."""
+    """Give each node its first chunk index in each patch. Streamed chunks keep theirs if no node ran out of indexes."""
     streamed = bool(numberings) and all(own[0] <= each.count for own, each in zip(counts, numberings, strict=True))
     seals, following = [], [0] * len(counts[0])
     for node, own in enumerate(counts):

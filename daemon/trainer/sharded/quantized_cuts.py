@@ -42,7 +42,7 @@ class QuantizedCuts:
 
     Attributes:
         names: The tensors of values and of scales that `in_order` gives.
-        sizes: By rank, the bytes of each border in the message with the peaks. Each is padded there.
+        sizes: By rank, the bytes of each shared boundary in the message with the peaks. Each is padded there.
     """
 
     def __init__(
@@ -61,14 +61,14 @@ class QuantizedCuts:
                 self._scales[weight.scales][_corners(cut.box, weight.stored_block)] = cut
         self.names = {*names, *self._scales}
         self._shared: dict[Cut, tuple[int, int, tuple[Box, int]]] = {}
-        """For each cut on a border: its range in `_peaks`, its blocks, and the numbers per block."""
+        """For each cut with shared blocks: its range in `_peaks`, its blocks, and the numbers per block."""
         self._count = 0
         self._peaks: _Floats = np.empty(0, np.float32)
         self.sizes: dict[int, list[int]] = {}
         self._runs = {rank: self._locate(rank, each) for rank, each in borders.items()}
 
     def find_peaks(self) -> None:
-        """Compute this rank's peaks in the cuts on a border."""
+        """Compute this rank's peaks in the cuts that share blocks with other cuts."""
         order = [cut for cut in self._values if cut in self._shared]
         self._peaks = np.empty(self._count, np.float32)
         for cut, peaks in zip(order, self._quantizer.peaks(map(self._part, order)), strict=True):
@@ -83,13 +83,13 @@ class QuantizedCuts:
         return message
 
     def merge(self, rank: int, message: _Floats) -> None:
-        """Take in the `message` of another rank."""
+        """Merge the peaks in another rank's `message` into this rank's."""
         for in_peaks, in_message in self._indexes(rank):
             with np.errstate(invalid="ignore"):
                 np.maximum.at(self._peaks, in_peaks, message[in_message])
 
     def merge_own(self, rank: int) -> None:
-        """Merge the peaks on the borders between two cuts of this rank, which are listed in pairs."""
+        """Merge the peaks of the blocks that two cuts of this rank share. Such cuts are listed in pairs."""
         if sizes := self.sizes.get(rank):
             sides = np.split(self.message(rank), list(accumulate(padded(each) // 4 for each in sizes[:-1])))
             self.merge(rank, np.concatenate([sides[number ^ 1] for number in range(len(sides))]))
@@ -130,9 +130,9 @@ class QuantizedCuts:
         return Part(self._names[cut.name], self._values[cut], self._weights[cut.name].unpacked(cut.box), peaks)
 
     def _locate(self, rank: int, borders: Sequence[tuple[Cut, Box]]) -> list[tuple[_Indexes, _Indexes]]:
-        """Group the borders with a rank that lie alike in their cuts, because there may be 70,000.
+        """Group the boundaries shared with a rank by their position in their cuts, because there may be 70,000.
 
-        Each group has a border's indexes in its cut's peaks, and where each member begins in `_peaks` and the message.
+        Each group has a boundary's indexes in its cut's peaks, and each member's start in `_peaks` and in the message.
         """
         groups: dict[object, tuple[_Indexes, list[tuple[int, int]]]] = {}
         sizes, done = self.sizes.setdefault(rank, []), 0

@@ -1,4 +1,4 @@
-"""Lead the trainer nodes through the stages in which they make what they lack of the previous version.
+"""Coordinate the stages in which trainer nodes recover their missing shares of the previous version.
 
 A daemon answers that it is still at work on a long stage, and is asked again in a further phase. So a stage may outlast
 `timeout_s` even among ranks and daemons of 0.5.0 or earlier, for which that limits each phase.
@@ -18,7 +18,7 @@ from .group import RankGroup
 
 _DOING: Final = "recovering the nodes' shares"
 _LEAST_SHARE: Final = 1 / 256
-"""If less of the model than this is missing, peers supply it sooner than a pass over the weights does."""
+"""If a smaller share of the model is missing, fetching it from peers is faster than a pass over the weights."""
 
 
 class Recovery:

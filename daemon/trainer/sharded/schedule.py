@@ -67,12 +67,14 @@ class Schedule:
     reads: list[Cut] = field(default_factory=list)
     """The cuts that the rank reads from its own boxes, to send them or to use them itself."""
     borders: dict[int, list[tuple[Cut, Box]]] = field(default_factory=dict)
-    """By rank, this rank's cuts that share scales with one of that rank's, and their blocks. Both ranks list a
-    border at the same position. A border between two cuts of this rank is listed twice in a row."""
+    """By rank, this rank's cuts that share scales with a cut of that rank, and the shared blocks.
+
+    Both ranks list a boundary at the same position. A boundary between two cuts of this rank is listed twice in a row.
+    """
     specs: dict[str, Spec] = field(default_factory=dict)
     """The dtype and shape in transfer of each tensor that the rank sends or receives boxes of."""
     neighbours: frozenset[int] = frozenset()
-    """The ranks of this rank's node. A leader of 0.4.0 or earlier names none."""
+    """The ranks of this rank's node. Empty if the leader runs 0.4.0 or earlier."""
 
 
 @dataclass(frozen=True)
@@ -96,7 +98,7 @@ class RankInventory:
 
 
 def share_specs(inventory: RankInventory, seen: dict[int, Mapping[str, Spec]]) -> RankInventory:
-    """Return an inventory that uses an earlier one's `specs` if they are equal. With FSDP, each rank lists them all."""
+    """Make an inventory reuse an earlier one's `specs` if they are equal. With FSDP, every rank lists all tensors."""
     earlier = seen.setdefault(hash(tuple(inventory.specs)), inventory.specs)
     return replace(inventory, specs=earlier) if earlier == inventory.specs else inventory
 

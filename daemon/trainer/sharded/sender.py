@@ -146,7 +146,7 @@ class Sender:
     def show(
         self, holdings: Sequence[Supply], specs: Mapping[str, Spec], files: Mapping[str, bytes], batches_at_once: int
     ) -> None:
-        """Send all batches before `send`, for the recovery of the nodes' shares."""
+        """Send all batches once before `send`, so that the nodes can recover their shares from them."""
         self._fill(self.slots(batches_at_once, is_encoded=False), holdings, specs, files)
 
     def _fill(

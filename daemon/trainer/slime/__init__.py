@@ -1,1 +1,1 @@
-"""slime's delta folders, read as a source of versions and written as a target for hosts that still pull them."""
+"""Read slime's delta folders as versions, and write them for hosts that still pull such folders."""

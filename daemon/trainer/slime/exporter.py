@@ -58,7 +58,7 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     folders: list[Folder] = []
     socket: str | None = None
     labelled: bool = True
-    """Whether the last folder's number came from a label. Those repeat in each run; version numbers never do."""
+    """Whether the last folder's number came from a label. Labels repeat in each run, unlike version numbers."""
 
 
 @dataclass(frozen=True)
@@ -148,7 +148,7 @@ class Exporter:
     def show(self) -> Folder:
         """Rename the folder from `make` into place, and keep its version leased. Must not be interrupted."""
         made, self._made = self._made, None
-        assert made is not None, "something was made"
+        assert made is not None, "`make` must be called before `show`"
         with made.taking_back as holding:
             folder = made.folder
             socket = self._client._address.path  # noqa: SLF001
@@ -210,7 +210,7 @@ class Exporter:
         return msgspec.structs.replace(folder, full=not as_delta)
 
     def _is_signed(self, move: int, *ends: Folder) -> bool:
-        """Return whether the signed sums of two versions differ by `move`. That proves a delta without a hash."""
+        """Return whether the signed sums of two versions differ by `move`. This verifies a delta without hashing."""
         try:
             signed = [self._client.sums(self._stream, end.version) for end in ends]
         except LocalError:  # an older publisher or daemon has none
@@ -240,7 +240,7 @@ class Exporter:
         return False
 
     def _older_than(self, number: int) -> list[Folder]:
-        """Return the folders numbered below `number`. Remove the others, which are from an earlier trainer run."""
+        """Return the folders numbered below `number`. Remove the rest, which an earlier run has left."""
         for each in self._state.folders:
             if each.number >= number:
                 self._remove(each.number)
@@ -339,7 +339,7 @@ class Exporter:
         making.replace(self._out / STATE_NAME)
 
     def _tidy(self) -> None:
-        """Undo what a crash left half-done."""
+        """Clean up any partial work that a crash has left."""
         for each in self._out.glob(f"{_MAKING}*"):
             shutil.rmtree(each, ignore_errors=True)
         there = [each for each in self._state.folders if each.number == 0 or lookup.is_dir(self._path(each.number))]
@@ -347,7 +347,7 @@ class Exporter:
             self._keep(there)
 
     def _remove(self, number: int) -> None:
-        """Take a folder away in one step, so that no host reads half of it."""
+        """Remove a folder atomically, so that no host reads a part of it."""
         path = self._path(number)
         if lookup.is_dir(path):
             doomed = self._out / f"{_MAKING}gone-{path.name}"

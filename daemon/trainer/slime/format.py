@@ -41,7 +41,7 @@ ChecksumName = Literal["xxh3-128", "blake3", "adler32"]
 
 INDEX_NAME: Final = "model.safetensors.index.json"
 POSITION_LIMIT: Final = 2**32
-"""Positions of the overwrite encoding are 32 bits: a tensor larger than this cannot be encoded so."""
+"""The largest tensor size for the overwrite encoding, whose positions have 32 bits."""
 
 PIECE_BYTES: Final = 4 * 1024 * 1024
 _NAME: Final = re.compile(r"weight_v([0-9]{1,18})\Z")
@@ -67,12 +67,12 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def folder_name(number: int) -> str:
-    """The folder, and the label, of a version."""
+    """Return a version's folder name, which is also its label."""
     return f"weight_v{number:06}"
 
 
 def number_of(name: str) -> int | None:
-    """The number in a folder's name or a label, None for any other name."""
+    """Return the number in a folder's name or in a label, or None if the name has another form."""
     found = _NAME.fullmatch(name)
     return None if found is None else int(found[1])
 
@@ -124,7 +124,7 @@ class Hasher(Protocol):
     """An incremental checksum."""
 
     def update(self, data: Bytes, /) -> object:
-        """Take more bytes."""
+        """Add bytes to the checksum."""
         ...
 
     def hexdigest(self) -> str:
@@ -144,7 +144,7 @@ class _Adler32:
 
 
 def new_hasher(name: ChecksumName) -> Hasher:
-    """A fresh checksum of this name."""
+    """Return a new hasher for the checksum format with this name."""
     makers: dict[ChecksumName, Callable[[], Any]] = {
         "xxh3-128": xxhash.xxh3_128,
         "blake3": blake3.blake3,
@@ -155,7 +155,7 @@ def new_hasher(name: ChecksumName) -> Hasher:
 
 
 class Unpacker:
-    """One tensor's change, unpacked piece by piece onto the old bytes. Raises DeltaError for what is malformed."""
+    """Applies one tensor's packed change to the old bytes, piece by piece. Raises DeltaError if it is malformed."""
 
     def __init__(self, name: str, packed: Bytes, size_bytes: int, encoding: Encoding) -> None:
         self._name = name
@@ -190,7 +190,9 @@ class Unpacker:
             )
         count = int(self._read(4).view("<u4")[0])
         if count > self._size_bytes:
-            raise DeltaError(f"tensor {self._name!r}: {count} changed bytes of {self._size_bytes}")
+            raise DeltaError(
+                f"tensor {self._name!r}: the delta changes {count} bytes, but the tensor has only {self._size_bytes}"
+            )
         self._positions = self._read(4 * count).view("<u4").astype(np.int64)
         self._values = self._read(count)
         if count and (int(self._positions[-1]) >= self._size_bytes or np.any(np.diff(self._positions) <= 0)):
@@ -237,7 +239,7 @@ class Packer:
         self._values.append(new[places])
 
     def finish(self) -> bytes:
-        """The zstd frame."""
+        """Finish packing, and return the zstd frame."""
         if self._encoding == "xor":
             return b"".join((*self._packed, self._stream.flush()))
         count = np.array([self.changed], "<u4").tobytes()
@@ -246,6 +248,6 @@ class Packer:
 
 
 def pieces(size: int) -> Iterator[tuple[int, int]]:
-    """(offset, size) of the pieces of a tensor of `size` bytes."""
+    """Return the offset and size of each piece of a tensor of `size` bytes."""
     for offset in range(0, size, PIECE_BYTES):
         yield offset, min(PIECE_BYTES, size - offset)

@@ -42,7 +42,7 @@ from .format import (
 from .reader import THREADS
 
 SHARD_BYTES: Final = 2 * 1000**3
-"""Most bytes of packed changes in one file: a host reads each into memory as a whole."""
+"""The most bytes of packed changes in one file. A host reads each file into memory whole."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ def same_but_for_tensors(before: Source, after: Source) -> bool:
 
 
 def _has_twice(layout: Layout) -> bool:
-    """Whether a tensor is in two files: a delta names tensors by name alone."""
+    """Return whether a tensor is in two files. A delta could not express that, as it identifies tensors by name."""
     names = [placed.region.name for placed in layout.placed() if placed.region.role is Role.TENSOR]
     return len(set(names)) != len(names)
 

@@ -38,14 +38,14 @@ class Spec:
     shape: tuple[int, ...]
     size_bytes: int
     width_bytes: int
-    """Bytes of one element, which the file aligns it to; 1 for packed dtypes."""
+    """The size of one element, which is also the tensor's alignment in the file. It is 1 for packed dtypes."""
 
     def __str__(self) -> str:
         return f"{self.dtype} {list(self.shape)}"
 
 
 shared_spec: Final = lru_cache(4096)(Spec)
-"""Makes equal specs one object. A large model has few distinct ones, and each is then pickled and compared once."""
+"""Interns specs. A large model has few distinct ones, so each is pickled and compared only once."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -152,7 +152,7 @@ class Reader:
         self._batching = False
 
     def in_bulk(self, size_bytes: int) -> Reader:
-        """Return a reader for one copy of this size. Its buffers are up to four times as large, so it waits less."""
+        """Return a reader for a bulk copy of this size. Its buffers are up to four times as large, so it waits less."""
         buffer_bytes = min(size_bytes, 4 * self._piece_bytes, _BULK_BYTES)
         if buffer_bytes <= self._piece_bytes:
             return self
@@ -197,7 +197,7 @@ class Reader:
         return offset
 
     def read_into(self, name: str, tensor: Any, cast: Cast, out: memoryview) -> int:
-        """Do as `read`, into the start of `out`, and if possible without a buffer in between."""
+        """Like `read`, but write to the start of `out`, if possible without an intermediate buffer."""
         if _is_on_device(tensor):
             add = self._downloads.add_into
             return self._download(name, tensor, cast, lambda part, at: add(part, out[at : at + part.numel()]))

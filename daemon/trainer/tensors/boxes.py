@@ -90,7 +90,7 @@ def boxes_of_run(shape: Sequence[int], first: int, end: int) -> Iterator[Box]:
 
 
 def bands(boxes: Sequence[Box], size: int, axis: int = 0) -> list[tuple[int, int, list[Box]]]:
-    """Cut a dimension of this size at every border of a box. Return each range with the boxes that cover it."""
+    """Cut a dimension of this size at every box boundary. Return each range with the boxes that cover it."""
     borders = sorted({0, size, *(box.start[axis] for box in boxes), *(box.stop[axis] for box in boxes)})
     number = {border: at for at, border in enumerate(borders)}
     found: list[tuple[int, int, list[Box]]] = [(first, end, []) for first, end in pairwise(borders)]

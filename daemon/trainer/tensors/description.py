@@ -54,7 +54,7 @@ class Group:
     convert: Callable[[Mapping[str, Any]], Iterable[tuple[str, Any]]]
     """Turns the whole inputs into the outputs, in order. `Export.cast` is still to be applied to them."""
     views: Mapping[str, View] | None = None
-    """Set when there is one input and each output is a part of it, so that shards need no gather."""
+    """Each output's view of the single input, if all outputs are views. Shards then need no gather."""
     source: Group | None = None
     """The group before quantization, if this one has quantized outputs."""
 
@@ -94,9 +94,9 @@ class Export:
     carried: Sequence[str] = ()
     """Tensors that the trainer lacks, and that come from the checkpoint which `quantize_like` names."""
     dropped: Sequence[str] = ()
-    """Tensors of the trainer for which that checkpoint has no place, or its own calibrated values."""
+    """The trainer's tensors that this checkpoint lacks, or replaces with its own calibrated values."""
     replaces_layout: bool = False
-    """The latest version is this adapter as PEFT saves it, so its other names and shapes are no mistake."""
+    """Whether the latest version is this adapter in PEFT's layout, so other names and shapes are expected."""
 
     def departures(self) -> list[str]:
         """Return the warnings about `carried` and `dropped`."""

@@ -1,4 +1,4 @@
-"""Bring the bytes of many tensors from a device to the host in few transfers.
+"""Copy many tensors from a device to the host in few transfers.
 
 Each transfer makes the host wait for the device, which costs more than the bytes of a small tensor do. Parts are
 therefore packed into one buffer on the device. Two pinned buffers take turns, so that one is being filled while the
@@ -15,7 +15,7 @@ from typing import Any, Final
 from .ring import ring_of
 
 _DIRECT_BYTES: Final = 64 * 1024
-"""A part of this size is worth a transfer of its own."""
+"""A part of at least this size gets a transfer of its own."""
 
 Sink = Callable[[int, memoryview], None]
 """A callback that receives an offset and the bytes for it. The bytes are valid only during the call."""
@@ -23,7 +23,7 @@ Sink = Callable[[int, memoryview], None]
 _Delivery = tuple[Sink, int, int, int]
 """A sink, the offset to pass to it, and the range of the buffer that holds its bytes."""
 _Arrival = tuple[Any, Any, list[_Delivery]]
-"""The event that follows a copy, its pinned buffer, and what that will hold."""
+"""A pending copy: the event that marks its end, its pinned buffer, and the deliveries from that buffer."""
 
 
 class Downloads:
@@ -38,10 +38,10 @@ class Downloads:
         self._deliveries: list[_Delivery] = []
         self._arriving: _Arrival | None = None
         self._direct: dict[tuple[Any, int], memoryview] = {}
-        """By stream and ring, a target of copies in flight, which keeps that ring mapped."""
+        """For each stream and ring, the target of a pending copy. The reference keeps the ring mapped."""
 
     def add_into(self, part: Any, out: memoryview) -> None:
-        """Do as `add`, for bytes that fill `out`. Until `flush` or `discard`, the device may be writing there."""
+        """Like `add`, for bytes that fill `out`. Until `flush` or `discard`, the device may be writing there."""
         torch, device = sys.modules["torch"], part.device
         ring = ring_of(out) if device.type == "cuda" else None
         if ring is not None and ring.register(device) and len(out) >= _DIRECT_BYTES and ring.reaches(device, out):

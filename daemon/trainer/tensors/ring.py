@@ -1,10 +1,10 @@
-"""Map shared memory that a CUDA device can copy into, which saves the host a pass over every byte.
+"""Register shared memory with CUDA, so that a GPU copies tensors straight into it and the host saves a copy.
 
-A failed call leaves CUDA's last error set, and torch would raise it at the trainer's next kernel. Clearing it through
-ctypes may reach another copy of the runtime than torch's. The error belongs to the calling thread, though, so each
-registration is made and undone by a thread of its own, which launches no kernel.
+A failed registration leaves CUDA's last error set, and torch would raise that error at the trainer's next kernel.
+Clearing it through ctypes is unreliable, because ctypes may load another CUDA runtime than torch's. The error is per
+thread, so each ring is registered and unregistered on a dedicated thread that launches no kernel.
 
-Only copies may use the memory. With ROCm, a kernel would need another address for it.
+Use the memory only as the target of copies. On ROCm, a kernel would need a different address for it.
 """
 
 from __future__ import annotations
@@ -22,19 +22,22 @@ _PORTABLE: Final = 1
 """cudaHostRegisterPortable, which registers the memory for all devices."""
 _TEST_BYTES: Final = 64 * 1024
 _RELEASE_S: Final = 5.0
-"""Unregistering waits for running kernels, and a collective with a dead rank never ends."""
+"""How long to wait for unregistration. It waits for running kernels, and a collective with a dead rank never ends."""
 
 
 class Ring(mmap.mmap):
-    """A writable mapping that is registered at the first download. Drop it instead of closing it. Not thread-safe."""
+    """Shared memory that is registered with CUDA before the first copy from a GPU. Not thread-safe.
+
+    Do not call `close`. Dropping the last reference unregisters the memory and then unmaps it.
+    """
 
     takes_downloads: bool | None = None
-    """None until a device has asked."""
+    """Whether a GPU can copy into this memory, or None before the first `register`."""
     _tested: frozenset[Any] = frozenset()
     _keeper: tuple[threading.Thread, queue.SimpleQueue[Ring]] | None = None
 
     def register(self, device: Any) -> bool:
-        """Return whether the memory is registered with CUDA and has failed no test. Only the first call tries."""
+        """Register the memory with CUDA on the first call. Return whether a GPU can copy into it."""
         if self.takes_downloads is None:
             self.takes_downloads = False
             torch = sys.modules["torch"]
@@ -52,7 +55,10 @@ class Ring(mmap.mmap):
         return bool(self.takes_downloads)
 
     def reaches(self, device: Any, out: memoryview) -> bool:
-        """Return whether the device's copies arrive. The first call for a device tests that, and overwrites `out`."""
+        """Return whether copies from `device` reach this memory.
+
+        The first call for each device tests this by overwriting the start of `out`.
+        """
         if self.takes_downloads and device not in self._tested:
             torch, out = sys.modules["torch"], out[:_TEST_BYTES]
             target = torch.frombuffer(out, dtype=torch.uint8)
@@ -79,7 +85,7 @@ class Ring(mmap.mmap):
 
 
 def ring_of(buffer: object) -> Ring | None:
-    """Return the ring that a memoryview or a numpy array shows a part of, if any."""
+    """Return the `Ring` that backs a memoryview or a numpy array, or None."""
     while buffer is not None and not isinstance(buffer, Ring):
         buffer = buffer.obj if isinstance(buffer, memoryview) else getattr(buffer, "base", None)
     return buffer
@@ -88,7 +94,7 @@ def ring_of(buffer: object) -> Ring | None:
 def _keep(
     device: Any, address: int, size: int, problems: queue.SimpleQueue[str], dropped: queue.SimpleQueue[Ring]
 ) -> None:
-    """Register memory, report a problem or "", and unregister it once its ring is dropped."""
+    """Register the memory, put an error text or "" into `problems`, and unregister it once the ring is dropped."""
     cuda = sys.modules["torch"].cuda
     try:
         cuda.set_device(device)  # or every rank would make a context on device 0

@@ -25,7 +25,7 @@ SHARD_BYTES: Final = 5 * 1000**3
 """The most tensor bytes in one file. This is Hugging Face's default shard size."""
 
 RESERVED_HEADER_BYTES: Final = 1024 * 1024
-"""The header space of a file of streamed tensors. It lists about 8,000, after which a new file begins."""
+"""The header space of a file of streamed tensors. It fits about 8,000 tensors, after which a new file begins."""
 
 DISK: Final = disk.Files()
 
@@ -61,7 +61,7 @@ class File:
         return self._used_bytes + entry <= self._header_bytes and self.size_bytes + spec.size_bytes <= shard_bytes
 
     def add(self, name: str, spec: Spec, pieces: Iterable[memoryview]) -> None:
-        """Write one tensor's bytes. Raises BadTensorError when they are not as many as `spec` says."""
+        """Write one tensor's bytes. Raises BadTensorError if their number differs from the size in `spec`."""
         self.fill(name, self.reserve(name, spec), pieces)
 
     def reserve(self, name: str, spec: Spec) -> int:
@@ -128,7 +128,10 @@ class Writer:
     def write_planned(
         self, specs: Mapping[str, Spec], tensors: Iterable[tuple[str, Any]], metadata: Mapping[str, str]
     ) -> list[Written]:
-        """Write tensors that arrive in the order of `specs`. Each file has its widest first, and a tight header."""
+        """Write tensors in the order of `specs`.
+
+        Each file has its widest dtypes first, and a header of the exact size.
+        """
         written, remaining = [], iter(tensors)
         for names in plan(specs, self._shard_bytes):
             file = self._new(header_bytes({name: specs[name] for name in names}, metadata), metadata)

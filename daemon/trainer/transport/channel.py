@@ -60,7 +60,7 @@ class Channel:
     A wait for the daemon ends if that is frozen, or after `timeout_s`. Every method raises LocalError: the daemon's
     own, or ConnectionLostError. The constructor also raises NoChannelError. `mappings` keeps the last mapping, by its
     file's identity, for the next channel: the daemon may offer the same memory again. `job` is by default this
-    process's. `is_alive` says whether to give a publish's next sign of life.
+    process's. `is_alive` says whether to send the next keepalive during a publish.
     """
 
     def __init__(
@@ -79,10 +79,10 @@ class Channel:
         self._broken = False
         self._api = DaemonAddress(api_socket, "")
         self._closed: threading.Event | None = None
-        """Ends the signs of life, once they have begun."""
+        """Stops the keepalives, if they have been started."""
         self.is_alive: Callable[[], bool] = lambda: True
         self.renews_timeout = False
-        """Whether `timeout_s` counts from the daemon's last sign of life."""
+        """Whether `timeout_s` counts from the daemon's last keepalive."""
         with contextlib.ExitStack() as stack:
             self._socket = stack.enter_context(socket.socket(socket.AF_UNIX))
             self._socket.settimeout(_CLOSE_S)
@@ -118,7 +118,7 @@ class Channel:
                     sent += self._socket.send(memoryview(piece)[sent:], socket.MSG_DONTWAIT)
 
     def begin_beats(self) -> None:
-        """Give the daemon signs of life from now on, so that it waits while this process waits for other ranks."""
+        """Start sending keepalives, so that the daemon does not time out while this process waits for other ranks."""
         if (side := self._side) is None or self._closed is not None:
             return
         closed = self._closed = threading.Event()
@@ -204,7 +204,7 @@ class Channel:
         return []
 
     def _answer(self, line: socket.socket, buffer: int, fill: Callable[[int, int, memoryview], None]) -> bool:
-        """Answer one request. Returns False if the daemon has closed the line; a message then says why."""
+        """Answer one request. Returns False if the daemon has closed the socket; a message then gives the cause."""
         try:
             file, offset, size = _REQUEST.unpack(line.recv(_REQUEST.size, socket.MSG_WAITALL))
         except (ConnectionError, struct.error):
@@ -261,7 +261,7 @@ class Channel:
                 os.close(descriptor)
 
     def _read(self, size: int) -> memoryview:
-        """Read no further than asked, so that the socket stays readable while a message waits."""
+        """Read exactly the requested bytes, so that the socket stays readable while another message waits."""
         data = np.empty(size, np.uint8).data  # not zeroed, and on huge pages
         while size:
             self._wait(self._readable)

@@ -16,7 +16,7 @@ from ..tensors.description import Export
 from ..tensors.shard_writer import header_of, plan
 
 ALIGNMENT: Final = 1024
-"""The size of a BLAKE3 leaf. Nodes exchange the bytes of leaves that they share, so cuts avoid making such leaves."""
+"""The size of a BLAKE3 leaf. Cuts are aligned to it, because nodes must exchange the bytes of any shared leaf."""
 
 
 @dataclass(frozen=True)

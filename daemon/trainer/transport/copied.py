@@ -46,7 +46,7 @@ class CopiedCheckpoint:
         engine_settings: str | None,
         format: Format | None = None,
     ) -> PublishResult | None:
-        """Publish, or return None if the daemon must judge the files on the disk. Raises as `Client.publish` does."""
+        """Publish, or return None if the daemon must check the files on disk. Raises as `Client.publish` does."""
         if (source := self._source) is None:
             return None
 

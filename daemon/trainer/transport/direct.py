@@ -45,7 +45,7 @@ def _needs_joining(tensor: Any) -> bool:
 
 
 class _Outputs:
-    """Gives the checkpoint's tensors in any order.
+    """Provides the checkpoint's tensors in any order, converting them when they are first needed.
 
     A group that needs converting is kept while one of its outputs is partly read, which bounds such groups by the
     daemon's threads. Others are kept up to _IDLE_BYTES. A large group moves to host memory. A small one stays on its
@@ -60,7 +60,7 @@ class _Outputs:
         self._unread: dict[str, int] = {}
 
     def take(self, name: str, size: int) -> Any:
-        """Return the tensor of which `size` bytes are about to be read."""
+        """Return a named tensor. The caller is about to read `size` bytes of it."""
         number = self._group_of[name]
         group = self._export.groups[number]
         if group.views is not None and not any(_needs_joining(each) for each in group.inputs.values()):
@@ -114,7 +114,7 @@ def _cost(tensor: Any) -> int:
 
 @dataclass(slots=True)
 class _Block:
-    """A range of a file on its way to `out`, which is known only once the daemon has asked for the range."""
+    """A file range that is being copied to `out`. `out` is unknown until the daemon asks for the range."""
 
     out: memoryview | None = None
     is_direct: bool = False
@@ -165,7 +165,7 @@ class DirectCheckpoint:
         self._contents = {**export.side_files, **planned.generated}
         self._ends = [list(itertools.accumulate(each.size for each in file.regions)) for file in self.layout.files]
         self._ahead: dict[tuple[int, int, int], tuple[_Block, Callable[[], None] | None]] = {}
-        """The blocks that nobody has asked for yet, by file, offset and size, and what completes each."""
+        """The prefetched blocks by file, offset and size, each with the function that completes it."""
         self._begun: set[tuple[int, int]] = set()
         """Where the reads of this pass have started. One thread's blocks end where another's began."""
 

@@ -12,7 +12,7 @@ from ..tensors.arrays import Cast, Raw, Reader, Spec
 
 
 class Buffer(Protocol):
-    """A memoryview, or something that passes bytes on to one."""
+    """A memoryview, or an object that forwards slice assignments to one."""
 
     def __len__(self) -> int: ...
 

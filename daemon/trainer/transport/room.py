@@ -14,7 +14,7 @@ from .channel import Channel
 
 
 def make_room(client: Client, stream: str, folder: Path) -> None:
-    """Have the daemon free what it can make again, before a version's weights are written to `folder`.
+    """Ask the daemon to free data that it can recreate, before a version's weights are written to `folder`.
 
     If it cannot be asked, the writes show whether there is room.
     """

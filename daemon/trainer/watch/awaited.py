@@ -1,4 +1,4 @@
-"""Find the folder for which a trainer's update call waits, from the hosts' reports.
+"""Find the folder that a trainer's update call is waiting for, from the hosts' reports.
 
 A run that resumes need not write anything: it may just tell its engines to load an earlier folder again.
 """
@@ -15,7 +15,7 @@ from ...ipc.fleet import FleetStatus
 
 @dataclass(frozen=True, slots=True)
 class Awaited:
-    """A folder as the trainer names it, and at how many of the `total` rollout hosts a call waits for it."""
+    """A folder under the trainer's name for it, and how many of the `total` rollout hosts are waiting for it."""
 
     path: Path
     hosts: int

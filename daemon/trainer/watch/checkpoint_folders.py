@@ -76,12 +76,12 @@ class FolderState:
 
     @property
     def age(self) -> tuple[int, list[int | str]]:
-        """Sorts folders by when they were finished, and by the numbers in their names where that is the same."""
+        """A sort key: when the folder was finished, and then the numbers in its name."""
         return self.written_ns, natural(self.name)
 
 
 def natural(name: str) -> list[int | str]:
-    """A sorting key that puts step_9 before step_10. Kinds of parts alternate, so keys can always be compared."""
+    """Return a sort key that puts step_9 before step_10. Text and numbers alternate, so keys are always comparable."""
     return [int(part) if part.isdigit() else part for part in re.split(r"([0-9]+)", name)]
 
 
@@ -155,7 +155,7 @@ class SettleTimer:
         self._since: dict[str, tuple[str, float]] = {}
 
     def is_finished(self, sight: FolderState, now: float) -> bool:
-        """Whether a folder has what its trainer writes last, or has not changed for long enough."""
+        """Return whether a folder has the file that its trainer writes last, or has been unchanged for long enough."""
         stamp, since = self._since.get(sight.name, ("", now))
         if stamp != sight.stamp:
             since = now

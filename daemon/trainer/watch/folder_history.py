@@ -46,7 +46,10 @@ def content_of(checkpoint: Path) -> str:
 
 
 def is_rewritten(folder: FolderState, done: Done, *, latest: bool) -> bool:
-    """Return whether a handled folder has new weights. In the `latest` one, a late config or tokenizer counts too."""
+    """Return whether a handled folder has new weights.
+
+    In the `latest` folder, a late config or tokenizer counts too.
+    """
     changed = {path for path, seen in folder.files.items() if done.files.get(path) != seen}
     if latest and any(is_weights(path) or is_index(path) or matches(path, _ENGINE_FILES) for path in changed):
         return not changed.isdisjoint(folder.chosen)
@@ -80,7 +83,7 @@ def reason_to_skip(folder: FolderState, history: Mapping[str, Done], latest: str
             if same_files or old_copy:
                 return f"it is the same checkpoint as {name}"
     if folder.written_ns < history[latest].written_ns and natural(folder.name) < natural(latest):
-        return f"a newer one, {latest}, is already published"
+        return f"a newer folder, {latest}, is already published"
     return None
 
 

@@ -78,7 +78,7 @@ PASSING: Final = (
 """Errors that are retried at the next poll."""
 _ASK_FLEET_S: Final = 1.0
 _SLIME_BASE: Final = "weight_v000000"
-"""What slime and miles ask for at each start. It has no folder, and a resume usually changes its weights."""
+"""The label that slime and miles ask for at each start. It has no folder, and a resume usually changes its weights."""
 
 What = Literal["watching", "waiting", "retrying", "skipped", "published", "refused", "warning"]
 
@@ -165,7 +165,7 @@ class Watcher:
         """The folder that the waiting update call names, if publishing it again has failed."""
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Watch until `stop` is set, or the task is cancelled: what is being published is abandoned then."""
+        """Watch until `stop` is set or the task is cancelled. Cancelling abandons a running publish."""
         while not stop.is_set():
             if await self.step():
                 continue
@@ -223,9 +223,9 @@ class Watcher:
         return None if cluster.catching_up else cluster
 
     async def _start(self) -> bool:
-        """Begin afresh if the stream was deleted since the last publish. Return False to be called again.
+        """Reset the state if the stream was deleted since the last publish. Return False if this must be called again.
 
-        Only a start does this. A running watcher would undo every deletion at once.
+        This runs only at start-up. Otherwise a running watcher would undo every deletion at once.
         """
         if (last := self._record.last_published) is not None:
             if (cluster := await self._caught_up()) is None:
@@ -239,7 +239,7 @@ class Watcher:
         return True
 
     def _unrecorded(self, folder: FolderState, versions: Sequence[VersionInfo]) -> list[VersionInfo]:
-        """Return the versions with a folder's label that are newer than all that the state knows."""
+        """Return the versions that have a folder's label and are newer than the last publish in the saved state."""
         label, last = self._options.label_of(folder.name), self._record.last_published
         return [v for v in versions if v.label == label and (last is None or last.precedes(v.epoch, v.version))]
 
@@ -259,7 +259,7 @@ class Watcher:
         content = await self._content(newest) if any(each.content for each in candidates) else None
         same = next((each for each in candidates if each.content == content), None)
         for folder in older:
-            self._skip(folder, f"the stream already has a version with the label of a newer one, {newest.name}")
+            self._skip(folder, f"the stream already has a version with the label of a newer folder, {newest.name}")
         if same is not None:
             self._note_published_before(newest, same)
         return bool(older) or same is not None
@@ -313,7 +313,7 @@ class Watcher:
         return False
 
     def _is_unchanged(self, folder: FolderState) -> bool:
-        """Look at a handled folder afresh, because the call may be for weights that were written since the poll."""
+        """Check whether a handled folder is unchanged. The call may be for weights that were written since the poll."""
         now = state_of(folder.path, self._options.marker, self._options.exclude)
         done = self._record.history.get(folder.name)
         return bool(now and done and done.outcome != "refused" and not is_rewritten(now, done, latest=False))
@@ -386,7 +386,7 @@ class Watcher:
             self._say_once(folder.name, "waiting", f"waiting for {folder.name}: {lack}")
             return False
         if not folder.delta and (later := record.overtaken_by(folder.name)):
-            self._skip(folder, f"a newer one, {later}, was published before it was finished")
+            self._skip(folder, f"a newer folder, {later}, was published before this one was finished")
             return False
         if why := await asyncio.to_thread(reason_to_skip, folder, record.history, record.latest):
             self._skip(folder, why)
@@ -403,13 +403,13 @@ class Watcher:
             return str(error)
 
     def _skip_older(self, ready: list[FolderState]) -> bool:
-        """Skip what comes before the newest checkpoint. Deltas after it build on it and are all needed."""
+        """Skip the folders before the newest full checkpoint. The deltas after it build on it, so all are kept."""
         whole = [number for number, folder in enumerate(ready) if not folder.delta]
         if not whole or whole[-1] == 0:
             return False
         newest = ready[whole[-1]]
         for folder in ready[: whole[-1]]:
-            self._skip(folder, f"a newer one, {newest.name}, is ready")
+            self._skip(folder, f"a newer folder, {newest.name}, is ready")
         return True
 
     def _skip(self, folder: FolderState, why: str) -> None:
@@ -526,7 +526,10 @@ class Watcher:
             await asyncio.to_thread(making.__exit__, None, None, None)
 
     async def _versions(self) -> list[VersionInfo]:
-        """List the versions, newest first. The newest folder's do not count while a format lacks it."""
+        """List the versions, newest first.
+
+        Those of the newest folder are omitted while any format lacks that folder.
+        """
         own, is_whole = await asyncio.to_thread(self._formats.standing) if self._formats else (None, True)
         try:
             versions = await self._client.versions(own.stream if own else self._options.stream)
@@ -584,7 +587,7 @@ def _done(folder: FolderState, **outcome: Any) -> Done:
 
 
 def run(settings: Options, socket: Path, state: Path, say: Say) -> None:
-    """Watch until SIGTERM or SIGINT, remembering in the folder `state`; `say` gets each event."""
+    """Watch until SIGTERM or SIGINT, saving progress in the folder `state`; `say` gets each event."""
     asyncio.run(_watch(settings, socket, state, say))
 
 

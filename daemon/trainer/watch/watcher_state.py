@@ -38,7 +38,7 @@ class Done(msgspec.Struct, frozen=True, kw_only=True):
     marker_ns: int = 0
     written_ns: int = 0
     gone: bool = False
-    """The folder has been absent since. It is remembered in case it returns, as after a remount."""
+    """Whether the folder has disappeared. Its entry is kept in case it returns, as after a remount."""
     epoch: int = 0
     """The epoch of `version`; 0 in entries of older releases."""
 
@@ -107,7 +107,7 @@ class WatcherState:
 
     @property
     def intent(self) -> Intent | None:
-        """The publish that was begun and whose end is not known."""
+        """The publish that was begun and has no recorded outcome, if any."""
         return self._state.intent
 
     def done(self, name: str, stamp: str) -> Done | None:
@@ -116,11 +116,11 @@ class WatcherState:
         return found if found is not None and found.stamp == stamp else None
 
     def begin(self, intent: Intent) -> None:
-        """Write down what is about to be published."""
+        """Record that a folder is about to be published."""
         self._save(intent=intent)
 
     def finish(self, name: str, done: Done) -> None:
-        """Write down what became of a folder."""
+        """Record a folder's outcome."""
         others = {other: each for other, each in self.history.items() if other != name}
         intent = None if self.intent is None or self.intent.name == name else self.intent
         self._save(
@@ -135,7 +135,7 @@ class WatcherState:
         self._save(done={}, intent=None, latest=None, overtaken={})
 
     def keep(self, names: set[str]) -> None:
-        """Mark all other folders as gone, and forget the oldest of those."""
+        """Mark all folders except the given ones as gone, and forget the oldest of them."""
         gone = [name for name in self.history if name not in names]
         forgotten = set(gone[:-_GONE_KEPT])
         kept = {
@@ -153,7 +153,7 @@ class WatcherState:
 
 @contextlib.contextmanager
 def open_record(folder: Path, stream: str, directory: Path) -> Iterator[WatcherState]:
-    """The record of `directory` in `stream`, kept in `folder`. Raises InUseError while another watcher has it."""
+    """Open the saved state of `directory` and `stream` in `folder`. Raises InUseError if another watcher has it."""
     key = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
     path = folder / f"{stream}-{key}.json"
 

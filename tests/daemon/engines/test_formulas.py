@@ -97,7 +97,7 @@ async def test_a_module_whose_new_scales_take_another_branch_is_reloaded_alone(r
     worker = Reloading(engine := Engine(fold, versions[0]))
     await rig.start([worker], versions)
     assert await rig.stage() is None
-    assert "in another way" in rig.files_reason
+    assert "differently from the old" in rig.files_reason
     assert engine.values() == Engine(fold, versions[0]).values()
     for version in versions[1:]:
         assert (await rig.step(files=True)).reload

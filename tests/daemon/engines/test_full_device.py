@@ -73,7 +73,7 @@ async def test_a_probe_is_repeated_until_it_fits_and_its_layout_is_checked(rig, 
     *failed, worked = (each for each in caplog.messages if "Triton" not in each)
     assert len(failed) > 2
     assert all("too little free memory to probe Experts" in each and "CUDA out of memory" in each for each in failed)
-    assert "has now worked" in worked
+    assert "has now succeeded" in worked
 
 
 def raising(error):

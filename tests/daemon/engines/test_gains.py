@@ -102,7 +102,7 @@ async def test_a_delta_that_may_change_the_gain_reloads_its_module_once(rig, pea
     worker = Reloading(engine := Engine(with_gain, versions[0]))
     await rig.start([Reloading(Engine(with_gain, versions[0], 0)), worker], versions)
     assert await rig.stage() is None
-    assert "in another way" in rig.files_reason
+    assert "differently from the old" in rig.files_reason
     assert engine.bits() == Engine(with_gain, versions[0]).bits()
     rig.loader.profile.delta_check = delta_check
     assert (await rig.step(files=True)).reload

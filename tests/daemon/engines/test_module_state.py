@@ -194,4 +194,4 @@ def test_a_search_that_reaches_its_limit_has_found_the_nearest_tensors_and_says_
     monkeypatch.setattr(tensor_search, limit, 50)
     model = torch.nn.Sequential(having(torch.nn.Module(), [[torch.ones(2)] for _ in range(99)]), torch.nn.Linear(2, 2))
     assert list(fingerprints(model)) == [("1", "weight"), ("1", "bias")]
-    assert "the rest is not checked" in caplog.text
+    assert "the remaining ones are not checked" in caplog.text

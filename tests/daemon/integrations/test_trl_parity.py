@@ -342,7 +342,7 @@ def test_an_evaluation_outside_training_publishes_first_and_needs_the_candidates
         ({"top_p": 0.9}, {}, "top_k > 0"),
         ({"repetition_penalty": 1.1}, {}, "repetition_penalty"),
         ({"loss_type": "vespo"}, {}, "VESPO"),
-        ({"vllm_server_base_url": None}, {}, "do not name the fleet"),
+        ({"vllm_server_base_url": None}, {}, "do not include the router's address"),
         ({}, {"rollout_func": reward}, "would not call"),
         ({}, {"rollout_func": FleetRollout("127.0.0.1:1", PatchswarmCallback("qwen"))}, "both"),
         ({}, {"callbacks": [PatchswarmCallback("qwen")]}, "publishes by itself"),

@@ -306,7 +306,7 @@ async def test_an_engine_that_sizes_an_image_differently_fails_the_turn(job, eng
         ({}, {"video_data": np.zeros((2, 2))}, "no video or audio: got video_data"),
         ({}, {"audio_data": [np.zeros(2)]}, "no video or audio: got audio_data"),
         ({}, {"image_data": ["red.png"]}, "an image is a str"),
-        ({}, {"image_data": [RED, BLUE]}, "places for 1 images, and comes with 2"),
+        ({}, {"image_data": [RED, BLUE]}, "1 image placeholders, but 2 images"),
         ({"vision": ()}, {"image_data": [RED]}, "no image processor"),
         ({"engine": "sglang"}, {"image_data": [RED], "mm_processor_kwargs": {"max_pixels": 4}}, "would ignore"),
     ],

@@ -448,7 +448,7 @@ async def test_a_field_of_the_users_own_subclass_is_left_to_the_user(pair):
 async def test_requests_name_the_adapter_and_contradictions_are_refused(pair, caplog, monkeypatch):
     with pytest.raises(BadInputError, match="trains no adapter"):
         list((both := pair("vllm", {"adapter": "tuned"})).clients())
-    with pytest.raises(BadInputError, match="instead of the model"):
+    with pytest.raises(BadInputError, match="must name the adapter"):
         pair("vllm", {"adapter": "tuned", "model": "base"})
     monkeypatch.setitem(vars(both.model), "lora_rank", 8)
     _, ours = pair("vllm", {"adapter": "tuned"}).clients()

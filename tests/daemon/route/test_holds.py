@@ -201,7 +201,7 @@ async def test_a_hold_waits_until_haproxy_has_dropped_that_host_whatever_else_it
     refused.append(f"disable server {haproxy.BACKEND}/")
     answer = await router.ask("/patchswarm/router/hold", {"host": judge.url, "version": 1})
     assert answer.status == 503, answer.body
-    assert "out of its list yet" in answer.json()["error"]["message"]
+    assert "out of HAProxy's server list yet" in answer.json()["error"]["message"]
     assert await state() == (True, None)
     await router.using(2)
     assert {(await complete(router, prompt="x" * SIZES[-1])).status for _ in range(2)} == {200}

@@ -65,7 +65,7 @@ async def test_far_gateways_that_are_dialed_directly_cause_one_warning(clock, ro
     hosts = [replace(host(each), round_trip_s=round_trip_s) for each in (2, 3)]
     with capture_logs() as logged:
         assert len(await settle(selector(allowed=is_direct), clock, *hosts, tunnels=[2, 3])) == 2
-    assert sum("a far gateway is dialed directly" in each["event"] for each in logged) == warnings
+    assert sum("a distant gateway is dialed directly" in each["event"] for each in logged) == warnings
 
 
 async def test_a_tunnel_is_used_only_while_the_gateways_own_address_fails(clock):

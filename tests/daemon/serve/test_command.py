@@ -171,7 +171,7 @@ async def test_an_engine_that_can_never_start_ends_the_command(head, root, besid
         (["--", "-ep", "--enable_eplb"], "--enable-eplb moves experts"),
         (["--", "--enable-elastic"], "--enable-elastic-ep moves experts"),
         (["--", "--elastic-ep-backend=nixl"], "--elastic-ep-backend moves experts"),
-        (["--", "--kt-weight-path", "/experts"], "no update reaches"),
+        (["--", "--kt-weight-path", "/experts"], "updates do not change"),
         (["--", "--config", "experts.yaml"], "--enable-eplb in experts.yaml"),
         (["--", "--config", "engine.yaml"], "--load-format in engine.yaml"),
         (["--base", "/no/such/folder"], "neither a folder nor"),

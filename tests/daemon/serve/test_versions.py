@@ -56,7 +56,7 @@ async def test_a_host_returns_to_the_last_good_version_and_moves_on_with_the_nex
         await serve.serving(1, starts=4)
         await cluster.fleet_says(f"version 3 {cause}")
         await cluster.publish(BAD, numbered=False)
-        await serve.until(lambda: "version 4 needs a restart, and that failed here" in serve.log)
+        await serve.until(lambda: "version 4 needs a restart, and a restart has failed on this host" in serve.log)
         assert (starts(serve)[5:], await generated(serve)) == ([3, 1], (1, 1))
 
         await cluster.publish()

@@ -213,6 +213,6 @@ def test_deepseek_v4_gets_its_public_names(publisher, head, tmp_path):
     assert all(tensors_of(head.path(version)) == tensors_of(head.path(1)) for version in range(2, 6))
 
     reference = Reference(served)
-    with pytest.raises(BadTensorError, match=r"no place for .*embed_tokens"):
+    with pytest.raises(BadTensorError, match=r"no counterpart of .*embed_tokens"):
         reference.applied_to(export_of(state | {"embed.weight": state["lm_head.weight"]}))
     assert pickle.dumps(reference)

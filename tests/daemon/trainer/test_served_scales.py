@@ -178,7 +178,7 @@ def test_a_rule_that_cannot_be_followed_is_refused(publisher, served, monkeypatc
 
 def test_an_old_rank_does_not_override_the_rule_that_the_user_has_set(served, monkeypatch):
     monkeypatch.setenv("PATCHSWARM_SCALES", "served")
-    with pytest.raises(BadInputError, match="cannot follow PATCHSWARM_SCALES=served"):
+    with pytest.raises(BadInputError, match="does not support PATCHSWARM_SCALES=served"):
         Reference(served("fp8")).scaling.follow(NoRule.OLD_RANK)
 
 

@@ -68,7 +68,7 @@ def test_only_new_weights_make_an_earlier_folder_new(changed, as_latest, as_earl
 @pytest.mark.parametrize(
     ("name", "weights", "written_ns", "reason"),
     [
-        ("step_2", "new", 29, "a newer one, step_3, is already published"),
+        ("step_2", "new", 29, "a newer folder, step_3, is already published"),
         ("step_2", "new", 30, None),
         ("step_4", "new", 29, None),
         ("step_1", "1", 40, "its weights have not changed"),

@@ -43,7 +43,7 @@ class ReadPlan(NamedTuple):
     """Where each field is, lowest first, in each copy."""
     fields: int = 1
     cut: int = 0
-    """The axis of which a row covers a range. On a device it is the first."""
+    """The axis along which a row of work selects a range. On a device it is the first axis."""
     widened: tuple[torch.dtype, torch.dtype] | None = None
     """A value's dtype and a unit's, if it takes a cast to get the value back. Only the torch kernel does that."""
 
@@ -66,7 +66,7 @@ class ReadPlans:
         encoded = [each.encode() for each in self.each]
         starts = np.cumsum([len(encoded), *map(len, encoded)])[:-1]
         self.code: Indices = np.concatenate([starts, *encoded], dtype=np.int64)
-        """Where each encoded plan starts in this array, and then these plans."""
+        """The start offset of each encoded plan in this array, followed by the encoded plans."""
         self.layers = np.array([each.layer for each in self.each], np.int64)
         self.widened = np.array([each.widened is not None for each in self.each], bool)
 

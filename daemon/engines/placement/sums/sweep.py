@@ -12,7 +12,7 @@ from ..tracing import Indices
 _ROW_COST: Final = 1 << 13
 """The fixed cost of a row, in units. It limits a step to about `max_units // _ROW_COST` rows."""
 UNIT_COST: Final = 64
-"""The cost of a unit that the CPU sums. A step takes more than its `max_units` of cheaper ones."""
+"""The cost of a unit that the CPU sums. A step covers more than `max_units` of cheaper units."""
 
 
 class Cursor(NamedTuple):

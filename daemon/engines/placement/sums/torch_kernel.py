@@ -41,7 +41,7 @@ def add_sums(span: torch.Tensor, work: Indices, plans: ReadPlans, out: torch.Ten
 
 
 def narrowed(held: torch.Tensor, source: torch.dtype, stored: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
-    """Undo a widening cast. Take and return the bits as integers, and also return which the cast cannot have given."""
+    """Undo a widening cast on integer bit patterns. Also return which values the cast cannot have produced."""
     if (source, stored) == (torch.bfloat16, torch.float32):  # a cast would drop NaN payloads
         return (held >> 16).to(torch.int16), held & 0xFFFF != 0
     values = held.view(stored).to(source)

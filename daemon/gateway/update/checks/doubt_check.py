@@ -1,7 +1,7 @@
-"""Spare an engine its reload if the signed sums show that damage in its host's files has not reached it.
+"""Avoid reloading an engine if the signed sums show that damage in its host's files has not reached it.
 
 Invariant: from a doubt until its verdict, the engine generates, but none of its output leaves the gateway. Weights that
-the sums do not prove are unknown, which ends those requests and flushes the prefix cache.
+the sums do not verify are unknown, which ends those requests and flushes the prefix cache.
 
 Locking: a check holds the engine lock, so the weights stay as they are. It does not take the model lock, because the
 update that has it may be waiting for the requests whose output is held back.
@@ -33,7 +33,7 @@ _STALLS: Final = 2
 
 
 class DoubtCheck:
-    """Decides the doubts about one engine's model. `run` is its task.
+    """Resolves the doubts about one engine's model. `run` is its task.
 
     `unproven()` returns the running requests that have used weights for which the present ones cannot vouch.
     """
@@ -74,7 +74,7 @@ class DoubtCheck:
             _log.info("doubt cleared by the signed sums", stream=self._state.model.name, version=applied.version)
 
     async def check_old_files(self) -> None:
-        """Check an engine that has loaded files which no rebuild has hashed for it, before it catches up and serves.
+        """Check an engine that has loaded unverified older files, before it catches up and serves.
 
         Raises WeightsDifferError or another EngineError.
         """
@@ -87,7 +87,9 @@ class DoubtCheck:
                     self._slots.is_as_loaded = False
 
     async def second_opinion(self, version: VersionInfo, replies: list[Reply]) -> list[Reply]:
-        """Return the replies to a comparison with files, or those of the sums if they show that the files are wrong.
+        """Return the replies to a comparison with files.
+
+        If the sums show that the files are wrong, return theirs instead.
 
         The caller holds the model lock, and calls `repair` after its lease has ended.
         """
@@ -103,7 +105,7 @@ class DoubtCheck:
                 replies = await self._prove(applied, tuple(sorted(names)))
             self._damaged = version
             self._gate.dispatch(events.doubted("files", is_open=False))
-            _log.error("the files differ from the signed sums", version=version.version, tensor=min(names))
+            _log.error("the version's files differ from the signed sums", version=version.version, tensor=min(names))
         except EngineError:
             self._gate.dispatch(differs)
             with contextlib.suppress(EngineError):
@@ -114,7 +116,7 @@ class DoubtCheck:
         return replies
 
     async def repair(self) -> None:
-        """Have the files repaired that `second_opinion` has found wrong. Otherwise the daemons' own check does it."""
+        """Have the daemons repair the files that `second_opinion` found wrong, without waiting for their own check."""
         version, self._damaged = self._damaged, None
         if version is not None:
             with contextlib.suppress(GroupNotReadyError, LocalError):

@@ -29,9 +29,9 @@ from ...drivers.base import EngineError, EngineHungError, EngineRefusedError
 from ..context import UpdateContext
 
 _PROBES: Final = 10
-"""Probes within one stall limit."""
+"""The number of probes within one stall limit."""
 _PROMPT_S: Final = 5.0
-"""A failure within this time was not caused by waiting. A failed request waits as long for the verdict."""
+"""A failure within this time is not a timeout. A failed request waits equally long for the diagnosis."""
 
 
 class EngineHealth:
@@ -55,7 +55,7 @@ class EngineHealth:
 
     @property
     def _still_s(self) -> float:
-        """For how long the readings have shown no work on the running requests."""
+        """How long the load figures have shown no progress on the running requests."""
         is_current = self._context.gate.active and time.monotonic() < self._read_s + _PROMPT_S
         return self._read_s - self._moved_s if is_current else 0.0
 
@@ -104,7 +104,7 @@ class EngineHealth:
             await self._context.gate.wait(self._context.watch_s)
 
     async def _probe(self, *, is_suspect: bool) -> str | None:
-        """Return what is wrong, "" if nothing is, or None if that remains unknown."""
+        """Return the engine's problem, "" if it has none, or None if the probe was inconclusive."""
         try:
             problem = await self._ask_health(is_suspect=is_suspect) if self._may_ask_health else ""
             return problem or (await self._ask_for_token() if is_suspect else "")

@@ -31,11 +31,11 @@ from .settings_leader import SettingsLeader
 _log: Final = structlog.get_logger(__name__)
 
 _SETTLE_S: Final = 3.0
-"""By then, `serve` has planned a restart if that ends a contradiction."""
+"""The time within which `serve` plans a restart, if a restart would resolve a contradiction."""
 _READ_S: Final = 30.0
-"""How long a request waits for a reading. vLLM's first answer takes seconds."""
+"""How long a request waits for the engine's settings to be read. vLLM's first answer takes seconds."""
 _BROKEN_S: Final = 300.0
-"""After only errors for so long, an engine's settings are unreadable. vLLM's route always fails without pip and uv."""
+"""How long reads must fail before the settings count as unreadable. vLLM's route always fails without pip and uv."""
 _MAX_RETRY_S: Final = 15.0
 _MESSAGES: Final = {
     "refused": "refusing the stream's requests",
@@ -53,7 +53,7 @@ class SettingsCheck:
         self.awaits_restart = False
         """Whether a supervisor will restart the engine with them in its turn."""
         self.started_with: Declaration | None = None
-        """The declaration of which a supervisor has given the engine every setting."""
+        """The declaration whose settings a supervisor has given the engine in full."""
         self._context, self._gate, self._state = context, context.gate, context.gate.state
         self._found = ActualSettings(context.engine.name)
         self._is_fresh = False
@@ -78,7 +78,7 @@ class SettingsCheck:
 
     @property
     def is_worth_a_stop(self) -> bool:
-        """Whether an engine that serves may stop for the leader's settings.
+        """Whether a serving engine may be stopped to apply the leading stream's settings.
 
         It may not if a start with them has failed. If a hold keeps the engine from the version that declares them, it
         may only for the sake of a refused stream.
@@ -102,14 +102,14 @@ class SettingsCheck:
         return self._lead.choose(self._state.model.name, declared, self._found, time.monotonic())
 
     def _claim(self, stream: str) -> tuple[Order, str]:
-        """Like `_declared`, but the leading adapter keeps its settings during a hold at a version that binds none."""
+        """Like `_declared`, but a leading adapter keeps its settings while held at a version without binding ones."""
         own = self._declared(stream)
         if stream == self._lead.stream != self._state.model.name and not Declaration.decode(own[1]).binding:
             return self._declared(stream, held=False)
         return own
 
     def _pass_the_lead(self) -> None:
-        """Give another adapter its turn if the supervisor cannot satisfy the leader."""
+        """Let another adapter lead if the supervisor cannot apply the current leader's settings."""
         lead = self._lead
         lead.forget(self._context.followers, self._found)
         own, claimed = (Declaration.decode(each(lead.stream)[1]) for each in (self._declared, self._claim))
@@ -161,7 +161,7 @@ class SettingsCheck:
         return EngineSettingsError(why + (note and f"; {note}"), remedy=remedy, is_final=is_final)
 
     def report(self, stream: str) -> SettingsReport:
-        """Return what the fleet is told."""
+        """Return the report on the engine's settings for the fleet."""
         order, text = self._declared(stream)
         declaration = Declaration.decode(text)
         verdict, why = self._verdict(stream, declaration)
@@ -196,7 +196,7 @@ class SettingsCheck:
         return (self._gate.restarting or self.awaits_restart) and not self.note
 
     def observe(self) -> None:
-        """Drop the reading if another process may answer from now on. Call this after every event."""
+        """Discard the settings that were read if the engine may have been replaced. Call this after every event."""
         loaded = {name for name, each in self._state.streams.items() if each.applied}
         if not self._may_read or (self._loaded - loaded and not self._state.model.applied):
             self._is_fresh, self._failure = False, ""

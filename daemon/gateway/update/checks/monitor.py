@@ -2,9 +2,9 @@
 
 A label alone is never enough to adopt an engine. A ping changes nothing in the engine, so it may run beside an update.
 
-A restart takes longer than the time between polls, so only a gateway that has itself stood still can miss one. It then
-admits, labels and reports nothing until a poll that began afterwards has succeeded. If that poll cannot
-rule out a restart, the weights count as unknown, as they do for a new gateway.
+A restart takes longer than the time between polls, so only a gateway that has itself stalled can miss one. It then
+admits, labels and reports nothing until a poll that began afterwards has succeeded. If that poll cannot rule out a
+restart, the weights count as unknown, as they do for a new gateway.
 """
 
 from __future__ import annotations
@@ -24,23 +24,26 @@ from ..pause import PauseControl
 from .slot_health import SlotHealth
 
 _PINGS: Final = 10
-"""Pings within one limit."""
+"""The number of pings within one stall limit."""
 _REST: Final = 2
-"""Stall limits between the pings of an idle engine, for each worker that spins. By default they cost 0.02 cores."""
+"""The interval between pings of an idle engine, in stall limits per busy-waiting worker.
+
+The default costs 0.02 cores.
+"""
 _CUT: Final = 0.5
-"""Running requests get this share of the stall limit on top, because ending them loses their work."""
+"""The extra share of the stall limit that running requests get, because ending them loses their work."""
 _LATE_S: Final = 1.0
 """A tick that is this late means that the gateway has stalled."""
 
 
 class EngineMonitor:
-    """Turns the engine's own account of itself into events."""
+    """Polls the engine, and turns its reports into events."""
 
     def __init__(self, context: UpdateContext, pauses: PauseControl, slots: SlotHealth) -> None:
         self._context, self._engine, self._limits = context, context.engine, context.limits
         self._gate, self._state, self._pauses, self._slots = context.gate, context.gate.state, pauses, slots
         self._missed_s = -math.inf
-        """When the first tick was due that the unsettled stalls have delayed."""
+        """The due time of the first tick that an unresolved stall has delayed."""
 
     async def run(self) -> None:
         """Watch the engine until cancelled."""
@@ -107,13 +110,16 @@ class EngineMonitor:
         return bool(self._engine.loads and model.name and not (model.applied or model.lost))
 
     async def look(self, *, adopt: bool = False) -> None:
-        """Poll the engine, and label it if it already holds a version. Once an attempt has begun, only with `adopt`."""
+        """Poll the engine, and label it if it already holds a version.
+
+        After the first update attempt, labelling needs `adopt`.
+        """
         adopt |= self.may_adopt and not self._state.model.target
         async with self._context.model_lock if adopt else contextlib.nullcontext(), self._context.engine_lock:
             await self.poll(adopt=adopt)
 
     async def poll(self, *, adopt: bool = False) -> None:
-        """Under the engine lock, ask the engine what it holds, and send any pause or resume that is owed."""
+        """Under the engine lock, ask the engine what it holds, and send any pause or resume that is pending."""
         if Fault.DOWN in self._state.faults and not (self._gate.active and self._state.model.applied):
             return  # at SIGTERM, vLLM waits for a call that its workers will never answer
         began_s, failure = time.monotonic(), ""
@@ -135,7 +141,7 @@ class EngineMonitor:
             self._gate.dispatch(events.recognized(began_s, may_have_restarted=is_open))
 
     async def _compare_adapters(self) -> None:
-        """Notice a restart by the adapters' paths, if there is no version of the base model to notice it by."""
+        """Detect a restart from the adapters' paths, if the base model has no version that would reveal it."""
         served = [] if self._state.model.applied else [each.applied for each in self._state.streams.values()]
         paths = await self._engine.adapter_paths() if any(served) else {}
         for each in self._state.streams.values():

@@ -26,16 +26,20 @@ class _Failure(NamedTuple):
 
 
 class SettingsLeader:
-    """One engine's choice. `stream` is the last one that was made with a reading of the engine, or ""."""
+    """One engine's choice of leading stream.
+
+    `stream` is the last choice made while the engine's settings were known.
+    """
 
     def __init__(self) -> None:
         self.stream = ""
         self._failures: dict[str, _Failure] = {}
 
     def choose(self, model: str, declared: Mapping[str, Declaration], found: ActualSettings, now_s: float) -> str:
-        """Return the model's stream if it binds, or else an adapter's. `declared` has the longest runs first.
+        """Return the model's stream if its declaration is binding, or else an adapter's.
 
-        A new host has no reading and no leader. By that order, it chooses as the hosts that came before it did.
+        `declared` lists the longest-running streams first. A new host has no leader yet, and this order makes it choose
+        the same one as the hosts before it.
         """
         binding = [stream for stream, each in declared.items() if each.binding]
         if not binding or model in binding:
@@ -64,7 +68,7 @@ class SettingsLeader:
         return next((each for each in untried if not _veto(each, declared)), "") or _veto(last, declared) or last
 
     def failed(self, declaration: Declaration, cause: str, now_s: float) -> None:
-        """Record that the engine has not got the leader's settings. They are tried again ever more rarely."""
+        """Record that the engine did not get the leader's settings. They are retried with a growing delay."""
         last = self._failures.get(self.stream)
         if not self._has_failed(self.stream, declaration, now_s):
             number = last.number + 1 if last and last.declaration == declaration else 0
@@ -100,7 +104,7 @@ def _raises(new: Declaration, old: Declaration) -> bool:
 
 
 def _keeps(new: Declaration, served: Declaration, old: Declaration) -> bool:
-    """Return whether a new leader gives a served adapter those of its settings that the old leader gave."""
+    """Return whether a new leader keeps every setting that a served adapter got from the old leader."""
     offered = new.settings.given()
     needed = served.settings.given().keys() & old.settings.given().keys()
     # Values that are equivalent on the running engine may differ after a restart, as with another dtype.
@@ -108,7 +112,7 @@ def _keeps(new: Declaration, served: Declaration, old: Declaration) -> bool:
 
 
 def _veto(stream: str, declared: Mapping[str, Declaration]) -> str:
-    """Return a longer run whose advisory declaration lacks one of a stream's settings, or ""."""
+    """Return a longer-running stream whose advisory declaration lacks one of this stream's settings, or ""."""
     wanted = declared[stream].settings.given().items()
     for name, each in declared.items():
         if name == stream:

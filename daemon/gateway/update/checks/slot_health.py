@@ -1,4 +1,4 @@
-"""Collect the doubts of all hosts about their slots, and keep every label clear of them."""
+"""Collect all hosts' doubts about their slots, and withdraw the label of any weights that a doubt affects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _log: Final = structlog.get_logger(__name__)
 
 
 class SlotHealth:
-    """Judges the files that the engine loads from. It takes no lock, so it can withdraw a label during an update."""
+    """Tracks doubts about the engine's source files. It takes no lock, so it can withdraw a label during an update."""
 
     def __init__(self, context: UpdateContext) -> None:
         self._context, self._gate, self._group = context, context.gate, context.group
@@ -53,7 +53,7 @@ class SlotHealth:
         self.check_doubts()
 
     def check_doubts(self) -> None:
-        """Forget weights that may descend from bytes that a daemon has found wrong, unless the sums can tell."""
+        """Mark weights as unknown if they may come from bytes found to be wrong, unless the sums can check them."""
         awaits_sums = False
         for stream, follower in self._context.followers.items():
             known = self._gate.state.streams[stream]
@@ -102,7 +102,10 @@ class SlotHealth:
         self.check_doubts()
 
     async def latest_doubts(self, follower: Follower) -> frozenset[str]:
-        """Return all doubts so far. If a lease that is held now is released in good order, they do not concern it."""
+        """Return all doubts so far.
+
+        If a lease that is held now is released successfully, they do not affect its files.
+        """
         with contextlib.suppress(LocalError):  # a doubt that is missed here costs another reload
             await follower.look()
         await self.ask_group(follower)
@@ -119,13 +122,18 @@ class SlotHealth:
             self._gate.dispatch(events.compared("source"))
 
     async def finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
-        """Have the slots hashed, so that a reload does not copy damage from them. Return whether it still might."""
+        """Have the slots hashed, so that a reload does not copy damage from them.
+
+        Return whether damage is still possible.
+        """
         before = follower.doubts.known()
         try:
             async with asyncio.timeout(self._context.limits.load_s):  # a later try has no limit, and no pause
                 await follower.unless_silent(self._group.repair(version))
         except (GroupNotReadyError, LocalError, TimeoutError) as error:
-            _log.warning("slots not hashed before the reload", version=version.version, reason=str(error) or "timeout")
+            _log.warning(
+                "cannot verify the slots before the reload", version=version.version, reason=str(error) or "timeout"
+            )
             if not isinstance(error, ForbiddenError):  # without the permission, no later try would do better
                 self._gate.dispatch(events.compared("files", f"the engine differs from version {version.version}"))
                 return True
@@ -141,5 +149,8 @@ class SlotHealth:
 
 
 def _is_summed(doubt: Doubt) -> bool:
-    """Return whether an engine can have taken the wrong bytes only as weights. No sum covers its start-up files."""
+    """Return whether a doubt concerns only weights.
+
+    The sums do not cover the files that an engine reads at start-up.
+    """
     return doubt.files is not None and not any(map(is_read_at_start, doubt.files))

@@ -22,17 +22,17 @@ _MARGIN: Final = 0.9
 
 
 class VerificationInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """How far the comparison of the engine's parameters with its version has got."""
+    """The progress of the comparison of the engine's parameters with its version."""
 
     period_s: float = 0.0
-    """0 if passes run only on request."""
+    """The time between passes, or 0 if passes run only on request."""
     completed_at: float | None = None
     """Unix time at which the last pass ended without a mismatch."""
     version: int | None = None
     """The version that was served then."""
     duration_s: float = 0.0
     elements: int = 0
-    """How many that pass compared, on all ranks together."""
+    """How many elements that pass compared, on all ranks together."""
     unchecked: int = 0
     """The most tensors that it could not compare on one rank."""
     progress: float | None = None

@@ -37,7 +37,7 @@ from .verification import Verification
 _REBUILD_S: Final = 10.0
 """A longer rebuild leaves time for a pass against the sums."""
 LEASE_S: Final = 2.0
-"""How long slices share a lease. It keeps a single slot from taking the next version."""
+"""How long slices share a lease. A host with one slot cannot apply the next version meanwhile."""
 _BETWEEN_LEASES_S: Final = 0.2
 _LOCK_S: Final = 2.0
 _FAILURES: Final = (EngineError, GroupNotReadyError, LocalError)
@@ -87,7 +87,10 @@ class EngineVerifier:
         return self.schedule.starved and self._is_sliced()
 
     async def catch_up(self, follower: Follower, lease: AsyncLease) -> None:
-        """Run some slices under an update's lease. With fast steps, a single slot has moved on by any other time."""
+        """Run some slices under an update's lease.
+
+        With fast steps and one slot, the served version's files exist at no other time.
+        """
         try:
             if not self._uses_sums(follower):
                 await self._slices(follower, lease)
@@ -241,7 +244,7 @@ class EngineVerifier:
             self._gate.dispatch(events.compared("files", why))
 
     def _gives_way(self) -> bool:
-        """Return whether a newer version is on its way, and the pass can afford to wait for it."""
+        """Return whether a newer version is arriving, and the pass has time to wait for it."""
         model = self._gate.state.model
         return bool(model.applied) and model.is_behind and not self.schedule.late
 

@@ -196,7 +196,10 @@ async def test_a_rival_that_never_stops_ends_the_publish(run):
         return send(*arguments)
 
     await asyncio.to_thread(run.step, "bf16", "fp8")
-    with mock.patch.object(CheckpointSender, "_repeat", repeat), pytest.raises(PublishBusyError, match="no common"):
+    with (
+        mock.patch.object(CheckpointSender, "_repeat", repeat),
+        pytest.raises(PublishBusyError, match="different version"),
+    ):
         await asyncio.to_thread(run.step, "bf16", "fp8")
 
 

@@ -79,7 +79,7 @@ def test_well_packed_nonsense_is_applied_within_the_tensor_or_not_at_all(encodin
         ((1).to_bytes(4, "little") + (10).to_bytes(4, "little") + b"x", "out of range"),
         ((2).to_bytes(4, "little") + np.array([5, 5], "<u4").tobytes() + b"xy", "unsorted"),
         ((2).to_bytes(4, "little") + np.array([5, 3], "<u4").tobytes() + b"xy", "unsorted"),
-        ((11).to_bytes(4, "little"), "11 changed bytes of 10"),
+        ((11).to_bytes(4, "little"), "changes 11 bytes, but the tensor has only 10"),
         ((2).to_bytes(4, "little") + np.array([1, 2], "<u4").tobytes() + b"x", "1 bytes early"),
         ((1).to_bytes(4, "little") + (1).to_bytes(4, "little") + b"xy", "longer than the tensor"),
         (b"", "4 bytes early"),
