@@ -258,7 +258,10 @@ def _layout(tensors: Mapping[str, _Tensor]) -> LayoutInfo:
 
 
 def _patterns(unused: Mapping[str, int], cut: Mapping[str, int], used: Iterable[str]) -> tuple[str, ...]:
-    """Name the outermost unused modules, the largest first. A number becomes `*` if no used tensor matches then."""
+    """Return name patterns of the outermost unused modules, largest first.
+
+    A number becomes `*` unless that would match a used tensor.
+    """
     busy: set[str] = set()
     for name in used:
         path = name

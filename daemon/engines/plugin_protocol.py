@@ -289,7 +289,10 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     kinds: tuple[str, ...] = ()
     """With `check`, all kinds of change in that delta."""
     layers: tuple[str, ...] = ()
-    """After `Sample`, the sample's name prefixes in the checkpoint. They have `compared` of `elements` bytes."""
+    """After `Sample`, the sample's name prefixes in the checkpoint.
+
+    Their size is `compared` bytes, out of `elements`.
+    """
     findings: tuple[Findings, ...] = ()
     """The delta check's findings for the target and drafts, if `holdings` are requested. Older plugins send none."""
     stale: tuple[str, ...] = ()
@@ -303,7 +306,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     buckets: tuple[Bucket, ...] = ()
     """The sums of the tensors that this rank holds only in part."""
     reading: bool = False
-    """This `Stage` has read a slice of old values. The work goes on only as fast as the command is repeated."""
+    """This `Stage` has read a slice of old values. Each repeat of the command reads one more slice."""
     needs_files: str = ""
     """Why this relative delta cannot be committed.
 

@@ -172,7 +172,7 @@ class Worker(ABC):
         self._calibrated = False
         """Whether the map has been compared with the model since its last full load."""
         self._widened = False
-        """Whether a probe or new scales have made more tensors direct since the delta check's findings were loaded."""
+        """Whether a probe or new scales have made more tensors direct since the delta check's results were loaded."""
         self._comparison = Comparison("")
         self._thread = ThreadPoolExecutor(1, "patchswarm")
 

@@ -53,7 +53,7 @@ UNREADY_HEADER: Final = "X-Patchswarm-Unready"
 """Names the one stream that a refusal concerns. Its status is 307, which HAProxy does not count as a host failure."""
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 ADAPTER_STREAM: Final[Any] = getattr(web, "RequestKey", web.AppKey)("adapter", str)  # aiohttp 3.10 has only the latter
-"""Set on a request whose refusal would concern only this stream, if its router knows UNREADY_HEADER."""
+"""The request key for the only stream that a refusal would concern. It is set if the router knows UNREADY_HEADER."""
 HEALTH_HEADERS: Final = web.AppKey("health headers", dict[str, str])
 
 _MIN_TOKEN: Final = 16

@@ -29,7 +29,7 @@ from .update.follower import Follower
 _log: Final = structlog.get_logger(__name__)
 
 UNKNOWN_S: Final = 10.0
-"""How long a name must be missing from a stream's formats to count as wrong. A daemon's first list may be old."""
+"""How long a format's name must be missing before it counts as wrong. A daemon's first list may be out of date."""
 _POLL_S: Final = 0.5
 _WATCH_S: Final = 5.0
 _SETTLED_S: Final = 60.0

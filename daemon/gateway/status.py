@@ -186,7 +186,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def is_unpublished(client: AsyncClient, stream: str) -> bool:
-    """Return whether the daemon has a peer, and yet knows no version of a stream."""
+    """Return whether a stream has no published version. A daemon without a peer cannot tell, which gives False."""
     with contextlib.suppress(LocalError):
         cluster = await client.cluster_streams()
         if all(each.version is None or each.deleted for each in cluster.streams if each.stream == stream):

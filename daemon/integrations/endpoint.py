@@ -97,7 +97,7 @@ class _Choice(msgspec.Struct):
 
 
 class _Labels(msgspec.Struct):
-    """A request that was aborted before it began has no versions."""
+    """The version labels of a response. A request that was aborted before it began has none."""
 
     weight_version_start: int | None = None
     weight_version_end: int | None = None

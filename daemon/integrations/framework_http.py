@@ -99,7 +99,7 @@ def _protected(client: Any, endpoints: list[Endpoint]) -> Any:
 
 
 def _is_unavailable(response: Any) -> bool:
-    """Return whether our router has no host, as after its start, or miles's sglang-router cannot reach it."""
+    """Return whether a response says that no host is ready, or that miles's sglang-router cannot reach ours."""
     if response.status_code in {500, 502}:
         return response.headers.get("X-SMG-Error-Code") in _UNREACHED
     return bool(response.status_code == 503 and response.headers.get("X-Should-Retry") != "false")

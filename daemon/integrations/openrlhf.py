@@ -304,7 +304,7 @@ class _StepLog:
         return log
 
     def report(self, publisher: Publisher) -> None:
-        """Log the values of this rank's publisher."""
+        """Log the metrics of this rank's publisher from now on."""
         self.metrics = metrics_of(publisher)
         self.metrics.watch()
 

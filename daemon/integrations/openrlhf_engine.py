@@ -22,7 +22,7 @@ from .engines import Request, Tokens
 SAMPLE_VERSION: Final = "patchswarm_version"
 """The entry of an episode's `extra_logs` that has its oldest version, or -1. All samples must have the same entries."""
 SAMPLE_FORMATS: Final = "patchswarm_formats"
-"""The entry that a job with formats adds. Entries are numbers, so it has a bit for each of the job's formats."""
+"""The entry of `extra_logs` with an episode's formats. Entries must be numbers, so it is a bit mask."""
 _TURNS: Final[ContextVar[list[Answer[None]]]] = ContextVar("turns")
 _SESSION: Final[ContextVar[str]] = ContextVar("session", default="")
 
@@ -67,7 +67,10 @@ class FleetEngine:
         self._versions.append(version)
 
     async def pause_generation(self) -> None:
-        """Note that a publish begins. The fleet goes on, so it may answer with a version that is not known here yet."""
+        """Note that a publish begins.
+
+        The fleet keeps generating, so it may answer with a version not yet known here.
+        """
         self._update = self._update or Future()
 
     async def resume_generation(self) -> None:

@@ -68,7 +68,7 @@ class RouterWatch:
 
     @classmethod
     def of(cls, url: str, *, needs_route: bool) -> RouterWatch:
-        """Return this process's watch. Unless it `needs_route`, it is enough that the router's HAProxy answers."""
+        """Return this process's watch of a router. Without `needs_route`, an answer from its HAProxy suffices."""
         return _watch(os.getpid(), url, ROUTE_PROBE if needs_route else HAPROXY_PROBE)
 
     def note_answer(self) -> None:

@@ -130,7 +130,7 @@ def _protocol_methods(framework: Framework, args: Any, publish: Publish) -> dict
 
 
 def _blocking(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function with its background gathers in the foreground, where they can be traced."""
+    """Call a function with its asynchronous `all_gather` calls made synchronous, so that they can be traced."""
     import torch.distributed as dist
 
     real = dist.all_gather

@@ -50,7 +50,7 @@ PATHS: Final = (
 _WORKER_ID: Final = "patchswarm"
 _CHECK_FAILED: Final = WeightsCheckFailedError.status
 _VOTE_S: Final = 2.0
-"""How long after the first acceptance of new credentials the other gateways may refuse them."""
+"""How long the other gateways get to refuse new credentials, after the first has accepted them."""
 
 
 class _Registration(msgspec.Struct):
@@ -289,7 +289,10 @@ class FleetApi:
         return replies.response()
 
     def _reminder(self, replies: Replies) -> dict[str, str]:
-        """Return the header that names another stream's confirmed version. The fleet's listing lacks that stream."""
+        """Return the header with the version that gateways have confirmed for another stream than the router's.
+
+        The fleet's list lacks that stream.
+        """
         answers = (reply.decode(_Answer) or _Answer() for reply in replies.accepted.values())
         others = (each for each in answers if each.stream not in (None, self._stream))
         orders = [(each.epoch, each.version) for each in others if each.epoch is not None and each.version is not None]

@@ -34,7 +34,7 @@ _FAILING_S: Final = 4.0
 """A format counts as failing once the back-off of all its gateways has grown to this."""
 _MOVE_EVERY_S: Final = 1.0
 _CROWD: Final = 8
-"""With fewer requests than this, an engine is overloaded only if some of them wait."""
+"""An engine with fewer requests than this counts as overloaded only if some of them are waiting."""
 
 
 @dataclass(slots=True)
@@ -101,7 +101,7 @@ class _Host:
         self.rests_until_s = self.trial_until_s = -math.inf
 
     def _fit(self, report: LoadReport) -> None:
-        """Double the limit until requests wait in the engine. Then take this router's share of what it can run."""
+        """Double the limit until requests queue in the engine, then set it to this router's share of the capacity."""
         if not report.waiting:
             most = max(_GROWTH * report.requests, 2 * self.requests_at_report)
             self.limit = max(self.limit, min(2 * self.seen.requests, most))
@@ -125,7 +125,7 @@ class Balancer:
         """The limit for a server that is added now."""
 
     def open_until(self, until_s: float) -> None:
-        """Let no request wait in the router until then."""
+        """Lift the limits until `until_s`, so that no request waits in the router."""
         self._open_until_s = until_s
 
     def plan(self, stats: Stats, now_s: float, loading: Collection[str] = ()) -> BalancePlan:

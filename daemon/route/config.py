@@ -131,7 +131,7 @@ POOL_HEADER: Final = "X-Patchswarm-Pool"
 """In a request to `placement`: the pool that it would like and, after a slash, the one that has failed it last.
 From `placement`: the pool for the next attempts, or ANYWHERE."""
 RESCUES: Final = (3, 7)
-"""After so many attempts, a request asks `placement` whether another format would serve it better."""
+"""The attempt counts at which a request asks `placement` whether another format would serve it better."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
 
@@ -142,12 +142,15 @@ _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
 _SERVER_HEADER: Final = "X-Patchswarm-Server"
 _DEMANDERS: Final = f"{BACKEND}-demanders"
-"""A table of the clients that have sent a demand in a body within the last hour: `ADDRESS`, or `ADDRESS:missed` if a
-gateway has refused one that nobody had read. Only they pay for having their large bodies read."""
+"""A table of the clients that have sent a format demand in a body within the last hour.
+
+The key is `ADDRESS`, or `ADDRESS:missed` if a gateway has refused a demand that the router had not read. Only these
+clients' large bodies are read.
+"""
 _CHECK_TIMEOUT_S: Final = 30
 _MAX_PATTERNED: Final = 256
 _BLIND: Final = 3
-"""How many attempts a request makes before a refusal of its stream sends it to `placement`."""
+"""How many attempts a request makes on any gateway before a refusal of its stream sends it to `placement`."""
 _MEASURE: Final = """\
     http-request set-var(req.size) req.hdrs,length
     http-request set-var(req.size) url,length,add(req.size)

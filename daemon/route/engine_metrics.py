@@ -30,7 +30,7 @@ _COMMENT: Final = re.compile(
 _LABEL: Final = re.compile(r"(?!__)[a-zA-Z_]\w*", re.ASCII)
 """prometheus-client 0.20 accepts any label name, but a trainer with a later release would reject the merged text."""
 _GATEWAY: Final = "\0"
-"""Stands for the gateway's ID in a series."""
+"""A placeholder for the gateway's ID in a series."""
 
 
 def merge_metrics(texts: Mapping[str, str]) -> str:

@@ -227,7 +227,7 @@ class FanOut:
         return await self._call(request, headers or {}, lambda _: None, UNLISTED_S)
 
     async def long_command(self, request: web.Request) -> Replies:
-        """Like `command`, for a pass over the latest version, which a starved gateway cannot begin.
+        """Like `command`, for a call that reads the whole latest version, which a starved gateway cannot begin.
 
         The slower gateways get several times what half of them took.
         """

@@ -66,7 +66,7 @@ class _Gateway:
     serial: int = 0
     """The serial of the last pause record or call that the gateway has answered."""
     may_hold: bool = False
-    """Whether a pause may have reached it since the last resume that it confirmed."""
+    """Whether the gateway may be paused, because a pause was sent since the last resume that it confirmed."""
 
 
 class FleetPause:

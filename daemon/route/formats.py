@@ -153,7 +153,7 @@ class Formats:
     def _best(self, usable: dict[_Kind, int], wants: Wants, *, is_last: bool) -> str:
         """Choose among the formats of these gateways, in proportion to their numbers.
 
-        Until the last choice, one that will have the version is as good as one that serves it. Otherwise, the first
+        Until the last choice, a format that will have the version counts like one that serves it. Otherwise, the first
         format to load a version would get all requests that wait for it.
         """
         present = {each.format for each in usable}

@@ -70,7 +70,7 @@ _FIRST_ID: Final = 1_000_000
 _PREFIX: Final = "ps-"
 """The name prefix of the servers that an earlier release managed."""
 _SOCKET_FOLDER: Final = re.compile(rb"[^,$]{1,63}")
-"""A TMPDIR in which HAProxy can address its sockets."""
+"""Matches a TMPDIR in which HAProxy can address its sockets."""
 _SHORT_FOLDERS: Final = ("/tmp", "/dev/shm")  # noqa: S108 -- they get a private folder
 _OLDEST: Final = (2, 6)
 _INSTALL: Final = "install 2.6 or later, for example 'apt install haproxy'"
@@ -374,7 +374,7 @@ class Haproxy:
         await self._run("; set var ".join(("experimental-mode on", *settings, f"{FORMATS_VARIABLE} int({count:d})")))
 
     def is_pooled(self, server: int) -> bool:
-        """Return whether the table POOLS, if it is in use, has this server as one that is up."""
+        """Return whether the table POOLS lists this server as up. Return True if that table is not in use."""
         return not self._pools or f"{server:d}:up" in self._pools
 
     async def divert_held(self, pattern: str) -> None:

@@ -170,12 +170,14 @@ class Holds:
 
     @property
     def passed(self) -> list[int]:
-        """The held versions that most other gateways can no longer serve, in ascending order."""
+        """The held versions that most other gateways have moved beyond, in ascending order."""
         usual = statistics.median_low(self._served)[0] if self._served else math.inf  # no single host decides it
         return sorted(each for each in self._held if each < usual)
 
     def prefers_others(self, constraint: Constraint, attempt: int, *, is_passed: bool) -> bool:
-        """Return whether a request goes to the gateways that are not held. It `is_passed` if one has refused it.
+        """Return whether a request should go to the gateways that are not held.
+
+        `is_passed` says that one has refused it.
 
         A synchronous trainer names one version too. Its batch must not land on one host while most others can serve
         it, nor fail with that host while any other can.
@@ -402,7 +404,7 @@ class Holds:
             raise self._final(HoldRefusedError(problem, remedy="start or release another host, or force the hold"))
 
     def _final(self, error: GatewayError) -> GatewayError:
-        """Make an error retryable while the list may be incomplete."""
+        """Return the error, or a retryable one while the fleet's host list may be incomplete."""
         return NoGatewayError(error.args[0], remedy=error.remedy) if time.monotonic() < self._complete_s else error
 
     async def _send(self, gateway: Gateway, request: web.Request, call: HoldRequest) -> Reply | None:

@@ -233,7 +233,10 @@ class _Syncer:
         self.outages.note(self._selector.gateways, registered)
 
     async def _recheck(self) -> None:
-        """Ask HAProxy which gateways are up, since it uses one once it passes a check. A sync would need the daemon."""
+        """Ask HAProxy which gateways are up.
+
+        It uses a gateway as soon as its check passes, and a sync would need the daemon.
+        """
         if self.router is not None:
             with contextlib.suppress(RouterError, TimeoutError):  # the call goes on with what the last sync found
                 async with asyncio.timeout(_RECHECK_S), self._rechecking:

@@ -142,7 +142,7 @@ class Outages:
                 self._held.remove(task)
 
     async def redial(self) -> bool:
-        """Wait as a held request does, and return True. Return False at once if no gateway has used a tunnel."""
+        """Wait for lost tunnels to return, and return True. Return False at once if no gateway has used a tunnel."""
         if not self._tunneled:
             return False
         await self._until_over()
@@ -164,7 +164,10 @@ async def _discard(reader: asyncio.StreamReader) -> None:
 
 
 async def _cut_frozen(router: Haproxy) -> None:
-    """Probe each server that is out of the list or whose check is under way, if it has requests or may get some."""
+    """Cut the requests of frozen gateways.
+
+    This probes each server that has or may get requests, if it is out of the list or its check is pending.
+    """
     probed: set[tuple[str, str]] = set()
 
     async def probe(backend: str, name: str, address: str) -> None:

@@ -155,7 +155,7 @@ class Placement:
         return await self._only_attempt(waiting, wants, made)
 
     async def _only_attempt(self, waiting: HeldRequest, wants: Wants, made: int) -> web.StreamResponse:
-        """Forward a request that HAProxy will not repeat, and try elsewhere if it has met the wrong gateway."""
+        """Forward a request that HAProxy will not retry, and try again if it reaches a gateway that cannot serve it."""
         if wants.constraint.formats:  # so that HAProxy sends the client's next large bodies here too
             waiting.headers[BODY_HEADER] = DEMANDS
         for tried in range(_FORMAT_TRIES):  # HAProxy turns to any format if it finds a host gone
@@ -325,7 +325,10 @@ class Placement:
         return found
 
     def _serving(self, wants: Wants, stream_crc: int, refuser: int) -> list[Gateway]:
-        """Return some gateways that may serve a stream, at random. HAProxy remembers only its name's CRC."""
+        """Return a random selection of the gateways that may serve a stream.
+
+        HAProxy passes only the CRC of its name.
+        """
         if stream_crc not in self._able:
             self._able[stream_crc] = self._find_able(stream_crc)
         stream, able = self._able[stream_crc]

@@ -19,7 +19,7 @@ _NOBODY_S: Final = 10.0
 _OPEN_S: Final = 5.0
 _ARRIVAL_S: Final = 0.5
 _ARRIVAL_EACH_S: Final = 0.002
-"""The time for released requests to reach the engines, and its increase with each one that a gateway gets."""
+"""The time that released requests get to reach the engines: a base, and an increment for each request per gateway."""
 
 
 class Steering:

@@ -32,7 +32,7 @@ _RESOLVE_WAIT_S: Final = 0.5
 _FALLBACK_S: Final = 0.6
 """How long a gateway's own address may fail its check before the tunnel is tried as well."""
 _SUSPECT_S: Final = 0.5
-"""How often an address is identified while another server may be taking it over."""
+"""The interval at which a gateway's identity is checked while another server may be taking over its address."""
 _FAR_S: Final = 0.05
 _WARN_S: Final = 5.0
 _VANISHED_S: Final = 60.0
@@ -122,7 +122,7 @@ class Gateway:
     """Whether the gateway's address is private, and the gateway has not been identified there."""
     answered_as: str | None = None
     was_identified: bool = False
-    """Whether the gateway was ever identified at its address. Any other answer there is then another server's."""
+    """Whether the gateway was ever identified at its address. If so, any other answer comes from another server."""
     is_displaced: bool = False
     """Whether the gateway must be identified at its address before it gets requests there."""
     looked_up_s: float = 0.0
@@ -360,7 +360,7 @@ class WorkerSelector:
             )
 
     async def _resolve(self, now_s: float, urls: Counter[str]) -> None:
-        """Resolve and identify the gateway addresses that are due or suspect.
+        """Resolve the gateway addresses that are due or suspect, and check who answers there.
 
         A gateway of an earlier release accepts any stream's requests, so only its ID shows that it is the wrong one.
         """

@@ -26,7 +26,10 @@ from ...storage.ram_folder import SPARE
 from ..ipc.messages import MAX_FILES
 
 _SPARE_TO_KEEP: Final = 2.5
-"""Free memory needed to keep the copy, in multiples of its size. It must spill before the daemon's baseline, at 2."""
+"""The free memory needed to keep the copy, in multiples of its size.
+
+This is above the daemon's factor of 2 for its baseline, so the copy spills first.
+"""
 _FLOOR_BYTES: Final = 1 << 30
 _CHECK_BYTES: Final = 128 << 20
 """How much a copy may grow between two checks of free memory. A smaller growth counts as no change in size."""
@@ -50,7 +53,10 @@ class _Memory:
         self._mapped: NDArray[np.uint8] = np.empty(0, np.uint8)
 
     def write(self, data: memoryview, offset: int) -> None:
-        """Copy without the GIL. A mapping is faster for pages that exist, and a system call for new ones."""
+        """Write without holding the GIL.
+
+        Existing pages are written through the mapping, and new ones with a system call.
+        """
         if (end := offset + len(data)) <= len(self._mapped):
             np.copyto(self._mapped[offset:end], np.frombuffer(data, np.uint8))
         else:
@@ -200,7 +206,7 @@ class HostCopy(Files):
         return super().pwrite(fd, data, offset)
 
     def rename(self, old: AnyPath, new: AnyPath) -> None:
-        """Rename a closed file. The order of the files stays, so that each gets its own memory again."""
+        """Rename a closed file. The files keep their order, so each reuses its own memory in the next version."""
         super().rename(old, new)
         names = {Path(old): Path(new)}
         self._files = {names.get(path, path): memory for path, memory in self._files.items()}

@@ -166,7 +166,7 @@ class Patience:
         return False
 
     def expects_daemon(self) -> bool:
-        """Return whether a daemon has answered at this address, or has run in its home within the limit."""
+        """Return whether a daemon has answered at this address before, or has recently run in this socket's home."""
         if self._address in _REACHED:
             return True
         home = self.client.socket.parent if self.client.socket else None
@@ -217,7 +217,7 @@ class Patience:
         return self.call(attempt)
 
     def require_caught_up(self) -> None:
-        """If this trainer waits, raise UnavailableError while a restored head knows only the versions of its backup."""
+        """Raise UnavailableError if a restored head is still catching up, and this trainer waits out outages."""
         with contextlib.suppress(UnknownRouteError):  # an earlier release does not say
             if self.limit_s > 0 and self.client.cluster_streams().catching_up:
                 raise UnavailableError(

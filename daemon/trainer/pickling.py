@@ -38,7 +38,7 @@ _SENT_AS: Final = {
 _RECEIVED_AS: Final = {released: current for current, released in _SENT_AS.items()}
 _CLASS_SENT_AS: Final = {"RankInventory": "Inventory"}
 _CLASS_RECEIVED_AS: Final = {released: current for current, released in _CLASS_SENT_AS.items()}
-"""Renamed classes of the modules in `_SENT_AS`."""
+"""Maps the 0.2.0 names of renamed classes to their current names."""
 
 
 def dumps(value: object) -> bytes:

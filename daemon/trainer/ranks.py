@@ -47,7 +47,7 @@ class Turn:
     number: int = 0
     is_staged: bool = False
     is_reused: bool = False
-    """Whether a commit has consumed a part staged under this label, so that a later call is not just a retry."""
+    """Whether a commit has already used this label, so that a later call is a new step and not a retry."""
 
 
 _TURNS: Final[dict[tuple[Path, str, int], Turn]] = {}

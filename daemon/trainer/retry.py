@@ -63,7 +63,7 @@ def first_number(result: PublishResult) -> int:
 
 
 def repeating(version: int) -> str:
-    """Return the warning from which `first_number` reads `version`."""
+    """Return the warning that a publish repeats the weights of `version`. `first_number` parses it."""
     return f"{_REPEATED}{version}"
 
 

@@ -60,7 +60,7 @@ class SavedCheckpoint:
     side_files: Path | None = None
     """A checkpoint whose configuration and tokenizer are added where the directory lacks them."""
     widens: bool = True
-    """See `precision.may_widen`."""
+    """Whether dtype="auto" may widen a 16-bit tensor to FP32; see `precision.may_widen`."""
     reference: Reference | None = None
     """The quantized checkpoint whose format the version gets. It replaces `served`."""
     base_warnings: Sequence[str] | None = None

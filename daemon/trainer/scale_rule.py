@@ -47,7 +47,7 @@ def describe_latest(client: Client, stream: str) -> Described:
 
 
 def rule_of_layout(root: bytes, shard_bytes: int, export: Export) -> Found:
-    """Return the rule under which a whole export has the layout hash `root`. Even a daemon of 0.4.0 reports that."""
+    """Return the scale rule that gives a whole export the layout hash `root`. Even a 0.4.0 daemon reports that hash."""
     for alignment, size_bytes, rule in product((ALIGNMENT, 0), {shard_bytes, SHARD_BYTES}, Rule) if root else ():
         marked = replace(export, metadata={**METADATA, **rule.metadata})
         if plan_checkpoint(marked, export.specs, size_bytes, alignment).layout.root() == root:

@@ -17,7 +17,7 @@ from ..placement.tracing import Axis, Indices, pattern
 from ..plugin_protocol import Bucket, Region
 
 _MAX_REGIONS: Final = 256
-"""A bucket with more regions reports them as one, which keeps replies small."""
+"""The most regions in a bucket. More are reported as one region, which keeps replies small."""
 
 
 class _Part(NamedTuple):
@@ -79,7 +79,7 @@ class Ledger:
 
 
 class _Folding:
-    """One bucket. `rows[i][j]` holds part i of tensor j."""
+    """Folds the sums of one bucket. `rows[i][j]` is the table row that holds part i of tensor j."""
 
     def __init__(
         self, names: Sequence[str], tensors: list[int], size: int, parts: Sequence[_Part], rows: list[list[int]]

@@ -108,7 +108,7 @@ class Marks:
 
 
 def _first_run(tensor: torch.Tensor) -> int:
-    """Return how many elements at the start of a tensor's memory are its own. ROCm's kernels pad each row."""
+    """Return how many contiguous elements a tensor has at its start. ROCm's kernels pad each row."""
     if extent(tensor) == tensor.numel():
         return tensor.numel()
     return max((size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride == 1), default=0)

@@ -36,7 +36,7 @@ _COSTS: Final = {
     "numba": (UNIT_COST, 32 * UNIT_COST),
     "host": (32 * UNIT_COST, 32 * UNIT_COST),
 }
-"""The estimated cost of a unit and of a widened one. Torch's arithmetic is slow on a CPU."""
+"""Each kernel's estimated cost for a unit and for a widened unit. Torch's arithmetic is slow on a CPU."""
 _TEST_BYTES: Final = 1024
 _TEST_INDICES: Final = 32
 """How many elements of each tensor the test accesses. torch may use other kernels for very few indices."""
@@ -48,7 +48,10 @@ _TEST_PLANS: Final = (
     (ReadPlan((Axis(1, 33, 8),), 32, 16, shift=16, zeros=1), 16),
     (ReadPlan((Axis(1, 33, 8),), 32, 16, widened=(torch.int16, torch.int32)), 16),
 )
-"""Plans with their elements' bits. They take every branch of the kernels, and the first takes two Triton programs."""
+"""The test's plans, with their element widths.
+
+They cover every kernel branch, and the first needs two Triton programs.
+"""
 
 
 class _Path(NamedTuple):

@@ -148,7 +148,7 @@ class Derivation:
     gains: list[Gain] = field(default_factory=list)
     """The gains that divide the outputs. The formula itself was recorded with gains of 1."""
     _others: dict[str, torch.Tensor | None] = field(default_factory=dict)
-    """The other inputs as they were last read, or None for those that the module does not keep."""
+    """The inputs outside `loaded` as they were last read, or None for those that the module does not keep."""
 
     @cached_property
     def tensors(self) -> frozenset[str]:

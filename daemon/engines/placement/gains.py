@@ -23,7 +23,7 @@ _E4M3: Final = torch.arange(256, dtype=torch.uint8, device="cpu").view(torch.flo
 _LARGEST: Final = 448
 _SMALLEST_NORMAL: Final = 2**-6
 _TOO_LARGE: Final = 0xFF
-"""Stands for a scale that the gain would take beyond 448. The engine never stores it."""
+"""The code for a scale that the gain would raise above 448. The engine never stores this code."""
 
 
 def _unsigned_e5m3(scales: torch.Tensor) -> torch.Tensor:
@@ -77,7 +77,7 @@ class Gain:
         self.value = 1 << int(_LARGEST // peak).bit_length() - 1 if peak > 0 else 1
 
     def choose_witness(self) -> None:
-        """Make the largest scale that the engine holds the witness."""
+        """Choose the largest scale that the engine holds as the `witness`."""
         code, offset = map(int, self.held.max(0))
         self.witness = offset if _HALF_CODE < code <= _LARGEST_CODE else None
 

@@ -58,7 +58,7 @@ class _Findings:
     requantized: dict[str, Cause] = dataclasses.field(default_factory=dict)
     """Probed modules that the engine requantizes because of their scales."""
     underived: set[str] = dataclasses.field(default_factory=set)
-    """Modules whose formula does not give the tensors that they hold."""
+    """Modules whose tensors differ from the result of their formula."""
     refreshable: set[torch.nn.Module] = dataclasses.field(default_factory=set)
     """Modules from which the loader derives only tensors that the worker can rebuild."""
 
@@ -200,7 +200,10 @@ class Layout:
         return ""
 
     def may_patch_more(self, reloaded: set[str], checkpoint: Checkpoint) -> bool:
-        """Return whether a reload of some tensors has ended a module's requantization. `calibrate` should follow."""
+        """Return whether a reload has ended a module's requantization, making it patchable.
+
+        `calibrate` should follow.
+        """
         return not all(self._requantizes(each, checkpoint) for each in self._requantizable(self._curable, reloaded))
 
     def underived(self, begin: int, end: int, total: int) -> set[str]:
@@ -316,7 +319,7 @@ class Layout:
         return None
 
     def _is_refilled(self, module: str) -> bool:
-        """Return whether a load fills each parameter that a module's post-processing has converted and still needs."""
+        """Return whether a load refills every needed parameter that the module's post-processing has converted."""
         own, fed = _own(self._modules[module]), self._fed(module)
         return self.trace.unfilled.isdisjoint(fed) and all(
             f"{module}.{name}" in fed
@@ -360,7 +363,7 @@ class Layout:
         return not wanted.isdisjoint(self._repackings)
 
     def _derive(self, module: str, repacking: Repacking, copies: Mapping[str, list[Placement]]) -> None:
-        """Place a module's per-tensor scales in host memory, from where a formula takes them."""
+        """Keep a module's per-tensor scales in host memory, as the inputs of its formula."""
         formula, loaded, placements, gains = repacking.formula, {}, [], []
         assert formula is not None
         for name, divided in repacking.gains.items():
@@ -421,7 +424,7 @@ class Layout:
         return scales
 
     def _unloaded_scales(self, checkpoint: Checkpoint) -> list[str]:
-        """Return a direct scale of each module that a load has left with other scales than the checkpoint's.
+        """Return one scale of each module that holds other scales after a load than the checkpoint has.
 
         If two loads in a row give neither the old scales nor the new ones, the formula is taken to be at fault.
         """
@@ -718,7 +721,7 @@ def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> tupl
 
 
 def _before_loading(parameters: Checkpoint) -> Checkpoint:
-    """Give values to those meta parameters that loaders read."""
+    """Replace the meta parameters that loaders read with real tensors of ones."""
     return {
         name: like(each, torch.ones_like(each.data, device="cpu")) if name in EXPERT_INPUT_SCALES else each
         for name, each in parameters.items()

@@ -141,7 +141,7 @@ class _Probe:
         """The output tensors that the live module holds in the same format, so that they can be patched."""
         self._shared = storages(module, _HELPER_DEPTH)
         self._template = copy_module(module, self._loaded)
-        """Every pass starts from this copy, because requests change the module's scratch state in between."""
+        """The module copy from which every pass starts, because requests change the live module's scratch state."""
         self._uncopied = helpers(self._template, _HELPER_DEPTH)
         """The objects that were not copied. A pass that reaches one would share it with the running model."""
 
@@ -178,7 +178,7 @@ class _Probe:
         return Repacking(moves, frozenset(rounded & moves.keys()), formula, gains, shared)
 
     def _with_floor(self, name: str, moves: list[Rearrangement], constant: _Snapshot) -> list[Rearrangement]:
-        """Add to the moves of a matrix's FP32 scales the value to which the engine raises a scale of 0, if any."""
+        """Record in `moves` the minimum with which the engine replaces a zero FP32 scale, if it does."""
         scales = self._loaded[name]
         is_plain = all(not each.field and self._held[each.attribute].dtype == torch.float32 for each in moves)
         if not (is_plain and "scale" in name and scales.dim() > 1):
@@ -197,7 +197,7 @@ class _Probe:
         ]
 
     def _requantizes(self, name: str, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> bool:
-        """Return whether a parameter has a scale for each part of an FP8 weight, and can change that weight."""
+        """Return whether a parameter has a scale for each part of an FP8 weight, and affects that weight."""
         scales, weight = self._loaded[name], name.removesuffix("_scale")
         if weight not in moves or not _is_scalars(name, scales):
             return False
@@ -534,7 +534,7 @@ def _whole(parameter: torch.Tensor) -> Placement:
 
 
 def _constant(dtype: torch.dtype) -> torch.Tensor:
-    """Return the value that fills a parameter. In FP8 it is so large that a block needs all of its scale."""
+    """Return the constant that fills a probed parameter. In FP8 it is large enough to determine its block's scale."""
     value: float = 0
     if dtype in _PACKED:
         value = int(f"{_NIBBLE}" * 2 * dtype.itemsize, 16)

@@ -147,7 +147,7 @@ class PlacementTable:
         return rows, entries[self.tensor[rows]]
 
     def _numbers(self, tensors: Iterable[tuple[str, tuple[str, tuple[int, ...]]]]) -> Indices:
-        """Return the number that each (name, (dtype, shape)) has here, or -1, or _OTHER_FORMAT."""
+        """Return the index of each (name, (dtype, shape)): -1 if it is unknown, _OTHER_FORMAT if it differs."""
         own, traced, described = self.tensors, self.sources, cache(lambda stored: describe(*stored)[0])
         numbers = (
             -1 if name not in own else own[name] if described(stored) == traced[name] else _OTHER_FORMAT

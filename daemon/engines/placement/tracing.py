@@ -406,7 +406,7 @@ class _State:
 
 
 def _tables(module: torch.nn.Module) -> Iterator[dict[Any, Any]]:
-    """Yield a module's dicts. SGLang's loaders keep halves of fused tensors in those of a dataclass, between calls."""
+    """Yield a module's dicts, including those in dataclasses. SGLang's loaders keep halves of fused tensors there."""
     yield vars(module)
     for value in vars(module).values():
         if type(value) is dict:

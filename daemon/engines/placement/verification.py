@@ -58,7 +58,7 @@ class _Reading(NamedTuple):
     """Like `target`, but it assembles each word from its elements."""
     source: ReadPlan
     cast: Field | None
-    """If the loader casts the values, `source` reads a contiguous copy that this field has cast."""
+    """The loader's cast of the values, if any. `source` then reads a contiguous copy that has been cast."""
 
     @classmethod
     def of(cls, shape: Shape, kind: ConversionKind) -> _Reading:

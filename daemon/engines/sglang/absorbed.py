@@ -25,7 +25,7 @@ from ..slices import breathe
 _log = logging.getLogger(__name__)
 _LOADER: Final = "sglang.srt.models.deepseek_common.deepseek_weight_loader"
 _OVERWRITTEN: Final = ("w_kc", "w_vc", "w_scale_k", "w_scale_v")
-"""The hook writes into these if they exist."""
+"""The attributes that the hook overwrites in place if they exist."""
 
 
 class Attention(NamedTuple):

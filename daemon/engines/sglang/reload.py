@@ -144,7 +144,7 @@ def _unset_kv_scales(module: torch.nn.Module) -> list[tuple[torch.Tensor, torch.
 
 
 def _is_converted_once(module: torch.nn.Module) -> bool:
-    """Return whether byte scales became those of block FP8 in FNUZ. SGLang then forgets the checkpoint's format."""
+    """Return whether SGLang has converted byte scales to block FP8 in FNUZ. It then forgets the checkpoint's format."""
     recorded = vars(module).get(_RECORD, {}).items()
     casts = {(first.dtype, getattr(getattr(module, name, None), "dtype", first.dtype)) for name, first in recorded}
     return (torch.uint8, torch.float32) in casts and any(held == torch.float8_e4m3fnuz for _, held in casts)

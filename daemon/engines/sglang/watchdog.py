@@ -15,7 +15,10 @@ from typing import Any, Final
 
 TIMEOUTS: Final = 12
 STARTS: Final = 4
-"""A command may take `TIMEOUTS` times the watchdog's timeout, or this many times the engine's start if that is more."""
+"""A command's time limit as a multiple of the engine's start time.
+
+The limit is at least `TIMEOUTS` watchdog timeouts.
+"""
 _KEY: Final = "patchswarm/working"
 _IMPORTED_S: Final = time.monotonic()
 

@@ -83,7 +83,7 @@ def without_warm_ups() -> Iterator[None]:
 
 
 def hook_problem(model: Any) -> str:
-    """Return why a model can take only the engine's own full reloads, or ""."""
+    """Return why a model's post-load hook allows only the engine's own full reloads, or ""."""
     if _finalizer() is None and hasattr(model, "process_weights_after_loading"):
         return f"vLLM before 0.34 does not repeat the post-load hook of {type(model).__name__}; upgrade vLLM"
     return ""
@@ -207,7 +207,10 @@ def finish_reload(model: Any, model_config: Any, device: Any) -> None:
 
 @contextlib.contextmanager
 def target_only(config: Any) -> Iterator[None]:
-    """Keep 0.36 from reloading a draft that has the target's path. The draft's worker has done so, with its checks."""
+    """Keep vLLM 0.36 from reloading a draft that has the target's path.
+
+    The draft's own worker has already reloaded it.
+    """
     target, draft = config.model_config, getattr(config.speculative_config, "draft_model_config", None)
     if draft is None or draft is target or draft.model != target.model:
         yield

@@ -16,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any
 
 _last_read: ContextVar[tuple[Any, float]] = ContextVar("last_read")
-"""The condition of the queue that this thread has read last, and the time of the read before that one."""
+"""The `SpinCondition` of the queue that this thread read last, and the time of its previous read."""
 _is_timed: ContextVar[bool] = ContextVar("is_timed", default=False)
 """Whether this release's sleeps can be shortened. If not, a dropped notification could stall it, so it must spin."""
 

@@ -251,7 +251,7 @@ class GenerationControl:
         return _ok("new requests wait until generation is resumed", timeout_s=self._timeout_s)
 
     async def _resume(self, request: web.Request) -> web.Response:
-        """Resume generation. If the engine lacks the version that the router names, turn waiting requests away."""
+        """Resume generation. If the engine lacks the version that the router names, refuse the waiting requests."""
         constraint = find_constraint(request, {})
         self._take_call(request, "")
         applied = self._gate.state.model.applied

@@ -55,7 +55,7 @@ class _Snapshot:
     load: object
     checksums: dict[str, list[str]]
     is_used: bool = False
-    """The trainer has gone on to a later call, so it will not ask for this snapshot again."""
+    """Whether the trainer has made a later call, so that it will not ask for this snapshot again."""
     is_reset: bool = False
     """The trainer believes that it has filled the tensors with noise, and no update call has come since."""
     is_compared: bool = False

@@ -92,7 +92,10 @@ def diagnosed(state: GatewayState, fault: Fault, why: str = "") -> None:
 
 @_event
 def mistrusted(state: GatewayState, why: str) -> Effects:
-    """A response had a wrong label, or a connection broke. An update that has paused the engine checks it itself."""
+    """A response had a wrong label, or a connection broke.
+
+    This is ignored in an update's pause, which has its own check.
+    """
     if "update" not in state.holds:
         state.faults = {**state.faults, Fault.UNCHECKED: Finding(why, state.now_s)}
     return ["poll"]
@@ -129,7 +132,7 @@ def polled(state: GatewayState, began_s: float, failure: str) -> None:
 
 @_event
 def ticked(state: GatewayState, overdue: str, cut_s: float) -> Effects:
-    """Time has passed. `overdue` describes a late call, and the requests of a stuck engine end after `cut_s`."""
+    """A timer has fired. `overdue` describes a late call, and a stuck engine's requests are ended after `cut_s`."""
     _set_fault(state, Fault.OVERDUE, overdue)
     if state.sums_fault and state.now_s >= state.sums_fault.since_s + SUMS_RETRY_S:
         state.sums_fault = None
@@ -379,7 +382,10 @@ def compared(state: GatewayState, check: Check, mismatch: str = "") -> Effects:
 
 @_event
 def cached(state: GatewayState, streams: Collection[str] | None) -> None:
-    """The engine may have cached these streams' prefixes without a version key. None says that it has been flushed."""
+    """The engine may have cached these streams' prefixes without a version key.
+
+    None means that the cache was flushed.
+    """
     state.unsalted = frozenset() if streams is None else state.unsalted.union(streams)
 
 

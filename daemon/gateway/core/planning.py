@@ -23,7 +23,7 @@ from .state import GatewayState, Stream
 _SMALL_BYTES: Final = 1 << 30
 _PATCHED_SHARE: Final = 0.9
 _FEW_DELTAS_SHARE: Final = 0.01
-"""The largest backlog, as a share of the model, through which an engine with slow deltas catches up.
+"""The largest backlog, as a share of the model, that an engine with slow deltas applies instead of reloading.
 
 Deltas are slow if the engine patches less than `_PATCHED_SHARE` of a large model, because each reloads the rest.
 """
@@ -48,7 +48,7 @@ def next_target(state: GatewayState, stream: Stream, waiting: Collection[Constra
 
 
 def _must_prepare(state: GatewayState, stream: Stream) -> bool:
-    """Return whether a held engine needs files to prepare for relative deltas, which its host did not use before."""
+    """Return whether a held engine needs files to prepare for relative deltas. Its host used none before the hold."""
     is_held, status = stream.hold is not None and not stream.adapter, stream.view.status
     return is_held and bool(status and not status.files) and state.sums_problem == UNPREPARED
 
@@ -127,7 +127,7 @@ def next_stop(state: GatewayState, newest: VersionInfo) -> tuple[VersionInfo, Li
 
 
 def _may_grow(state: GatewayState) -> bool:
-    """Whether a delta that needs files should exceed the automatic limit, because each stop costs a rebuild."""
+    """Whether a delta that needs files may exceed the automatic size limit, because each stop would cost a rebuild."""
     return state.loses_ground and not state.model.view.limits_deltas
 
 
@@ -151,7 +151,10 @@ def takes_relative(state: GatewayState, *, has_plugin: bool) -> bool:
 
 
 def may_reload_behind(state: GatewayState) -> bool:
-    """Return whether a running engine without weights may load older files. A delta that has failed may fail again."""
+    """Return whether a running engine without weights may load older files.
+
+    A failed delta rules this out, because it may fail again.
+    """
     has_plugin = bool(state.workers) and all(each.relative or each.relative_problem for each in state.workers)
     is_hindered = state.needed_restart() or state.model.failed_moves
     return has_plugin and not is_hindered and takes_relative(state, has_plugin=True)

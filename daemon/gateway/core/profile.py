@@ -65,7 +65,7 @@ class EngineProfile:
     took_values: bool = False
     """Whether the last delta was absolute, which ends a verification pass against the signed sums."""
     sliced: bool = True
-    """False after a calibration has failed late. The next one then ends before the engine serves again."""
+    """Whether calibration runs while the engine serves. False after a late failure, so the next ends in the pause."""
     layout: LayoutInfo | None = None
     """How the workers hold the loaded version, if they report that."""
     layout_due: bool = False

@@ -30,9 +30,10 @@ NOT_CHECKED_YET: Final = "the engine has not been checked yet"
 """The cause of `Fault.UNCHECKED` until a new gateway's first poll has ended."""
 
 Check = Literal["files", "delta", "pass", "source"]
-"""What the engine is compared with: a slot, or the signed sums in a delta or in a verification pass.
+"""The kind of check: against a slot's files, or against the signed sums in a delta or in a verification pass.
 
-"source" stands for files that the engine equals, although it differs from the sums or from a trainer's snapshot."""
+"source" stands for files that the engine equals, although it differs from the sums or from a trainer's snapshot.
+"""
 Doubter = Literal["daemon", "files"]
 Holder = Literal["update", "trainer"]
 _BY_URGENCY: Final = ("loading", "resuming", "pausing", "error", "rebuilt", "fetching", "idle")
@@ -202,7 +203,7 @@ class GatewayState:
     took_relative: bool | None = None
     """Whether the engine could take relative deltas at its last update. It outlasts the engine's process."""
     not_held: str = ""
-    """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
+    """The last manifest that another host of the engine refused to lease. That host's files may be newer already."""
     failed_stops: int = 0
     """How many updates to an intermediate version have ended in a full load since the last delta."""
     loads_without_stop: int = 0

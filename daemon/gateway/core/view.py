@@ -98,7 +98,7 @@ class HostView:
         return None if head is None else (head.epoch, head.version)
 
     def format_of(self, manifest: str) -> str:
-        """Return a version's format. The listing of an old pin lacks it, but a hold remembers it."""
+        """Return a version's format. The daemon does not list it for an old pinned version, but a hold records it."""
         versions = filter(None, (self.hold_target, *self.known))
         return next((each.format for each in versions if each.manifest == manifest), self.format)
 

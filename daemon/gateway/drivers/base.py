@@ -448,7 +448,10 @@ class HttpEngine(Engine):
             return {}
 
     async def _revealed(self, path: str) -> dict[str, Any]:
-        """GET a JSON object, or {} if the engine has no such route. A slow answer says nothing about its health."""
+        """GET a JSON object, or return {} if the engine lacks the route.
+
+        A slow answer does not count against its health.
+        """
         try:
             return await self.table("GET", path, timeout_s=_REVEAL_S)
         except EngineRefusedError as error:

@@ -22,7 +22,7 @@ LOAD_S: Final = 600.0
 _MARGIN: Final = 3.0
 """A load's limit as a multiple of the longest load so far. The delta check reloads and reads the model again."""
 _LOST: Final = 2.0
-"""A call is given up only after this many times its limit."""
+"""A call is abandoned after this multiple of its time limit."""
 _OVERTAKE_S: Final = 5.0
 """How far an answer may overtake an earlier answer on its way from the workers."""
 

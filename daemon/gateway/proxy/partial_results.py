@@ -42,7 +42,10 @@ _REPEAT_S: Final = 0.5
 _MAX_IDS: Final = 1024
 """The most engine IDs that are aborted for one request. Each takes a call on SGLang."""
 _FEW_IDS: Final = 32
-"""If all requests are preempted and have more IDs, one call aborts them. Thousands of calls would outlast PARTIAL_S."""
+"""If all requests are preempted and have more IDs than this, one call aborts them all.
+
+Thousands of calls would outlast PARTIAL_S.
+"""
 
 
 class PartialResults:

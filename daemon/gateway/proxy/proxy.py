@@ -138,7 +138,7 @@ class Proxy:
         self._session: aiohttp.ClientSession | None = None
         self._large_answers = asyncio.Lock()
         self._handlers: dict[asyncio.Task[Any], dict[str, str]] = {}
-        """For each request, its caller's IDs by the longer ones that the engine got."""
+        """For each request, a map from the lengthened IDs that the engine got to the caller's own IDs."""
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(

@@ -54,7 +54,7 @@ class ProxiedRequest:
         self.format = self.device_kind = ""
         """The format of the weights that the request was admitted under, if the stream has formats."""
         self.counts = contextlib.ExitStack()
-        """Closed when the request ends, which removes it from the counts of running requests."""
+        """Holds this request's entries in the counts of running requests. It is closed when the request ends."""
         self.response: web.StreamResponse | None = None
         """The response, once its headers have been sent."""
         self.renamed: tuple[str, str] | None = None

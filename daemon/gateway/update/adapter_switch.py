@@ -289,7 +289,7 @@ class AdapterSwitch:
             raise
 
     def _users(self, name: str) -> list[Admission]:
-        """Return the running requests that use a name. One that began without a version has the plain name."""
+        """Return the running requests that use a name. A request that began without a version uses the plain name."""
         if (found := self._versions.get(name)) is None:
             return []
         own = name if name != public_name(name) else ""

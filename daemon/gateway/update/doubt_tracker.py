@@ -71,7 +71,10 @@ class DoubtTracker:
         self._cleared = (self._cleared & self.known()).union(doubt.id for doubt in doubts)
 
     def cleared(self, applied: Applied) -> tuple[str, ...]:
-        """Return the IDs that the daemons need before they make a delta from the engine's weights."""
+        """Return the IDs of the cleared doubts about these weights.
+
+        The daemons need them to make a delta from the weights.
+        """
         return tuple(each.id for each in self._listed() if each.id in self._cleared and each.covers(*applied.order))
 
     def _listed(self) -> list[Doubt]:

@@ -201,7 +201,7 @@ class Follower:
         )
 
     async def await_commit(self, applied: Applied, timeout_s: float) -> None:
-        """Give the daemon time to commit a version that the engine took ahead of it. Raises LocalError."""
+        """Wait for the daemon to commit a version that the engine has already applied. Raises LocalError."""
         if self.view.current is not None and self.view.current < applied.order:
             await self._client.wait(self.target.stream, applied.version, timeout_s, epoch=applied.epoch)
             await self.look()

@@ -60,7 +60,7 @@ DAEMON_DOWN: Final = (NotRunningError, ConnectionLostError)
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
 Restore = Callable[[Applied], AbstractAsyncContextManager[AsyncLease]]
-"""Holds the files of a version that may have left the slots. Raises LocalError."""
+"""A callback that leases a version's files, restoring them if they have left the slots. Raises LocalError."""
 T = TypeVar("T")
 
 
@@ -364,7 +364,7 @@ class RemoteHold:
             )
 
     def abandon(self) -> None:
-        """Only detach from the hold when the context is left. Its host then lets the lease expire."""
+        """Detach from the hold on exit, instead of releasing it. Its host then lets the lease expire."""
         self._held = None
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:

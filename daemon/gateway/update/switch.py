@@ -100,8 +100,11 @@ class VersionSwitch:
         """The last updates, newest last."""
         self.drain_s, self._quiesce = drain_s, quiesce
         self._overwrite: tuple[set[Admission], int] = set(), 0
-        """The requests that ran through the last update with absolute values, and the first version whose requests
-        can have no prefix from before it."""
+        """Describes the last update with absolute values.
+
+        It holds the requests that ran through that update, and the first version whose requests cannot have an older
+        cached prefix.
+        """
         self.turns = Turns(context)
         self.prefixes = PrefixCache(context.gate, context.followers.values())
         self._context, self._gate, self._loader, self._group = context, context.gate, context.loader, context.group

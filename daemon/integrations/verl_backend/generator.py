@@ -109,7 +109,7 @@ def _data_url(image: Any) -> str:
 
 
 def _without(banned: tuple[int, ...], request: Request) -> Request:
-    """Ban as many of these tokens as fit beside the request's own biases."""
+    """Add logit biases that ban these tokens, as many as fit beside the request's own biases."""
     biases = {str(token): bias for token, bias in (request.sampling.get("logit_bias") or {}).items()}
     biases |= dict.fromkeys(map(str, banned[: max(0, MAX_BIASES - len(biases))]), _BANNED)
     return replace(request, sampling={**request.sampling, "logit_bias": biases})

@@ -129,7 +129,7 @@ class Setup:
         return replace(policy, sampling={}, seeds=())
 
     def probe(self) -> dict[str, Any]:
-        """Return the sampling of a one-token request that fails if every training rollout would."""
+        """Return the sampling settings of a one-token test request, which fails if all training rollouts would."""
         sampling = {"max_tokens": 1, "logprobs": True}
         if self._rollout.get("topk_log_probs"):
             sampling |= {name: self._rollout.get(name) for name in ("topk_log_probs", "temperature", "top_p", "top_k")}

@@ -12,7 +12,7 @@ from ...trainer.sample_formats import joined_labels
 from ..patching import require, wrap
 
 _STALENESS: Final = "training/off_policy/trajectory_staleness_worst/"
-"""verl computes this for each training batch, from the oldest step that we report for each trajectory."""
+"""The prefix of verl's staleness metrics, which it computes from the oldest step reported for each trajectory."""
 _REMEDY: Final = "set algorithm.rollout_correction.rollout_is=token, with rollout.calculate_log_probs=True"
 
 

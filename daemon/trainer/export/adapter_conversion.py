@@ -68,7 +68,7 @@ class Conversion:
 
 
 class _Part(NamedTuple):
-    """A pair of output factors: of all the experts of a layer, or of some rows of one of them."""
+    """A pair of output factors, for all experts of a layer or for some rows of one expert."""
 
     module: str
     expert: int | None = None
@@ -212,7 +212,7 @@ _Source = tuple[Layer, tuple[int, ...], Sequence[_Part]]
 
 
 def _parts(owned: Sequence[Layer], views: Mapping[str, tuple[tuple[int, ...], Mapping[str, View]]]) -> list[_Source]:
-    """Name the outputs of one module's layers. vLLM needs factors for all the parameters of experts."""
+    """Return one module's LoRA layers with their output parts. vLLM needs factors for all the parameters of experts."""
     first = owned[0]
     if first.experts == 1:
         stored = [name for name in views.get(first.parameter, ((), {}))[1] if name.endswith(".weight")]

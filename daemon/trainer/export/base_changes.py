@@ -161,7 +161,7 @@ class BaseChanges:
 
 
 def _differs(stored: Stored, box: Box, live: Any) -> bool:
-    """Return whether no cast of the stored values gives the live ones. Raises BadInputError."""
+    """Return whether the live values differ from the stored ones, allowing for a cast. Raises BadInputError."""
     spec, shape = stored.spec, (box.shape[0], *stored.spec.shape[1:])
     row_bytes = prod(shape[1:]) * spec.width_bytes
     rows = Spec(spec.dtype, shape, shape[0] * row_bytes, spec.width_bytes)
@@ -192,7 +192,7 @@ def _is_readable(tensor: Any) -> bool:
 
 
 def _checksums(tensors: Mapping[str, Any]) -> dict[str, tuple[object, int]]:
-    """Return each tensor's form and the sum of its local bits. Only sums of the same form are comparable."""
+    """Return each tensor's local dtype and shape, and a checksum. Checksums are comparable only if those are equal."""
     forms = {}
     sums: defaultdict[Any, dict[str, Any]] = defaultdict(dict)
     for name, tensor in tensors.items():

@@ -156,7 +156,7 @@ def _is_loadable(module: Any, name: str, spec: Spec) -> bool:
 
 
 def _inconsistent(export: Export, chosen: set[str], projections: set[str]) -> set[str]:
-    """Return the chosen outputs that a loader would expect unquantized, because related tensors are not chosen."""
+    """Return the chosen outputs that must stay unquantized, because related tensors are not quantized."""
     # Engines fuse sibling projections and a layer's experts, and need one format for all of them.
     unfit = {_parent(name) for name in projections - chosen}
     withdrawn = {name for name in chosen if _parent(name) in unfit}

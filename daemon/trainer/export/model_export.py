@@ -51,13 +51,13 @@ _TOKENIZER: Final = "tokenizer.json"
 
 @dataclass(frozen=True)
 class _Outline:
-    """A model without its values, and the arguments that choose its dtypes. Equal outlines give equal plans."""
+    """A model's structure and dtype arguments, without values. Equal outlines give equal plans."""
 
     tensors: Sequence[tuple[str, Placeholder]]
     aliases: Mapping[str, str]
     traits: object
     dtype_class: type
-    """Compared before `dtype`, because numpy's float64 equals None."""
+    """The class of `dtype`. It is compared first, because numpy's float64 equals None."""
     dtype: Any
     keep: tuple[str, ...]
 

@@ -259,7 +259,7 @@ def _with_rope(table: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _differs(ours: Any, theirs: Any) -> bool:
-    """Compare two settings. Releases of transformers fill in different defaults, and those do not count."""
+    """Return whether two settings differ. Missing values are ignored, because releases fill in different defaults."""
     if isinstance(ours, dict) and isinstance(theirs, dict):
         return any(_differs(ours[key], theirs[key]) for key in ours.keys() & theirs.keys())
     return None not in (ours, theirs) and (list(ours) if isinstance(ours, tuple) else ours) != theirs

@@ -117,7 +117,7 @@ def with_tokenizer(inherited: Mapping[str, bytes], tokenizer: Any) -> dict[str, 
 
 
 def matching_config(given: bytes, own: bytes) -> bytes:
-    """Correct a base's config.json if the model, whose config is `own`, was resized, untied or (de)quantized."""
+    """Update a base's config.json from the model's `own` config, if the model was resized, untied or (de)quantized."""
     try:
         config, live = json.loads(given), json.loads(own)
         if "quantization_config" not in live:

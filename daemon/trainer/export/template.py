@@ -52,5 +52,5 @@ def bound(template: Export, state: Mapping[str, Any], model: Any) -> Export:
 
 
 def _convert(_model: Any, group: Group, whole: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
-    """Convert a group. The first argument keeps the model alive during a background publish, unlike the template."""
+    """Convert a group. The unused `_model` argument keeps the model alive during a background publish."""
     return group.convert(whole)

@@ -253,7 +253,7 @@ def _permuted(box: Box, order: Sequence[int]) -> Box:
 
 
 def _reshaped(boxes: Sequence[Box], old: Sequence[int], new: Sequence[int]) -> list[Box]:
-    """Return the boxes after a reshape, halving each until it is a box and a view again. Stops at `_MOST_BOXES`."""
+    """Return the boxes after a reshape. A box that would no longer be rectangular is halved, up to `_MOST_BOXES`."""
     if tuple(old) == tuple(new):
         return list(boxes)
     done: list[Box] = []

@@ -25,7 +25,10 @@ from .sender import CheckpointSender
 from .stager import Stager
 
 Finish = Callable[[], PublishResult]
-"""The second half of a publish. It must be called, and may be called again until `Request.held` is closed."""
+"""A function that runs the second half of a publish.
+
+It must be called, and may be repeated until `Request.held` is closed.
+"""
 
 
 class Dispatcher:

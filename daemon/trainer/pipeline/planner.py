@@ -123,7 +123,7 @@ class Planner:
         return ask() if is_rank else self._patience.call(ask)
 
     def follow_stream(self, target: Target, quantize_like: Name | None, *, power_of_two: bool) -> None:
-        """Make the checkpoint of `quantize_like` follow the stream's rule for scales. Raises BadInputError."""
+        """Apply the stream's scale rule to the checkpoint of `quantize_like`. Raises BadInputError."""
         check_power_of_two(power_of_two, quantize_like)
         if quantize_like is not None:
             scaling = self._exporter.reference(quantize_like).scaling

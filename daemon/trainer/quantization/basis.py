@@ -201,9 +201,10 @@ class BasisCheck:
 
     @cached_property
     def _boxes(self) -> dict[str, Box]:
-        """The sample: each layer's norms, and a corner of its matrices. The first of each kind has whole rows.
+        """The box to sample in each tensor: each layer's norms, and a corner of each matrix.
 
-        If nothing can be copied, the first FP8 matrix of each kind is enough.
+        The first matrix of each kind has whole rows. If nothing can be copied, the first FP8 matrix of each kind is
+        enough.
         """
         boxes, kinds, left = {}, set(), _MOST_ELEMENTS
         names = (name for name in (self._served if self._may_copy else self._fp8) if not _LATER_EXPERT.search(name))
@@ -248,7 +249,7 @@ class BasisCheck:
 
 
 def _relations(pairs: Mapping[str, Pair]) -> Iterator[tuple[str, Relation]]:
-    """Yield the matrices of one layer whose difference training does not explain."""
+    """Yield the matrices of one layer that differ from the served ones in a way that training does not explain."""
     matrices = {name: each for name, each in pairs.items() if each.trained.ndim == 2}
     norms = [each for each in pairs.values() if each.trained.ndim == 1]
     norms += [Pair(1 + each.trained, 1 + each.served) for each in norms]  # as Gemma and Qwen3.5 apply them
@@ -272,7 +273,7 @@ def _layer(name: str) -> str:
 
 
 def _scales_for(name: str, scales: Sequence[str]) -> list[str]:
-    """Return those of a layer's calibrated scales that depend on the basis of a matrix's inputs."""
+    """Return the layer's calibrated scales that a change in the basis of this matrix's inputs would invalidate."""
     module = name.removesuffix(".weight")
     own = [each for each in scales if each.startswith((f"{module}.", f"{module}_")) and INPUT_SCALE.search(each)]
     return own + (_cache_scales(scales) if _READS_CACHE.search(name) else [])

@@ -21,11 +21,11 @@ FP8: Final = "F8_E4M3"
 _LARGEST: Final = 448.0
 ROUNDS_TO_LARGEST: Final = 464.0
 _SMALLEST_PEAK: Final = 1e-4
-"""DeepGEMM's `per_block_cast_to_fp8` scales a block with a smaller peak as if it had this one."""
+"""The lower bound on a block's peak, as in DeepGEMM's `per_block_cast_to_fp8`."""
 SMALLEST_TENSOR_SCALE: Final = 2.0**-14
 """Engines pass per-tensor FP8 through FP16 when they load it, which changes the values under a smaller scale."""
 SPARE_EXPONENTS: Final = 6
-"""If a scale is this many powers of two too large, the smaller of its FP8 numbers begin to lose bits."""
+"""By how many powers of two a scale may be too large before the block's smaller FP8 values lose bits."""
 _TOO_LARGE: Final = "has a value that is too large for scales in {}"
 
 

@@ -35,7 +35,7 @@ from .served import ServedTensors
 from .weights import NOT_FINITE, GlobalGains, Part, Weight
 
 _NVFP4_LIMIT: Final = 7 * 448
-"""The largest peak that fits. Clipping it to NVFP4's maximum, 6 * 448, errs no more than rounding 5 * 448 does."""
+"""The largest peak that fits. Clipping it to NVFP4's maximum, 6 * 448, is no worse than rounding 5 * 448."""
 _UNKNOWN: Final = -(2**15)
 """The exponent that a rank reports for a family of which it holds no weights, or only zeros."""
 _INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -197,7 +197,7 @@ class Quantizer:
     # -- global scales ----------------------------------------------------------------------------------------
 
     def exponents_for(self, parts: Iterable[tuple[str, Any]]) -> NDArray[np.int16]:
-        """Return by family the least power of two that makes the global scale fit these tensors, or parts of them."""
+        """Return, for each family, the smallest power of two that makes its global scale fit these tensors or parts."""
         families = 1 + max(each.global_scale.family for each in self.weights.values() if each.global_scale)
         exponents = np.full(families, _UNKNOWN, np.int16)
 
@@ -257,7 +257,7 @@ class Quantizer:
     def outputs(self, groups: Iterable[tuple[Group, Mapping[str, Any]]]) -> Iterator[tuple[str, Any]]:
         """Yield the outputs of groups of the `view`, given each group's whole inputs. Raises BadTensorError."""
         waiting: deque[tuple[str, Any, int | None]] = deque()
-        """For each job, a name and either the tensor as it is, or nothing and the number of its matrix."""
+        """For each job, its name and either the unquantized tensor, or None and the number of its matrix."""
 
         def jobs() -> Iterator[Job[Part]]:
             for group, whole in groups:

@@ -233,7 +233,10 @@ class Recognition:
         return widths == {4} or (4 in widths and values_name.replace("weight_packed", "weight_shape") in self._small)
 
     def _int4_peak(self, values_name: str) -> float:
-        """Return 7.5 as compressed-tensors does, or 7 if the checkpoint never uses -8, as after INT4 training."""
+        """Return the INT4 value that a peak maps to.
+
+        It is 7.5 as in compressed-tensors, or 7 if the checkpoint never uses -8, as after INT4 training.
+        """
         if self._int4 is None:
             pairs = np.frombuffer(self._sample(values_name).data, np.uint8)
             self._int4 = 7.0 if (pairs & 0x0F).all() and (pairs >> 4).all() else 7.5

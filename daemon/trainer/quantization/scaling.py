@@ -233,7 +233,7 @@ class Scaling:
 
 
 def _differs_when_trained(fresh: Format) -> bool:
-    """Return whether trained weights get other values with the served scales than with fresh ones."""
+    """Return whether the served and the fresh scale rule can give different values in this format after training."""
     if isinstance(fresh, RowGroups):
         return fresh.name == "MXFP8" or (fresh.name == "INT4" and fresh.int4_peak != 7)
     return isinstance(fresh, BlockFp8)

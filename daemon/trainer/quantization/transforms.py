@@ -29,11 +29,14 @@ _UNRELATED: Final = 0.25
 """The mean cosine of the channels below which two matrices have nothing in common."""
 _LEAST_SPREAD: Final = 0.1
 _LEAST_MEAN: Final = math.log(3)
-"""Factors whose logarithms have a smaller standard deviation and mean disturb a scale no more than training does."""
+"""Thresholds for the standard deviation and the mean of the factors' logarithms.
+
+Smaller factors disturb a scale no more than training does.
+"""
 _REMAINDER: Final = 0.5
-"""The share of the logarithms that may remain where factors cancel. Training leaves more than 1."""
+"""The largest share of the logarithms that may remain if factors count as cancelling. Training leaves more than 1."""
 _SAME_ANGLES: Final = 0.6
-"""By how much the angles between rows must correlate more than the values do. A rotation gives 0.9 in 4 bits."""
+"""The margin by which row angles must correlate more than values, to indicate a rotation. A 4-bit one gives 0.9."""
 _RIDGE: Final = 0.3
 
 
@@ -99,7 +102,10 @@ def _angle_agreement(pair: Pair) -> float:
 
 
 def _fit(pair: Pair) -> tuple[Floats, Floats]:
-    """Return each column's cosine and factor. All rows count alike, and noise in the trainer does not bias a factor."""
+    """Return each column's cosine similarity and scale factor between the trained and the served matrix.
+
+    All rows have equal weight, and noise in the trained values does not bias a factor.
+    """
     sizes = np.sqrt(np.abs(pair.trained).mean(1, keepdims=True) * np.abs(pair.served).mean(1, keepdims=True))
     trained, served = (each / np.where(sizes > 0, sizes, np.inf) for each in pair)
     product, square = (trained * served).sum(0), (served**2).sum(0)
@@ -107,7 +113,7 @@ def _fit(pair: Pair) -> tuple[Floats, Floats]:
 
 
 def _known(*vectors: Floats) -> Floats:
-    """Return the channels that are finite in all vectors, or one NaN for each vector if those are few."""
+    """Return the channels that are finite in all vectors. If too few are, return one NaN for each vector."""
     length = min(map(len, vectors))
     stacked = np.stack([each[:length] for each in vectors])
     known: Floats = stacked[:, np.isfinite(stacked).all(0)]
@@ -115,7 +121,7 @@ def _known(*vectors: Floats) -> Floats:
 
 
 def _angles(matrix: Floats) -> Floats:
-    """Return on which side of the median each partial correlation of two rows lies.
+    """Return +1 or -1 for each pair of rows, as their partial correlation is above or below the median.
 
     Plain cosines would be dominated by a few strong directions or similar rows, which can outlast any training.
     """

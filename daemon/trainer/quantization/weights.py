@@ -21,7 +21,7 @@ class Part(NamedTuple):
     values: Any
     box: Box
     peaks: Any = None
-    """If other parts share its blocks, the maximum of their `Quantizer.peaks`."""
+    """The block peaks over all parts, from `Quantizer.peaks`, if other parts share this part's blocks."""
 
 
 class GlobalGains(NamedTuple):

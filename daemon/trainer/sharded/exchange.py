@@ -452,7 +452,7 @@ def _values_in(message: _Bytes, sizes: Sequence[int], first: int = _STATUS_BYTES
 
 
 def _transfers(message: _Bytes, values: Sequence[_Bytes]) -> _Bytes | list[_Bytes]:
-    """Cut a message around its large values, if it has any. Those are taken from `values`, and may lie elsewhere."""
+    """Split a message into transfers, so that each large value is sent from its own buffer in `values`."""
     pieces: list[_Bytes] = []
     done, start = 0, _STATUS_BYTES
     for value in values:

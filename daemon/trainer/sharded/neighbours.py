@@ -173,7 +173,10 @@ class Neighbours:
         return outbox
 
     def _meet(self, ranks: set[int], deadline: float) -> None:
-        """Connect to ranks that make the same call. After each step, both sides learn over gloo whether to go on."""
+        """Connect to the ranks that make the same call.
+
+        After each step, both sides agree over gloo whether to continue.
+        """
         self._met |= ranks
         lines = {rank: _Line(self._descriptor, listens=self._link.rank < rank) for rank in ranks}
         theirs = {rank: bytearray(len(line.name)) for rank, line in lines.items()}

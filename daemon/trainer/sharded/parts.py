@@ -111,7 +111,7 @@ class Parts:
 
 
 def _packed(name: str, weight: Weight, spec: Spec, box: Box, local: Any) -> Iterator[tuple[Box, Any]]:
-    """Yield the boxes of a weight's stored values that one of its boxes becomes.
+    """Convert a box of an unquantized weight into boxes of its stored, packed values.
 
     The unquantized values get a third dimension, for the neighbours that share a stored element.
     """

@@ -59,7 +59,7 @@ _OUTCOME_S: Final = 5.0
 _RELEASED_RETRIES: Final = 2
 """How often a rank of 0.4.0 or earlier retries if it has a `retry_s`. It does not consult the other ranks."""
 _AWAY: Final = b"away"
-"""Replaces the layout's root in a cached `Welcome` while the daemon restarts, because the real root is unknown."""
+"""A placeholder for the layout's root hash in a cached `Welcome`, while the daemon restarts and the hash is unknown."""
 _GATHERED: Final = (
     "some ranks reach no daemon, so the whole model is gathered on one: run a daemon on every trainer node"
 )
@@ -102,7 +102,7 @@ class _Plan:
     """One rank's plan for a publish. It is reused as long as no rank's inputs change."""
 
     schedule: Schedule | None
-    """None if the leader has the whole model."""
+    """This rank's transfers and tasks, or None if the leader has the whole model."""
     layout: bytes = b""
     """Empty if the leader makes an ordinary publish."""
     on_device: bool = False

@@ -25,7 +25,7 @@ _Floats = NDArray[np.float32]
 _Indexes = NDArray[np.int64]
 
 _AHEAD_ELEMENTS: Final = 2 * ROUND_BYTES
-"""Values that are needed this much later than their scales are quantized again, instead of waiting in memory."""
+"""The look-ahead limit. Values needed this much later than their scales are quantized twice, to save memory."""
 
 _blocks: Final = lru_cache(4096)(Box.blocks)
 _corners: Final = lru_cache(4096)(Box.corners)

@@ -157,7 +157,7 @@ def _pack(before: Source, after: Source, placed: Placed, index: Index, moves: li
 
 
 def _move(kind: Kind, old: Bytes, new: Bytes, offset: int) -> int:
-    """Return the difference of two pieces' element sums. If few 8-byte words differ, only those are summed."""
+    """Return the difference between two pieces' element sums. If few 8-byte words differ, only those are summed."""
     from ....protocol.codec.hashing.element_sum import range_sums  # brings numba
 
     end = new.size - new.size % 8

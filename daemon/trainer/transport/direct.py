@@ -167,7 +167,7 @@ class DirectCheckpoint:
         self._ahead: dict[tuple[int, int, int], tuple[_Block, Callable[[], None] | None]] = {}
         """The prefetched blocks by file, offset and size, each with the function that completes it."""
         self._begun: set[tuple[int, int]] = set()
-        """Where the reads of this pass have started. One thread's blocks end where another's began."""
+        """The start positions of this pass's reads. One thread's run of blocks ends where another's began."""
 
     def read_into(self, number: int, offset: int, out: memoryview) -> None:
         """Fill `out` with bytes of the layout's file `number`."""

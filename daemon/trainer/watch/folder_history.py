@@ -59,7 +59,7 @@ def is_rewritten(folder: FolderState, done: Done, *, latest: bool) -> bool:
 
 
 def stale_shard(folder: FolderState, done: Done) -> str | None:
-    """Name a shard of the previous save that a trainer, saving over it, has not replaced yet."""
+    """Return a shard of the previous save that the trainer has not overwritten yet, if it has overwritten others."""
     shards = [path for path in folder.weights if "-of-" in path and path in done.files]
     stale = [path for path in shards if done.files[path] == folder.files[path]]
     return stale[0] if 0 < len(stale) < len(shards) else None

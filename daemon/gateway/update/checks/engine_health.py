@@ -42,7 +42,7 @@ class EngineHealth:
         self._suspicion = asyncio.Event()
         self._judged = asyncio.Event()
         self._waiting = 0
-        """The failed requests in `diagnose`. They have left the engine, but not the gate."""
+        """The number of failed requests in `diagnose`. They have left the engine, but not the gate."""
         self._progress: object = None
         self._moved_s = self._read_s = 0.0
 

@@ -192,7 +192,7 @@ class SettingsCheck:
 
     @property
     def _is_being_mended(self) -> bool:
-        """Whether a supervisor is or will be starting the engine, and has not failed at these settings before."""
+        """Whether a supervisor is restarting the engine, or will, and has not failed with these settings before."""
         return (self._gate.restarting or self.awaits_restart) and not self.note
 
     def observe(self) -> None:

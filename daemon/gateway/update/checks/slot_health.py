@@ -27,7 +27,7 @@ class SlotHealth:
         self._context, self._gate, self._group = context, context.gate, context.group
         self._group.on_voided = self._voided
         self.is_as_loaded = False
-        """Whether the model has had neither a delta nor a check by the sums since its last load."""
+        """Whether the model is unchanged since its last full load, with no delta and no check against the sums."""
 
     def label(
         self,
@@ -142,7 +142,7 @@ class SlotHealth:
         return bool(follower.doubts.known() - before)
 
     def _voided(self, stream: str, version: int) -> None:
-        """Forget a version whose lease turns out to have been voided while the daemon could not be asked."""
+        """Mark the weights as unknown, because their lease was voided while the daemon was unreachable."""
         if self._gate.applied(stream):
             why = f"the files of version {version} changed while they were read"
             self._gate.dispatch(events.lost(stream, why, flush=True))
