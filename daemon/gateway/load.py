@@ -19,7 +19,7 @@ from .errors import WRONG_FORMAT_HEADER
 
 LOAD_HEADER: Final = "X-Patchswarm-Load"
 SLOW_FAILURE_HEADER: Final = "X-Patchswarm-Fail-Slowly"
-"""Set by a router that has other requests, and other gateways to give them to."""
+"""Asks the gateway to delay error responses. A router sets it if it has other requests and other gateways."""
 POLL_S: Final = 0.5
 _FAILURE_S: Final = 0.5
 """How long a failure is delayed. This is longer than a router takes to notice failures."""

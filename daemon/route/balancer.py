@@ -17,7 +17,7 @@ from ..gateway.load import LoadReport
 from .haproxy import ServerStats, Stats
 
 UNLIMITED: Final = 1_000_000
-"""The limit that stands for no limit. A server with no limit at all would take nothing from HAProxy's queue."""
+"""The request limit of an unrestricted server. With no limit at all, it would take nothing from HAProxy's queue."""
 FIRST_LIMIT: Final = 64
 _SPARE: Final = 4
 """The least number of requests that may wait in an engine, so that it never waits for the router."""

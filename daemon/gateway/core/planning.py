@@ -54,7 +54,7 @@ def _must_prepare(state: GatewayState, stream: Stream) -> bool:
 
 
 def awaits_preparation(state: GatewayState, stream: Stream) -> bool:
-    """Return whether the files from which a held engine will prepare are being written."""
+    """Return whether the files that a held engine needs to prepare for relative deltas are being written."""
     applied, view = stream.applied, stream.view
     if not (applied and view.status and _must_prepare(state, stream)):
         return False
