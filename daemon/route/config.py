@@ -488,7 +488,7 @@ class RouterConfig:
 
     @property
     def needs_relay(self) -> bool:
-        """Whether HAProxy may refuse to send a server's name as Host."""
+        """Whether the relay proxy is needed, because this HAProxy may be unable to set Host to a server's name."""
         return self.haproxy_version is None or self.haproxy_version >= (3, 3)
 
     def connection_limit(self) -> int:
