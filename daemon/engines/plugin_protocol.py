@@ -12,7 +12,8 @@ from .refused_options import FORBIDDEN
 
 METHOD: Final = "patchswarm_v1"
 """The RPC's name. An incompatible change needs a new name, so that a gateway treats the other plugin as absent."""
-UNPREPARED: Final = "the workers have not prepared for relative deltas yet, which requires a version's files"
+UNPREPARED: Final = "the workers have not prepared for relative deltas yet, which takes a version's files"
+"""A value of `Reply.relative_problem`. Gateways compare it with the text from other releases, so it must not change."""
 DIFFERS: Final = "differs from the checkpoint after the delta"
 """The error text that gateways and plugins before 0.4 use in place of `ErrorKind.FILES_DIFFER`."""
 CHOSE: Final = "patchswarm: chose"
