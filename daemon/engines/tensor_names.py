@@ -67,7 +67,7 @@ def has_tied_embeddings(folder: Path) -> bool:
 
 
 def is_wrapped(name: str) -> bool:
-    """Return whether a tensor's name contains a training wrapper's prefix."""
+    """Return whether a tensor's name contains a prefix or another component that a training wrapper adds."""
     return name.startswith(_PREFIXES) or not _WRAPPERS.isdisjoint(name.split("."))
 
 

@@ -71,7 +71,7 @@ _DAEMON_TIMEOUT_S = 600.0
 _DELTA_WAIT_S = 20.0
 _RETRY_S = 120.0
 _TRANSIENT = ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
-"""Errors that pass: the daemon is restarting, or its host gets the version later than the gateway's host."""
+"""Transient errors: the daemon is restarting, or its host gets the version later than the gateway's host."""
 _MAX_NAMED = 200
 
 
@@ -158,7 +158,7 @@ class Worker(ABC):
         self._relative: RelativeMap | str = UNPREPARED
         """The map for relative deltas, with the kept copy at the worker's version, or the reason why there is none."""
         self._is_patient = True
-        """False from when the daemon has failed to answer for `_RETRY_S` until it answers again."""
+        """Whether to retry the daemon. False once it has not answered for `_RETRY_S`, until it answers again."""
         self._retry_until_s = 0.0
         self._summing: tuple[str, Future[SumPass]] | None = None
         self._clearing: tuple[ClearDoubt, Future[SumPass]] | None = None
@@ -545,9 +545,7 @@ class Worker(ABC):
         if self._map is None or self._check is None or not (is_repeated or self._manifest == command.start_manifest):
             raise UpdateRefusedError(f"the worker does not hold version {command.start}")
         if not self._map.direct:
-            raise UpdateRefusedError(
-                "no tensor can be patched in place, because the engine converts all of them on loading"
-            )
+            raise UpdateRefusedError("the engine has no tensor that can be patched in place")
         if self._staging is None or self._staging[0] != command:
             self._sampling, self._full_check = None, command.full_check
             self._retry_until_s = time.monotonic() + _RETRY_S * self._is_patient
@@ -772,7 +770,7 @@ class Worker(ABC):
         """Return a pass that covers the tensors in doubt. Runs in the same thread as `_prepare`."""
         if self.unsupported or not weights.direct:
             raise UpdateRefusedError(
-                self.unsupported or "no tensor can be verified, because the engine converts all of them on loading"
+                self.unsupported or "the sums cannot verify an engine that has no tensor which can be patched in place"
             )
         relative = self._relative if isinstance(self._relative, RelativeMap) else RelativeMap(weights, None)
         blind = relative.unread if self._loaded_as_kept else relative.unread | weights.repacked
@@ -811,7 +809,7 @@ def failure(command: Command, error: Exception) -> Reply:
 
 def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap | str:
     if not weights.direct:
-        return "no tensor can be read back, because the engine converts all of them on loading"
+        return "the engine has no tensor that can be patched in place"
     try:
         return RelativeMap(weights, checkpoint)
     except NotRelativeError as error:

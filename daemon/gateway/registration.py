@@ -97,7 +97,7 @@ async def keep_registered(
     """Register after every change and once a second; deregister when cancelled.
 
     Tunnels lead to `listen`, an IP:PORT, or to `guest_port` there. A failure is logged once and never stops the
-    gateway. If it is started `early`, before its daemon, failures before the daemon first answers are not logged.
+    gateway. If it is started `early`, before its daemon, an initial NotRunningError is not logged.
     `identified` gets the gateway's ID before the fleet does. `calls` returns the unanswered update calls.
     """
     name, failure = url.partition("://")[2].replace("/", "_"), NotRunningError.slug if early else ""

@@ -224,7 +224,7 @@ def stream_info(follower: Follower, mover: Updater, staleness: Staleness) -> Str
     unknown = follower.view.failure and f"its lag is unknown: {follower.view.failure}"
     stale = staleness.reason(lag, lag_s) or (unknown if staleness.versions or staleness.seconds else "")
     if follower.is_outdated(applied):
-        stale = f"it lacks version {follower.floor[1]}, which other hosts have confirmed to the trainer's update call"
+        stale = f"it lacks version {follower.floor[1]}, with which another host has answered the trainer's update call"
     stale, failure = follower.view.absence or stale, follower.view.absence or follower.view.failure
     if stream.hold is not None:
         lag, lag_s, stale = 0, 0.0, ""

@@ -27,8 +27,8 @@ from .settings import global_rank
 Choice = bool | str | EngineSettings | Mapping[str, Any] | None
 """A hook's `engine_settings` argument.
 
-None only warns about differences, True makes the framework's settings binding, a mapping also overrides them, and False
-declares nothing.
+None only warns about differences, and True makes the framework's settings binding. Explicit settings are binding too,
+and override the framework's. False declares none of the framework's settings.
 """
 
 VARIABLE: Final = "PATCHSWARM_ENGINE_SETTINGS"

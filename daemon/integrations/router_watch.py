@@ -34,8 +34,8 @@ _HEAD_START_S: Final = 1.0
 _FULL_FACTOR: Final = 60
 """The multiple of FROZEN_S for which a router may be silent after it has closed the probes' connection.
 
-Only rollouts can show then that it works. The limit doubles each time that it is reached, or a longer rollout would be
-cut at every attempt.
+In that state, only rollouts can show that it works. The limit doubles each time that it is reached, because a longer
+rollout would otherwise be cut at every attempt.
 """
 
 

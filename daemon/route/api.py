@@ -229,7 +229,7 @@ class FleetApi:
     async def _check_weights(self, request: web.Request) -> web.Response:
         """Pass if most gateways with a snapshot confirm it.
 
-        A bad export fails everywhere, and one dishonest host is outvoted.
+        A bad export fails everywhere, and two honest hosts outvote a dishonest one.
         """
         await self.fan_out.recheck()
         listed = {name for name, each in self._gateways().items() if each.listed}
@@ -258,7 +258,9 @@ class FleetApi:
         return replies.response()
 
     async def _update(self, request: web.Request) -> web.Response:
-        """Wait for the listed gateways. Skip those that the fleet lists at the version that another has confirmed.
+        """Send an update call, and wait for the listed gateways.
+
+        A gateway need not answer if the fleet lists it at the version that another has confirmed.
 
         If the credentials are new, all gateways get time to refuse them. Otherwise the quickest would decide the vote.
         """

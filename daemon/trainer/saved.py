@@ -1,4 +1,4 @@
-"""Prepare a saved checkpoint for the daemon: drop excluded files, convert weights, and copy unreadable files."""
+"""Prepare a saved checkpoint for the daemon: drop excluded files, convert weights, and copy files it cannot read."""
 
 from __future__ import annotations
 

@@ -101,7 +101,10 @@ def rank_folder(folder: Path, rank: int) -> Path:
 
 
 def hold(root: Path, folder: Path, attempt: str) -> None:
-    """Take a lock that marks a rank's folder, or the shared folder, as in use by this process."""
+    """Take a lock that marks a rank's folder, or the shared folder, as in use by this process.
+
+    The lock is kept for as long as that folder exists.
+    """
     with reporting(root), locked(root):
         if (path := folder / rank_lock_name(attempt)) not in _HELD:
             fcntl.flock(lock := path.open("w+b"), fcntl.LOCK_SH)

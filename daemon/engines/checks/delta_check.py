@@ -5,7 +5,7 @@ stale. The delta check therefore applies a delta, reloads the same version, and 
 the same after both. If a tensor differs, later updates reload the nearest patched module that encloses it, and the next
 delta is checked again. The set of reloaded modules grows until the check passes.
 
-Usually the check reloads only a `LayerSample`. If a sample differs, all later checks reload the whole model.
+Usually the check reloads only a `LayerSample`. After any difference, all later checks reload everything.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class DeltaCheck:
     def report(self) -> Findings:
         """Return the results to share with other hosts.
 
-        A check counts as passed only if the engine's caches were filled.
+        A check counts as passed only if the engine had filled its caches before it.
         """
         is_undecided = self._findings.sample_failed and not (self._findings.compared or self._findings.stale)
         if self._file is None or is_undecided:  # without a key, no vouch applies

@@ -17,7 +17,7 @@ from ..placement.tracing import Axis, Indices, pattern
 from ..plugin_protocol import Bucket, Region
 
 _MAX_REGIONS: Final = 256
-"""The most regions in a bucket. More are reported as one region, which keeps replies small."""
+"""The most regions in a bucket. A bucket with more merges them all into one, which keeps replies small."""
 
 
 class _Part(NamedTuple):

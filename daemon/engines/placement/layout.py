@@ -424,7 +424,7 @@ class Layout:
         return scales
 
     def _unloaded_scales(self, checkpoint: Checkpoint) -> list[str]:
-        """Return one scale of each module that holds other scales after a load than the checkpoint has.
+        """Return one direct scale of each module whose scales still differ from the checkpoint's after a load.
 
         If two loads in a row give neither the old scales nor the new ones, the formula is taken to be at fault.
         """

@@ -209,7 +209,7 @@ def finish_reload(model: Any, model_config: Any, device: Any) -> None:
 def target_only(config: Any) -> Iterator[None]:
     """Keep vLLM 0.36 from reloading a draft that has the target's path.
 
-    The draft's own worker has already reloaded it.
+    The draft's own worker has already reloaded it, with the plugin's checks.
     """
     target, draft = config.model_config, getattr(config.speculative_config, "draft_model_config", None)
     if draft is None or draft is target or draft.model != target.model:

@@ -94,7 +94,7 @@ def diagnosed(state: GatewayState, fault: Fault, why: str = "") -> None:
 def mistrusted(state: GatewayState, why: str) -> Effects:
     """A response had a wrong label, or a connection broke.
 
-    This is ignored in an update's pause, which has its own check.
+    In an update's pause this sets no fault, because the update checks the engine itself.
     """
     if "update" not in state.holds:
         state.faults = {**state.faults, Fault.UNCHECKED: Finding(why, state.now_s)}
@@ -262,7 +262,7 @@ def hold_changed(state: GatewayState, name: str, version: int | None) -> Effects
 
 @_event
 def aimed(state: GatewayState, goal: VersionInfo | None, least: Order = (0, 0)) -> None:
-    """The model must reach `goal` before it is served, or `least` if `goal` cannot be reached by deltas."""
+    """The model must reach `goal` before it is served, or only `least` if catching up fails or needs files."""
     state.model.goal, state.model.least = goal if state.model.hold is None else None, least
 
 

@@ -48,7 +48,7 @@ def next_target(state: GatewayState, stream: Stream, waiting: Collection[Constra
 
 
 def _must_prepare(state: GatewayState, stream: Stream) -> bool:
-    """Return whether a held engine needs files to prepare for relative deltas. Its host used none before the hold."""
+    """Return whether a held engine needs files to prepare for relative deltas, which it did not use before."""
     is_held, status = stream.hold is not None and not stream.adapter, stream.view.status
     return is_held and bool(status and not status.files) and state.sums_problem == UNPREPARED
 

@@ -153,7 +153,7 @@ class EngineProfile:
     def prove(self, replies: list[Reply]) -> list[str]:
         """Return the tensors that differ from the signed sums.
 
-        Raises EngineAnswerError if the replies are incomplete.
+        Raises EngineAnswerError if the replies do not cover the whole model.
         """
         verdict = proof.combine(replies)
         if mismatched := [name for reply in replies for name in reply.mismatched] or verdict.mismatched:

@@ -541,7 +541,7 @@ class PluginEngine(HttpEngine):
             self.limits.overtaken(sent_s)
 
     async def _ping(self, timeout_s: float) -> None:
-        """Send one call for `ping`. The default does nothing, because no suitable call is known."""
+        """Send one call for `ping`. The default raises EngineAnswerError, because no suitable call is known."""
         del timeout_s
         raise EngineAnswerError(f"the workers of {self.name} cannot be pinged")
 

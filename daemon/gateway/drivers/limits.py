@@ -123,7 +123,7 @@ class EngineLimits:
     def _foremost(self) -> list[_Call]:
         """Return the calls whose time limits apply now.
 
-        During a load that is only the load, as all others wait for it.
+        While a load runs, only loads count, because all other calls wait for them.
         """
         return [call for call in self._calls if call.work is Work.LOAD] or self._calls
 

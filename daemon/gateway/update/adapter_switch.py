@@ -75,7 +75,7 @@ class AdapterSwitch:
         self.rank_obstacle: Callable[[int], str | None] = lambda _rank: ""
         """Returns None if a supervisor will restart the engine with room for a LoRA rank.
 
-        Otherwise, the reason or "".
+        Otherwise, it returns the reason why not, which may be "".
         """
         self._context, self._engine, self._slots, self._switch = context, context.engine, slots, switch
         self._gate, self._state, self._pauses = context.gate, context.gate.state, pauses

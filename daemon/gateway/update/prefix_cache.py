@@ -76,9 +76,9 @@ class PrefixCache:
             self.media_requests -= 1
 
     def _check_served(self) -> None:
-        """Restart all sessions if the served weights changed.
+        """Restart all sessions if the served weights have changed, or there is a new doubt.
 
-        Compares by identity, because a reloaded version has another history.
+        Weights are compared by identity, because a reloaded version has another history.
         """
         models = [each for each in self._followers if not each.target.adapter]
         streams = [each.target.stream for each in models]

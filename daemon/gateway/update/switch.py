@@ -1,9 +1,9 @@
 """Switch the model to one version: lease it, stage it, drain, pause, load, check, label and resume.
 
 Invariant: the label changes only while the gate is closed and the engine is paused, after the engine has confirmed the
-load and every host has released its lease successfully; see `Group.holding`. A failed delta or load is followed by a
-full reload, then by one that also aborts requests. If that fails too, the stream has no version until a later attempt
-succeeds.
+load and every host has released its lease successfully, as `Group.holding` defines that. A failed delta or load is
+followed by a full reload, then by one that also aborts requests. If that fails too, the stream has no version until a
+later attempt succeeds.
 
 Two steps take a lease under a lock: the reload after a delta that had none, and a load that leaves a calibration.
 Neither does so if the lease would wait for a rebuild.

@@ -87,7 +87,7 @@ class Updater:
         self.verifier = EngineVerifier(context, verify_period_s, self.doubt_check)
         self.turns = self.switch.turns
         self.notes: list[Callable[[], str]] = [self.turns.note, self._hold_note]
-        """Reasons why a served model has not loaded its next version, such as a problem on another node."""
+        """Callbacks that say why a served model has not loaded its next version, such as a problem on another node."""
         self.on_hold: Callable[[], None] = lambda: None
         """Called when a hold is set, moved or released."""
         gate.dispatch(events.attached(self.loader.profile), quiet=True)

@@ -90,7 +90,7 @@ def other_halves(specs: Mapping[str, Spec], served: Known) -> list[str]:
 
 
 def master_warnings(specs: Mapping[str, Spec], served: Known, dtype: Any) -> list[str]:
-    """Return a warning if a checkpoint is mostly FP32, or not in the served 16-bit dtype, and no dtype was given."""
+    """Return a warning if a checkpoint is mostly FP32, or not in the served 16-bit dtype, unless `dtype` names one."""
     if is_auto(dtype) and (names := other_halves(specs, served)):
         ours, theirs = (TORCH[each] for each in (specs[names[0]].dtype, served[names[0]][0]))
         problem = f"the model was {theirs} before, but a cast would alter {counted(names)}, now {ours}"

@@ -75,7 +75,10 @@ class Formats:
         self._patience = patience
 
     def find_main(self, stream: str) -> str:
-        """Ask the daemon which format the main stream holds. A new stream gets the first format. Raises LocalError."""
+        """Ask the daemon which format the main stream holds. Raises LocalError.
+
+        If it holds none yet, return the first format that has no stream.
+        """
 
         def ask() -> ClusterStreams:
             self._patience.require_caught_up()

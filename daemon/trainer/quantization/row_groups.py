@@ -41,8 +41,6 @@ _FP4_ERROR: Final = 1 / 32
 """The largest error, as a share of the peak, at which a served FP4 scale is kept.
 
 It is under half the distance between two NVFP4 scales, so a peak that was served as 6 always has its fresh scale.
-
-It is under half the distance between two NVFP4 scales, so a peak that was served as 6 always has its fresh scale.
 """
 
 

@@ -34,9 +34,12 @@ _LEAST_MEAN: Final = math.log(3)
 Smaller factors disturb a scale no more than training does.
 """
 _REMAINDER: Final = 0.5
-"""The largest share of the logarithms that may remain if factors count as cancelling. Training leaves more than 1."""
+"""The largest share of the logarithms that cancelling factors may leave. Training leaves more than 1."""
 _SAME_ANGLES: Final = 0.6
-"""The margin by which row angles must correlate more than values, to indicate a rotation. A 4-bit one gives 0.9."""
+"""The margin by which row angles must correlate more than values, to indicate a rotation.
+
+A rotated matrix that was quantized to 4 bits gives 0.9.
+"""
 _RIDGE: Final = 0.3
 
 
@@ -121,7 +124,7 @@ def _known(*vectors: Floats) -> Floats:
 
 
 def _angles(matrix: Floats) -> Floats:
-    """Return +1 or -1 for each pair of rows, as their partial correlation is above or below the median.
+    """Return a sign for each pair of rows, which says on which side of the median their partial correlation lies.
 
     Plain cosines would be dominated by a few strong directions or similar rows, which can outlast any training.
     """

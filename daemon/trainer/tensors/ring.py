@@ -4,7 +4,7 @@ A failed registration leaves CUDA's last error set, and torch would raise that e
 Clearing it through ctypes is unreliable, because ctypes may load another CUDA runtime than torch's. The error is per
 thread, so each ring is registered and unregistered on a dedicated thread that launches no kernel.
 
-Use the memory only as the target of copies. On ROCm, a kernel would need a different address for it.
+The GPU may use the memory only for copies. On ROCm, a kernel would need a different address for it.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ class DoubtCheck:
             _log.info("doubt cleared by the signed sums", stream=self._state.model.name, version=applied.version)
 
     async def check_old_files(self) -> None:
-        """Check an engine that has loaded unverified older files, before it catches up and serves.
+        """Check an engine before it catches up and serves, if it has loaded older files that were not hashed for it.
 
         Raises WeightsDifferError or another EngineError.
         """

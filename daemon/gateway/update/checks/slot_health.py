@@ -1,4 +1,4 @@
-"""Collect all hosts' doubts about their slots, and withdraw the label of any weights that a doubt affects."""
+"""Collect all hosts' doubts about their slots, and withdraw affected labels unless the sums can check them."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ class SlotHealth:
     async def finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
         """Have the slots hashed, so that a reload does not copy damage from them.
 
-        Return whether damage is still possible.
+        Return whether a reload might still copy damage.
         """
         before = follower.doubts.known()
         try:
