@@ -41,7 +41,7 @@ def engine_endpoints(args: Any) -> list[Endpoint]:
     if others and len(addresses) != 1:  # one gateway's pause must not go to another
         raise BadInputError(
             f"{_ROUTERS} is set, but --rollout-external-engine-addrs has {len(addresses)} addresses",
-            remedy="give that flag one router, and the variable the others",
+            remedy="give that flag one router's address, and put the others in the variable",
         )
     return [_endpoint(each, others) for each in addresses]
 
@@ -99,7 +99,7 @@ def _protected(client: Any, endpoints: list[Endpoint]) -> Any:
 
 
 def _is_unavailable(response: Any) -> bool:
-    """Return whether our router has no host, as after its start, or miles's sglang-router cannot reach it."""
+    """Return whether a response says that no host is ready, or that miles's sglang-router cannot reach ours."""
     if response.status_code in {500, 502}:
         return response.headers.get("X-SMG-Error-Code") in _UNREACHED
     return bool(response.status_code == 503 and response.headers.get("X-Should-Retry") != "false")
@@ -111,7 +111,7 @@ def _origin(url: str) -> tuple[str | None, int]:
 
 
 class _Attempts:
-    """Takes one request from router to router.
+    """Retries one request on one router after another.
 
     All requests share the endpoint's limit, because the frameworks repeat some failed calls 60 times.
     """
@@ -181,7 +181,10 @@ class _Requests:
             time.sleep(PAUSE_S)
 
     def _attempt(self, attempts: _Attempts, method: str, options: dict[str, Any]) -> Any:
-        """Send a request once. Only the shutdown of its socket can end it early, so that is noted as it connects."""
+        """Send a request once.
+
+        Only the shutdown of its socket can end it early, so the socket is recorded on connect.
+        """
         sockets: list[socket.socket] = []
 
         def noting(pool: Any) -> type:

@@ -35,7 +35,7 @@ Publish = Callable[[Mapping[str, Any], int], PublishResult]
 
 @dataclass(frozen=True)
 class Framework:
-    """What differs between slime and miles."""
+    """The names and settings that differ between slime and miles."""
 
     name: str
     updater_module: str
@@ -130,7 +130,7 @@ def _protocol_methods(framework: Framework, args: Any, publish: Publish) -> dict
 
 
 def _blocking(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Call a function with its background gathers in the foreground, where they can be traced."""
+    """Call a function with its asynchronous `all_gather` calls made synchronous, so that they can be traced."""
     import torch.distributed as dist
 
     real = dist.all_gather

@@ -50,7 +50,7 @@ PATHS: Final = (
 _WORKER_ID: Final = "patchswarm"
 _CHECK_FAILED: Final = WeightsCheckFailedError.status
 _VOTE_S: Final = 2.0
-"""How long after the first acceptance of new credentials the other gateways may refuse them."""
+"""How long the other gateways get to refuse new credentials, after the first has accepted them."""
 
 
 class _Registration(msgspec.Struct):
@@ -72,7 +72,7 @@ class _Checked(msgspec.Struct):
 
 
 class FleetApi:
-    """The router's own routes, and the state that keeps a host that missed a call from getting requests.
+    """Serves the router's own routes, and keeps requests away from hosts that missed a control call.
 
     `gateways` returns every reachable gateway that is not held, by its ID. `resync` returns once the router's list
     reflects `admits`. See `FanOut` for `redial` and `recheck`.
@@ -157,7 +157,7 @@ class FleetApi:
         return web.json_response({"urls": [self._describe(request)["url"]]})
 
     async def _register(self, request: web.Request) -> web.Response:
-        """Accept, but change nothing: only a gateway of the fleet can get requests."""
+        """Accept a worker's registration but ignore it, because only the fleet's gateways can get requests."""
         try:
             if request.query:
                 worker = msgspec.convert(dict(request.query), _Registration)
@@ -171,14 +171,19 @@ class FleetApi:
                 remedy="run the engines without prefill and decode disaggregation",
             )
         known = {self._describe(request)["url"], *(each.worker.url for each in self._gateways().values())}
-        message = "the router's list follows the fleet"
+        message = "the router takes its workers from the fleet, so this call changes nothing"
         if worker.url.rstrip("/") not in known:
             message = "this is not the address of the router or of a known gateway, so it gets no requests"
             _log.warning("worker ignored", url=ascii(worker.url[:200]), reason=message)
         return web.json_response({"status": "accepted", "worker_id": _WORKER_ID, "url": worker.url, "message": message})
 
     async def _deregister(self, _request: web.Request) -> web.Response:
-        return web.json_response({"status": "accepted", "message": "the router's list follows the fleet"})
+        return web.json_response(
+            {
+                "status": "accepted",
+                "message": "the router takes its workers from the fleet, so this call changes nothing",
+            }
+        )
 
     # -- reports ----------------------------------------------------------------------------------------------
 
@@ -222,7 +227,10 @@ class FleetApi:
         return (await self.fan_out.command(request)).response()
 
     async def _check_weights(self, request: web.Request) -> web.Response:
-        """Pass if most gateways with a snapshot confirm it. A bad export fails on all, and two outvote a liar."""
+        """Pass if most gateways with a snapshot confirm it.
+
+        A bad export fails everywhere, and two honest hosts outvote a dishonest one.
+        """
         await self.fan_out.recheck()
         listed = {name for name, each in self._gateways().items() if each.listed}
         replies = await self.fan_out.long_command(request)
@@ -250,7 +258,9 @@ class FleetApi:
         return replies.response()
 
     async def _update(self, request: web.Request) -> web.Response:
-        """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer.
+        """Send an update call, and wait for the listed gateways.
+
+        A gateway need not answer if the fleet lists it at the version that another has confirmed.
 
         If the credentials are new, all gateways get time to refuse them. Otherwise the quickest would decide the vote.
         """
@@ -281,7 +291,10 @@ class FleetApi:
         return replies.response()
 
     def _reminder(self, replies: Replies) -> dict[str, str]:
-        """Return the header that names another stream's confirmed version. The fleet's listing lacks that stream."""
+        """Return the header with the version that gateways have confirmed for another stream than the router's.
+
+        The fleet's list lacks that stream.
+        """
         answers = (reply.decode(_Answer) or _Answer() for reply in replies.accepted.values())
         others = (each for each in answers if each.stream not in (None, self._stream))
         orders = [(each.epoch, each.version) for each in others if each.epoch is not None and each.version is not None]

@@ -56,7 +56,7 @@ class Outages:
     def __init__(self) -> None:
         self._tunneled: dict[str, _Tunneled] = {}
         self._down_s = 0.0
-        """When no gateway last worked."""
+        """The last time at which no gateway was working."""
         self.is_waiting = False
         """Whether requests should wait for a lost tunnel."""
         self.is_stopping = False
@@ -65,7 +65,7 @@ class Outages:
         self._held: set[asyncio.Task[None]] = set()
 
     def note(self, gateways: Collection[Gateway], tunnels: Tunnels | None) -> None:
-        """Take the selector's view, and the daemon's answer, which is None if the daemon is down."""
+        """Record the selector's view, and the daemon's answer, which is None if the daemon is down."""
         now_s, connected = time.monotonic(), set(tunnels.connected if tunnels else ())
         works = False
         for gateway in (each for each in gateways if each.is_used):
@@ -117,7 +117,10 @@ class Outages:
             await asyncio.gather(*self._held, return_exceptions=True)
 
     async def _keep_server(self, router: Haproxy, port: int) -> None:
-        """Repeat the commands, because HAProxy may be reloaded. One whose configuration is older refuses them."""
+        """Resend the `redial` server's commands, because HAProxy may be reloaded.
+
+        An older configuration refuses them.
+        """
         was_wanted, due_s = False, 0.0
         while True:
             if bool(self._tunneled) != was_wanted or (was_wanted and time.monotonic() > due_s):
@@ -139,7 +142,7 @@ class Outages:
                 self._held.remove(task)
 
     async def redial(self) -> bool:
-        """Wait as a held request does, and return True. Return False at once if no gateway has used a tunnel."""
+        """Wait for lost tunnels to return, and return True. Return False at once if no gateway has used a tunnel."""
         if not self._tunneled:
             return False
         await self._until_over()
@@ -161,7 +164,10 @@ async def _discard(reader: asyncio.StreamReader) -> None:
 
 
 async def _cut_frozen(router: Haproxy) -> None:
-    """Probe each server that is out of the list or whose check is under way, if it has requests or may get some."""
+    """Cut the requests of frozen gateways.
+
+    This probes each server that has or may get requests, if it is out of the list or its check is pending.
+    """
     probed: set[tuple[str, str]] = set()
 
     async def probe(backend: str, name: str, address: str) -> None:

@@ -95,7 +95,7 @@ class Placement:
         """The results of `_find_able` since the last poll."""
 
     async def sync(self, router: Haproxy) -> None:
-        """Tell HAProxy what follows from the last selection. Raises RouterError."""
+        """Apply the last selection of gateways to HAProxy's variables and tables. Raises RouterError."""
         self._able.clear()
         gateways = self._selector.gateways
         self._owners = {name: each for each in gateways for name in each.own_ids}
@@ -155,7 +155,7 @@ class Placement:
         return await self._only_attempt(waiting, wants, made)
 
     async def _only_attempt(self, waiting: HeldRequest, wants: Wants, made: int) -> web.StreamResponse:
-        """Forward a request that HAProxy will not repeat, and try elsewhere if it has met the wrong gateway."""
+        """Forward a request that HAProxy will not retry, and try again if it reaches a gateway that cannot serve it."""
         if wants.constraint.formats:  # so that HAProxy sends the client's next large bodies here too
             waiting.headers[BODY_HEADER] = DEMANDS
         for tried in range(_FORMAT_TRIES):  # HAProxy turns to any format if it finds a host gone
@@ -231,7 +231,7 @@ class Placement:
             await asyncio.sleep(_POLL_S)
 
     async def _first_to_accept(self, waiting: HeldRequest, gateways: list[Gateway]) -> web.StreamResponse | None:
-        """Return the first answer, or else the last refusal, or None if no gateway can be reached."""
+        """Return the first accepting response, or else the last refusal, or None if no gateway can be reached."""
         response, waiting.headers[BOUND_HEADER] = None, "true"
         for gateway in gateways:
             with contextlib.suppress(NoGatewayError), self._holds.running(gateway):
@@ -312,7 +312,7 @@ class Placement:
     # -- streams ----------------------------------------------------------------------------------------------
 
     async def _until_served(self, waiting: HeldRequest, wants: Wants, stream_crc: int, refuser: int) -> list[Gateway]:
-        """Wait as long as a request asks to for gateways that serve its stream.
+        """Wait for gateways that serve a request's stream, for as long as the request allows.
 
         They refuse it at once, because they cannot know whether another one is ready.
         """
@@ -325,7 +325,10 @@ class Placement:
         return found
 
     def _serving(self, wants: Wants, stream_crc: int, refuser: int) -> list[Gateway]:
-        """Return some gateways that may serve a stream, at random. HAProxy remembers only its name's CRC."""
+        """Return a random selection of the gateways that may serve a stream.
+
+        HAProxy passes only the CRC of its name.
+        """
         if stream_crc not in self._able:
             self._able[stream_crc] = self._find_able(stream_crc)
         stream, able = self._able[stream_crc]

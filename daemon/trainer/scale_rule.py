@@ -1,4 +1,4 @@
-"""Find the scale rule of a stream's latest version, so that a restarted trainer goes on alike. See `ipc.scale_rule`."""
+"""Find the scale rule of a stream's latest version, so that a restarted trainer keeps it. See `ipc.scale_rule`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def check_power_of_two(is_asked: bool, *formats: object) -> None:
 
 
 def describe_latest(client: Client, stream: str) -> Described:
-    """Ask for `describe` of the latest version. The rule is None if the daemon cannot tell. Raises LocalError."""
+    """Ask the daemon to describe the latest version. The rule is None if the daemon cannot tell. Raises LocalError."""
     answer = Described(None, NoRule.NEW)
     with (
         contextlib.suppress(NoChannelError, UnknownStreamError),
@@ -47,7 +47,7 @@ def describe_latest(client: Client, stream: str) -> Described:
 
 
 def rule_of_layout(root: bytes, shard_bytes: int, export: Export) -> Found:
-    """Return the rule under which a whole export has the layout hash `root`. Even a daemon of 0.4.0 reports that."""
+    """Return the scale rule that gives a whole export the layout hash `root`. Even a 0.4.0 daemon reports that hash."""
     for alignment, size_bytes, rule in product((ALIGNMENT, 0), {shard_bytes, SHARD_BYTES}, Rule) if root else ():
         marked = replace(export, metadata={**METADATA, **rule.metadata})
         if plan_checkpoint(marked, export.specs, size_bytes, alignment).layout.root() == root:

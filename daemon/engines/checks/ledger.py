@@ -1,4 +1,4 @@
-"""Check the sums of one rank's placements against the signed sums, and fold the rest for `proof.combine`."""
+"""Check one rank's sums against the signed sums, and fold those of partly held tensors for `proof.combine`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ..placement.tracing import Axis, Indices, pattern
 from ..plugin_protocol import Bucket, Region
 
 _MAX_REGIONS: Final = 256
-"""A bucket with more regions reports them as one, which keeps replies small."""
+"""The most regions in a bucket. A bucket with more merges them all into one, which keeps replies small."""
 
 
 class _Part(NamedTuple):
@@ -29,7 +29,7 @@ class _Part(NamedTuple):
 
 
 class Ledger:
-    """Knows which rows of a table add up to which tensors. `sums` has an entry per row, and `signed` per tensor."""
+    """Maps a placement table's rows to the tensors that they add up to. `sums` is by row, and `signed` by tensor."""
 
     def __init__(self, table: PlacementTable) -> None:
         self._names, self._tensor = list(table.tensors), table.tensor
@@ -58,7 +58,10 @@ class Ledger:
         ]
 
     def mismatched(self, sums: Sums, signed: Sums, known: NDArray[np.bool_] | None = None) -> list[str]:
-        """Return the tensors that this rank alone can tell are wrong. Only the `known` rows count, if that is given."""
+        """Return the tensors that this rank can find wrong without other ranks.
+
+        If `known` is given, only those rows count.
+        """
         known = np.ones(sums.size, bool) if known is None else known
         wrong = self._tensor[(sums != sums[self._first]) & known & known[self._first]]
         if self._local_rows.size:
@@ -76,7 +79,7 @@ class Ledger:
 
 
 class _Folding:
-    """One bucket. `rows[i][j]` holds part i of tensor j."""
+    """Folds the sums of one bucket. `rows[i][j]` is the table row that holds part i of tensor j."""
 
     def __init__(
         self, names: Sequence[str], tensors: list[int], size: int, parts: Sequence[_Part], rows: list[list[int]]

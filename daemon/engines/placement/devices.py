@@ -1,4 +1,4 @@
-"""Find out what works on a rank's devices, and address and sum their memory in that way.
+"""Test which ways of addressing and summing memory work on a rank's devices, and use the best one.
 
 The flat view rests on a private call of torch, and the Triton kernel on a compiler and a driver. Each is therefore
 tested on the device before the first update, and has a fallback. No test writes to a parameter.
@@ -25,7 +25,7 @@ from .table import PlacementTable
 from .tracing import INTEGERS, Axis, Indices
 
 Kernel = Literal["numba", "Triton", "torch", "host"]
-"""With "host", the device only gathers the units, and all of them are downloaded."""
+"""The kernel that computes sums. With "host", the device only gathers the units, and all are downloaded."""
 
 _log = logging.getLogger(__name__)
 _ONE_ADDRESS_SPACE: Final = frozenset({"cpu", "cuda", "xpu"})
@@ -36,7 +36,7 @@ _COSTS: Final = {
     "numba": (UNIT_COST, 32 * UNIT_COST),
     "host": (32 * UNIT_COST, 32 * UNIT_COST),
 }
-"""The estimated cost of a unit and of a widened one. Torch's arithmetic is slow on a CPU."""
+"""Each kernel's estimated cost for a unit and for a widened unit. Torch's arithmetic is slow on a CPU."""
 _TEST_BYTES: Final = 1024
 _TEST_INDICES: Final = 32
 """How many elements of each tensor the test accesses. torch may use other kernels for very few indices."""
@@ -48,14 +48,17 @@ _TEST_PLANS: Final = (
     (ReadPlan((Axis(1, 33, 8),), 32, 16, shift=16, zeros=1), 16),
     (ReadPlan((Axis(1, 33, 8),), 32, 16, widened=(torch.int16, torch.int32)), 16),
 )
-"""Plans with their elements' bits. They take every branch of the kernels, and the first takes two Triton programs."""
+"""The test's plans, with their element widths.
+
+They cover every kernel branch, and the first needs two Triton programs.
+"""
 
 
 class _Path(NamedTuple):
     kernel: Kernel
     flat: bool
     final: bool
-    """False if a test lacked memory or the model's parameters, and is to be repeated."""
+    """False if the test must be repeated, because memory or the model's parameters were unavailable."""
 
     def __str__(self) -> str:
         return f"{self.kernel} sums, {'flat view' if self.flat else 'one view per allocation'}"
@@ -73,7 +76,7 @@ class Devices:
         return "; ".join(sorted({f"{kind}: {path}" for kind, path in paths}))
 
     def test(self, parameters: Mapping[str, torch.Tensor]) -> None:
-        """Test the host and the parameters' devices, once. What a full device prevented is tested again."""
+        """Test the host and the parameters' devices, once. A test that ran out of memory is repeated."""
         self._homes = {name: each.device for name, each in parameters.items() if not each.is_meta}
         for device in {torch.device("cpu"), *self._homes.values()}:
             if device not in self._paths or not self._paths[device].final:
@@ -143,7 +146,7 @@ def _sum(kernel: Kernel, memory: Memory, owners: Indices, work: Indices, plans: 
 
 
 def _choose(device: torch.device, parameters: Sequence[torch.Tensor] | None) -> tuple[_Path, list[str]]:
-    """Return the best path, and what is wrong with better ones. Raises OutOfMemoryError if no kernel has room."""
+    """Return the fastest working method, and why faster ones failed. Raises OutOfMemoryError if no kernel has room."""
     problems, starved = [], []
 
     def passes(subject: str, test: Callable[[], bool]) -> bool:

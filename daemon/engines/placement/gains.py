@@ -1,4 +1,4 @@
-"""Follow the power of two by which vLLM multiplies NVFP4's block scales for Marlin's kernels.
+"""Track the power of two by which vLLM multiplies NVFP4's block scales for Marlin's kernels.
 
 The *gain* puts the largest scale of a rank's parameter above 224 and at most at 448, and divides the global scale.
 It stays the same while no scale outgrows that range and one scale remains in it. So a delta is checked by its own
@@ -23,7 +23,7 @@ _E4M3: Final = torch.arange(256, dtype=torch.uint8, device="cpu").view(torch.flo
 _LARGEST: Final = 448
 _SMALLEST_NORMAL: Final = 2**-6
 _TOO_LARGE: Final = 0xFF
-"""Stands for a scale that the gain would take beyond 448. The engine never stores it."""
+"""The code for a scale that the gain would raise above 448. The engine never stores this code."""
 
 
 def _unsigned_e5m3(scales: torch.Tensor) -> torch.Tensor:
@@ -77,7 +77,7 @@ class Gain:
         self.value = 1 << int(_LARGEST // peak).bit_length() - 1 if peak > 0 else 1
 
     def choose_witness(self) -> None:
-        """Make the largest scale that the engine holds the witness."""
+        """Choose the largest scale that the engine holds as the `witness`."""
         code, offset = map(int, self.held.max(0))
         self.witness = offset if _HALF_CODE < code <= _LARGEST_CODE else None
 
@@ -90,7 +90,7 @@ def _largest_byte(tensor: torch.Tensor, copy: Placement) -> int:
 
 
 def outgrown(gains: Sequence[Gain], writes: Iterable[tuple[Indices, NDArray[np.uint8]]]) -> list[Gain]:
-    """Return the gains that may no longer be right after some bytes are written, given with their addresses."""
+    """Return the gains that a write may invalidate, given the new bytes and their addresses."""
     gains = sorted(gains, key=lambda each: each.held.data_ptr())
     places = [(each.held.data_ptr(), len(each.held), each.witness or 0) for each in gains]
     starts, sizes, witnesses = np.array(places, np.int64).T

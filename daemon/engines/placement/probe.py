@@ -44,11 +44,14 @@ _CHUNK_WORDS: Final = 1 << 22
 _MAX_CHANGED_WORDS: Final = 1 << 22
 _EXPONENT: Final = Field(torch.float32, 23, 8)
 _SIGNED_NIBBLES: Final = bytes(each ^ 0x88 for each in range(256))
-"""TRT-LLM's kernels take INT4 in two's complement, and checkpoints offset it by 8."""
+"""The INT4 conversion for TRT-LLM's kernels, which take two's complement, while checkpoints offset values by 8."""
 _BIASED: Final = {torch.bfloat16: 120, torch.float16: 8}
-"""Marlin widens FP8 without changing its exponent, so its scales make up for the difference of the two biases."""
+"""The difference of the exponent biases, by dtype.
+
+Marlin widens FP8 without changing the exponent, and compensates in its scales.
+"""
 _NO_MEMORY: Final = re.compile(r"out ?of ?memory|MemoryError|alloc_failed|can(no|')t allocate memory", re.IGNORECASE)
-"""torch's allocators, the driver, cuBLAS and Triton each report it in their own way."""
+"""Matches out-of-memory errors, which torch's allocators, the driver, cuBLAS and Triton each word differently."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +63,7 @@ class Repacking:
     rounded: frozenset[str] = frozenset()
     """Scales that are only moved while they are powers of two. Others make the engine requantize the module."""
     formula: Formula | None = None
-    """What the engine computes from all other parameters, if these are only per-tensor scales."""
+    """The formula that the engine applies to the remaining parameters, if all of them are per-tensor scales."""
     gains: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
     """The moved parameters that have a `Gain`, with the outputs of the formula that it divides."""
     shared: frozenset[str] = frozenset()
@@ -100,7 +103,7 @@ def storages(model: torch.nn.Module, depth: int = _LIVE_DEPTH) -> dict[int, torc
 def learn(repacker: Repacker, module: torch.nn.Module, live: Collection[int]) -> Repacking | None:
     """Probe a module, or return None if the engine cannot process a copy of it. `live` are the model's storages.
 
-    If the copy does not fit, which says nothing about the module, this also sets `repacker.starved`.
+    If the copy does not fit in memory, this also sets `repacker.starved`.
     """
     try:
         with contextlib.closing(_Probe(repacker, module, live)) as probe:
@@ -138,9 +141,9 @@ class _Probe:
         """The output tensors that the live module holds in the same format, so that they can be patched."""
         self._shared = storages(module, _HELPER_DEPTH)
         self._template = copy_module(module, self._loaded)
-        """Every pass starts from this copy, because requests change the module's scratch state in between."""
+        """The module copy from which every pass starts, because requests change the live module's scratch state."""
         self._uncopied = helpers(self._template, _HELPER_DEPTH)
-        """A pass that reaches one of these shares it with the running model."""
+        """The objects that were not copied. A pass that reaches one would share it with the running model."""
 
     def close(self) -> None:
         discard(self._template, {})
@@ -175,7 +178,7 @@ class _Probe:
         return Repacking(moves, frozenset(rounded & moves.keys()), formula, gains, shared)
 
     def _with_floor(self, name: str, moves: list[Rearrangement], constant: _Snapshot) -> list[Rearrangement]:
-        """Add to the moves of a matrix's FP32 scales the value to which the engine raises a scale of 0, if any."""
+        """Record in `moves` the minimum with which the engine replaces a zero FP32 scale, if it does."""
         scales = self._loaded[name]
         is_plain = all(not each.field and self._held[each.attribute].dtype == torch.float32 for each in moves)
         if not (is_plain and "scale" in name and scales.dim() > 1):
@@ -194,7 +197,7 @@ class _Probe:
         ]
 
     def _requantizes(self, name: str, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> bool:
-        """Return whether a parameter has a scale for each part of an FP8 weight, and can change that weight."""
+        """Return whether a parameter has a scale for each part of an FP8 weight, and affects that weight."""
         scales, weight = self._loaded[name], name.removesuffix("_scale")
         if weight not in moves or not _is_scalars(name, scales):
             return False
@@ -208,7 +211,7 @@ class _Probe:
             return True
 
     def _gains(self, moves: Mapping[str, list[Rearrangement]], constant: _Snapshot) -> dict[str, frozenset[str]]:
-        """Return the block scales that are held the same when all are halved, with the tensors that change instead."""
+        """Return the block scales that stay the same when all are halved, each with the tensors that change instead."""
         gains = {}
         for name in (name for name, each in moves.items() if each[0].field == field_with(1)):
             halved = _uniform(self._loaded[name], float(_constant(UNSIGNED_E5M3.dtype)) / 2)
@@ -221,7 +224,7 @@ class _Probe:
     def _formula(
         self, moves: Mapping[str, list[Rearrangement]], shared: frozenset[str], constant: _Snapshot
     ) -> Formula | None:
-        """Record what becomes of the parameters that are not moved. Return None unless it explains all changes."""
+        """Record the operations on the parameters that are not moved. Return None unless they explain all changes."""
         rest = {name: each for name, each in self._loaded.items() if name not in moves and each.numel()}
         if not (moves and rest and all(_is_scalars(name, each) for name, each in rest.items())):
             return None
@@ -531,7 +534,7 @@ def _whole(parameter: torch.Tensor) -> Placement:
 
 
 def _constant(dtype: torch.dtype) -> torch.Tensor:
-    """Return the value that fills a parameter. In FP8 it is so large that a block needs all of its scale."""
+    """Return the constant that fills a probed parameter. In FP8 it is large enough to determine its block's scale."""
     value: float = 0
     if dtype in _PACKED:
         value = int(f"{_NIBBLE}" * 2 * dtype.itemsize, 16)

@@ -376,7 +376,7 @@ def storage_id(tensor: torch.Tensor) -> int:
 
 
 class _State:
-    """A snapshot of what a loader can assign: `parameter.data`, and the entries of the dicts that modules hold.
+    """A copy of the state that a loader can assign: `parameter.data`, and the entries of the dicts that modules hold.
 
     A trace swaps states at every pause. Only changed dicts are copied, as more would keep the garbage collector busy.
     """
@@ -406,7 +406,7 @@ class _State:
 
 
 def _tables(module: torch.nn.Module) -> Iterator[dict[Any, Any]]:
-    """Yield a module's dicts. SGLang's loaders keep halves of fused tensors in those of a dataclass, between calls."""
+    """Yield a module's dicts, including those in dataclasses. SGLang's loaders keep halves of fused tensors there."""
     yield vars(module)
     for value in vars(module).values():
         if type(value) is dict:

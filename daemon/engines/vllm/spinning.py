@@ -1,7 +1,8 @@
 """Keep the gateway's commands from making an idle worker spin.
 
 After each message, a vLLM worker busy-waits for a second, because the next step usually follows (`SpinCondition` in
-`shm_broadcast`). One poll per second would therefore cost a core per rank. vLLM's own messages keep their second.
+`shm_broadcast`). One poll per second would therefore cost a core per rank. vLLM's own messages still cause the full
+busy-wait.
 
 The spinning also hides that ZeroMQ drops a notification which closely follows another. A sleeping worker would find
 that message only after five seconds. So after a command, it sleeps for 1 ms, and then for twice as long each time.
@@ -15,7 +16,7 @@ from contextvars import ContextVar
 from typing import Any
 
 _last_read: ContextVar[tuple[Any, float]] = ContextVar("last_read")
-"""The condition of the queue that this thread has read last, and the time of the read before that one."""
+"""The `SpinCondition` of the queue that this thread read last, and the time of its previous read."""
 _is_timed: ContextVar[bool] = ContextVar("is_timed", default=False)
 """Whether this release's sleeps can be shortened. If not, a dropped notification could stall it, so it must spin."""
 

@@ -30,7 +30,7 @@ class WeightsCheckFailedError(GatewayError):
 
 
 class NothingToCompareError(GatewayError):
-    """The gateway has no snapshot, or has seen no update since. Another of the fleet may have both."""
+    """The gateway has no snapshot, or has seen no update since. Another gateway may have both."""
 
     remedy = "take a snapshot, publish to this stream, and then compare"
     status = 409
@@ -55,7 +55,7 @@ class _Snapshot:
     load: object
     checksums: dict[str, list[str]]
     is_used: bool = False
-    """The trainer has gone on to a later call, so it will not ask for this snapshot again."""
+    """Whether the trainer has made a later call, so that it will not ask for this snapshot again."""
     is_reset: bool = False
     """The trainer believes that it has filled the tensors with noise, and no update call has come since."""
     is_compared: bool = False
@@ -168,7 +168,7 @@ class WeightsChecker:
 
 
 def _load(applied: Applied) -> object:
-    """Return a value that differs between versions, and once the weights of one have been in doubt."""
+    """Return a key for one load of a version. It changes with the version, and after the weights were in doubt."""
     return applied.order, applied.salt
 
 

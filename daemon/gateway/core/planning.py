@@ -1,6 +1,8 @@
-"""Decide which version a stream loads next, where the model stops on the way, and whether it needs the files.
+"""Decide which version a stream loads next, and whether the update needs that version's files.
 
-Invariant: an engine that loads files which are behind takes no request until it has the version that was current then.
+A *stop* is an intermediate version that the model loads on its way to the newest one.
+
+Invariant: an engine that loads outdated files takes no request until it has the version that was current at the load.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from .state import GatewayState, Stream
 _SMALL_BYTES: Final = 1 << 30
 _PATCHED_SHARE: Final = 0.9
 _FEW_DELTAS_SHARE: Final = 0.01
-"""The largest backlog, as a share of the model, through which an engine with slow deltas catches up.
+"""The largest backlog, as a share of the model, that an engine with slow deltas applies instead of reloading.
 
 Deltas are slow if the engine patches less than `_PATCHED_SHARE` of a large model, because each reloads the rest.
 """
@@ -46,13 +48,13 @@ def next_target(state: GatewayState, stream: Stream, waiting: Collection[Constra
 
 
 def _must_prepare(state: GatewayState, stream: Stream) -> bool:
-    """Return whether a held engine needs files to prepare for relative deltas, which its host did not use before."""
+    """Return whether a held engine needs files to prepare for relative deltas, which it did not use before."""
     is_held, status = stream.hold is not None and not stream.adapter, stream.view.status
     return is_held and bool(status and not status.files) and state.sums_problem == UNPREPARED
 
 
 def awaits_preparation(state: GatewayState, stream: Stream) -> bool:
-    """Return whether the files from which a held engine will prepare are being written."""
+    """Return whether the files that a held engine needs to prepare for relative deltas are being written."""
     applied, view = stream.applied, stream.view
     if not (applied and view.status and _must_prepare(state, stream)):
         return False
@@ -61,7 +63,10 @@ def awaits_preparation(state: GatewayState, stream: Stream) -> bool:
 
 
 def is_wanted(state: GatewayState, load: Load) -> bool:
-    """Return whether a load leads towards the held version or, without a hold, forwards. A hold may change any time."""
+    """Return whether a load moves towards the held version or, without a hold, to a newer one.
+
+    A hold can change at any time.
+    """
     stream, before, after = state.streams[load.stream], load.before, load.applied
     if before is None or (load.path and load.on_demand and _must_prepare(state, stream)):
         return True
@@ -74,7 +79,7 @@ def is_wanted(state: GatewayState, load: Load) -> bool:
 def refusal(state: GatewayState, stream: Stream) -> str:
     """Return why the held or else the newest version of a stream on this host was refused, or "".
 
-    A start takes longer than a step, so one that failed is reported although newer versions have arrived since.
+    A start takes longer than a step, so a failed start is reported even if newer versions have arrived since.
     """
     if target := stream.view.hold_target:
         return state.refusals(stream.name).get(target.manifest, "")
@@ -102,7 +107,7 @@ def delta_start(state: GatewayState) -> Applied | None:
 
 
 def next_stop(state: GatewayState, newest: VersionInfo) -> tuple[VersionInfo, Literal["delta", "backlog"] | None]:
-    """Return how far the model's next update goes at most, and which limit of the daemon may end it earlier.
+    """Return the furthest version for the model's next update, and the daemon's limit that may end it earlier.
 
     There is no stop while a restart is needed. It might need one too, and hide a later version that does not.
     """
@@ -122,12 +127,12 @@ def next_stop(state: GatewayState, newest: VersionInfo) -> tuple[VersionInfo, Li
 
 
 def _may_grow(state: GatewayState) -> bool:
-    """Whether a delta that needs files should exceed the automatic limit, because each stop costs a rebuild."""
+    """Whether a delta that needs files may exceed the automatic size limit, because each stop would cost a rebuild."""
     return state.loses_ground and not state.model.view.limits_deltas
 
 
 def may_stop(state: GatewayState, stop: VersionInfo, reason: str) -> bool:
-    """Return whether to take the files of a stop on the way, which are needed for this reason."""
+    """Return whether to load the files of an intermediate version, which are needed for this reason."""
     if not (stop.path or stop.on_demand) or stop.manifest == state.not_held or state.model.hold is not None:
         return False
     return reason == CHECK_REASON or not state.uses_sums or not (state.loads_without_stop or _may_grow(state))
@@ -146,7 +151,10 @@ def takes_relative(state: GatewayState, *, has_plugin: bool) -> bool:
 
 
 def may_reload_behind(state: GatewayState) -> bool:
-    """Return whether a running engine without weights may load older files. A delta that has failed may fail again."""
+    """Return whether a running engine without weights may load older files.
+
+    A failed delta rules this out, because it may fail again.
+    """
     has_plugin = bool(state.workers) and all(each.relative or each.relative_problem for each in state.workers)
     is_hindered = state.needed_restart() or state.model.failed_moves
     return has_plugin and not is_hindered and takes_relative(state, has_plugin=True)

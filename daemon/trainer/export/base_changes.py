@@ -1,4 +1,4 @@
-"""Notice that the weights under an adapter are not those of the base checkpoint, on which engines serve the adapter.
+"""Detect that an adapter's base weights differ from the base checkpoint, on which engines serve the adapter.
 
 Each rank compares its own shards with the files: first one row of each tensor, which shows any dense change, then the
 rest. That has a time limit, and continues at the next publish. A checksum on each tensor's device shows later changes.
@@ -55,7 +55,7 @@ class BaseChanges:
         self._first_sums: dict[tuple[str, object], int] = {}
         self._sums: dict[str, tuple[object, int]] = {}
         self._progress: dict[str, int] = {}
-        """How many pieces have been compared, for each tensor that has more."""
+        """The number of pieces compared so far, for each tensor that has pieces left."""
         self._compared: set[str] = set()
         self._changed: set[str] = set()
 
@@ -121,7 +121,7 @@ class BaseChanges:
                 self._changed.add(name)
 
     def _compare(self, tensors: Mapping[str, Any], deadline_s: float) -> None:
-        """Compare one piece of each tensor in turn, starting with those of which the least is known."""
+        """Compare one piece of each tensor in turn, starting with the tensors that have been compared least."""
         queue = deque(
             (name, islice(self._pieces(name, tensors[name]), done, None))
             for name, done in sorted(self._progress.items(), key=lambda each: each[1])
@@ -161,7 +161,7 @@ class BaseChanges:
 
 
 def _differs(stored: Stored, box: Box, live: Any) -> bool:
-    """Return whether no cast of the stored values gives the live ones. Raises BadInputError."""
+    """Return whether the live values differ from the stored ones, allowing for a cast. Raises BadInputError."""
     spec, shape = stored.spec, (box.shape[0], *stored.spec.shape[1:])
     row_bytes = prod(shape[1:]) * spec.width_bytes
     rows = Spec(spec.dtype, shape, shape[0] * row_bytes, spec.width_bytes)
@@ -192,7 +192,7 @@ def _is_readable(tensor: Any) -> bool:
 
 
 def _checksums(tensors: Mapping[str, Any]) -> dict[str, tuple[object, int]]:
-    """Return each tensor's form and the sum of its local bits. Only sums of the same form are comparable."""
+    """Return each tensor's local dtype and shape, and a checksum. Checksums are comparable only if those are equal."""
     forms = {}
     sums: defaultdict[Any, dict[str, Any]] = defaultdict(dict)
     for name, tensor in tensors.items():

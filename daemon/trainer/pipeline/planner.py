@@ -107,7 +107,10 @@ class Planner:
         )
 
     def scale_rule(self, target: Target, quantize_like: Name | None, *, is_rank: bool = False) -> Found:
-        """Return the stream's rule. A rank does not wait for it, because the ranks wait out an outage together."""
+        """Return the stream's scale rule.
+
+        A rank does not wait for the daemon, because ranks wait out outages together.
+        """
         if quantize_like is None:
             return Rule.SERVED
         if (scaling := self._exporter.reference(quantize_like).scaling).is_settled:
@@ -120,7 +123,7 @@ class Planner:
         return ask() if is_rank else self._patience.call(ask)
 
     def follow_stream(self, target: Target, quantize_like: Name | None, *, power_of_two: bool) -> None:
-        """Make the checkpoint of `quantize_like` follow the stream's rule for scales. Raises BadInputError."""
+        """Apply the stream's scale rule to the checkpoint of `quantize_like`. Raises BadInputError."""
         check_power_of_two(power_of_two, quantize_like)
         if quantize_like is not None:
             scaling = self._exporter.reference(quantize_like).scaling

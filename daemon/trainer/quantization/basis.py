@@ -1,4 +1,4 @@
-"""Check that what a version copies from the served checkpoint fits the trainer's weights.
+"""Check that the tensors which a version copies from the served checkpoint fit the trainer's weights.
 
 Smoothing and rotation keep a model's function, but change the basis of its activations. The trainer's weights undo that
 change, so calibrated scales, draft layers and encoders that were made for the other basis would be wrong. The same
@@ -35,10 +35,16 @@ from .weights import Weight
 ROWS: Final = 64
 """A sample comes from this many first rows of a matrix, or of the first expert of a stack."""
 _COLUMNS: Final = 512
-"""Enough for a rotation within heads. One of the hidden states needs whole rows, but shows in every layer."""
+"""The sampled columns, which suffice to detect a rotation within heads.
+
+A rotation of the hidden states needs whole rows, but shows in every layer.
+"""
 _MOST_ELEMENTS: Final = 1 << 26
 _UNSCALED: Final = 4
-"""FP8 values without their scales have a larger peak than this, and than this many times the weights' peak."""
+"""The threshold for FP8 values that lack their scales.
+
+Their peak exceeds this, and this multiple of the weights' peak.
+"""
 
 _NUMBER: Final = re.compile(r"\.[0-9]+\.")
 _LATER_EXPERT: Final = re.compile(r"experts\.[1-9]")
@@ -87,7 +93,10 @@ class BasisCheck:
         self._was_accepted = False
 
     def check_whole(self, source: Export) -> list[str]:
-        """Judge an unquantized model that this process has whole, if that is due. Return the warnings."""
+        """Run the comparison, if it is due, on an unquantized model that this process holds whole.
+
+        Return the warnings.
+        """
         if self.warnings is None:
             groups = (each for each in source.groups if any(name in self._boxes for name in each.outputs))
             outputs = (each.convert({key: gathered(live) for key, live in each.inputs.items()}) for each in groups)
@@ -101,7 +110,10 @@ class BasisCheck:
         return [warning] if self._may_copy else []
 
     def sample(self, source: Export, parts: Iterable[tuple[str, Any, Box | None]]) -> Sample:
-        """Copy what `judge` needs from a rank's tensors. A part has its box, in which a stack counts as one matrix."""
+        """Copy the values that `judge` needs from a rank's tensors.
+
+        A part has its box, in which a stack counts as one matrix.
+        """
         found = []
         for name, part, box in parts:
             if name not in self._boxes:
@@ -181,17 +193,18 @@ class BasisCheck:
     def _refusal(self, name: str, kind: Relation, stale: list[str]) -> BadTensorError:
         tools = "SmoothQuant or AWQ" if kind == "smoothed" else "SpinQuant or QuaRot"
         return BadTensorError(
-            f"{self._directory} was {kind} relative to the trainer's weights, as by {tools}: the values of "
-            f"{name!r} show it, so the version cannot copy {counted(stale)} from there",
+            f"{self._directory} was {kind} relative to the trainer's weights, probably by {tools}, as the values of "
+            f"{name!r} show. So the version cannot copy {counted(stale)} from that checkpoint",
             remedy="name a checkpoint that was quantized from the trainer's weights without smoothing or rotation, "
             "or start the training from this one's dequantized weights",
         )
 
     @cached_property
     def _boxes(self) -> dict[str, Box]:
-        """The sample: each layer's norms, and a corner of its matrices. The first of each kind has whole rows.
+        """The box to sample in each tensor: each layer's norms, and a corner of each matrix.
 
-        If nothing can be copied, the first FP8 matrix of each kind is enough.
+        The first matrix of each kind has whole rows. If nothing can be copied, the first FP8 matrix of each kind is
+        enough.
         """
         boxes, kinds, left = {}, set(), _MOST_ELEMENTS
         names = (name for name in (self._served if self._may_copy else self._fp8) if not _LATER_EXPERT.search(name))
@@ -214,7 +227,7 @@ class BasisCheck:
         return boxes
 
     def _layers(self, samples: Sequence[Sample]) -> Iterator[dict[str, Pair]]:
-        """Yield both sides' samples of one layer at a time."""
+        """Yield the trainer's and the served checkpoint's samples, one layer at a time."""
         layers: defaultdict[str, list[tuple[str, Box, Floats]]] = defaultdict(list)
         for part in sorted((part for each in samples for part in each.parts), key=lambda each: each[:2]):
             layers[_layer(part[0])].append(part)
@@ -236,7 +249,7 @@ class BasisCheck:
 
 
 def _relations(pairs: Mapping[str, Pair]) -> Iterator[tuple[str, Relation]]:
-    """Yield the matrices of one layer whose difference training does not explain."""
+    """Yield the matrices of one layer that differ from the served ones in a way that training does not explain."""
     matrices = {name: each for name, each in pairs.items() if each.trained.ndim == 2}
     norms = [each for each in pairs.values() if each.trained.ndim == 1]
     norms += [Pair(1 + each.trained, 1 + each.served) for each in norms]  # as Gemma and Qwen3.5 apply them
@@ -260,7 +273,7 @@ def _layer(name: str) -> str:
 
 
 def _scales_for(name: str, scales: Sequence[str]) -> list[str]:
-    """Return those of a layer's calibrated scales that depend on the basis of a matrix's inputs."""
+    """Return the layer's calibrated scales that a change in the basis of this matrix's inputs would invalidate."""
     module = name.removesuffix(".weight")
     own = [each for each in scales if each.startswith((f"{module}.", f"{module}_")) and INPUT_SCALE.search(each)]
     return own + (_cache_scales(scales) if _READS_CACHE.search(name) else [])

@@ -1,4 +1,4 @@
-"""Tell from the values whether a served matrix is a trainer's matrix with its inputs smoothed or rotated.
+"""Detect from the values whether a served matrix is the trainer's matrix with smoothed or rotated inputs.
 
 Distance proves nothing, because training may move a weight arbitrarily far. Each test therefore looks for a structure
 that the transform has and training lacks. Zeros and values that are not finite give NaN, which passes no test.
@@ -15,26 +15,36 @@ from numpy.typing import NDArray
 
 Floats = NDArray[np.floating[Any]]
 Relation = Literal["smoothed", "rotated", "rescaled", "unrelated"]
-"""Only the first two are proof. A *rescaled* matrix has factors that nothing undoes, as after training with IA3."""
+"""How a served matrix relates to the trained one.
+
+Only "smoothed" and "rotated" are conclusive. A *rescaled* matrix has factors that no other tensor cancels, as after
+training with IA3.
+"""
 
 FEWEST: Final = 16
-"""Fewer rows or channels than this could agree by chance."""
+"""The fewest rows or channels that a test needs. Fewer could agree by chance."""
 _PARALLEL: Final = 0.7
 """The cosine above which one channel counts as a multiple of another."""
 _UNRELATED: Final = 0.25
 """The mean cosine of the channels below which two matrices have nothing in common."""
 _LEAST_SPREAD: Final = 0.1
 _LEAST_MEAN: Final = math.log(3)
-"""Factors whose logarithms have a smaller standard deviation and mean disturb a scale no more than training does."""
+"""Thresholds for the standard deviation and the mean of the factors' logarithms.
+
+Smaller factors disturb a scale no more than training does.
+"""
 _REMAINDER: Final = 0.5
-"""The share of the logarithms that may remain where factors cancel. Training leaves more than 1."""
+"""The largest share of the logarithms that cancelling factors may leave. Training leaves more than 1."""
 _SAME_ANGLES: Final = 0.6
-"""By how much the angles between rows must correlate more than the values do. A rotation gives 0.9 in 4 bits."""
+"""The margin by which row angles must correlate more than values, to indicate a rotation.
+
+A rotated matrix that was quantized to 4 bits gives 0.9.
+"""
 _RIDGE: Final = 0.3
 
 
 class Pair(NamedTuple):
-    """The same part of a norm's weight, or of a matrix whose columns are its inputs, on both sides."""
+    """The same part of a norm's weight or of a matrix (columns are inputs), as trained and as served."""
 
     trained: Floats
     served: Floats
@@ -95,7 +105,10 @@ def _angle_agreement(pair: Pair) -> float:
 
 
 def _fit(pair: Pair) -> tuple[Floats, Floats]:
-    """Return each column's cosine and factor. All rows count alike, and noise in the trainer does not bias a factor."""
+    """Return each column's cosine similarity and scale factor between the trained and the served matrix.
+
+    All rows have equal weight, and noise in the trained values does not bias a factor.
+    """
     sizes = np.sqrt(np.abs(pair.trained).mean(1, keepdims=True) * np.abs(pair.served).mean(1, keepdims=True))
     trained, served = (each / np.where(sizes > 0, sizes, np.inf) for each in pair)
     product, square = (trained * served).sum(0), (served**2).sum(0)
@@ -103,7 +116,7 @@ def _fit(pair: Pair) -> tuple[Floats, Floats]:
 
 
 def _known(*vectors: Floats) -> Floats:
-    """Return the channels that are finite in all vectors, or one NaN for each vector if those are few."""
+    """Return the channels that are finite in all vectors. If too few are, return one NaN for each vector."""
     length = min(map(len, vectors))
     stacked = np.stack([each[:length] for each in vectors])
     known: Floats = stacked[:, np.isfinite(stacked).all(0)]
@@ -111,7 +124,7 @@ def _known(*vectors: Floats) -> Floats:
 
 
 def _angles(matrix: Floats) -> Floats:
-    """Return on which side of the median each partial correlation of two rows lies.
+    """Return a sign for each pair of rows, which says on which side of the median their partial correlation lies.
 
     Plain cosines would be dominated by a few strong directions or similar rows, which can outlast any training.
     """

@@ -42,7 +42,7 @@ from .format import (
 from .reader import THREADS
 
 SHARD_BYTES: Final = 2 * 1000**3
-"""Most bytes of packed changes in one file: a host reads each into memory as a whole."""
+"""The most bytes of packed changes in one file. A host reads each file into memory whole."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ def same_but_for_tensors(before: Source, after: Source) -> bool:
 
 
 def _has_twice(layout: Layout) -> bool:
-    """Whether a tensor is in two files: a delta names tensors by name alone."""
+    """Return whether a tensor is in two files. A delta could not express that, as it identifies tensors by name."""
     names = [placed.region.name for placed in layout.placed() if placed.region.role is Role.TENSOR]
     return len(set(names)) != len(names)
 
@@ -157,7 +157,7 @@ def _pack(before: Source, after: Source, placed: Placed, index: Index, moves: li
 
 
 def _move(kind: Kind, old: Bytes, new: Bytes, offset: int) -> int:
-    """Return the difference of two pieces' element sums. If few 8-byte words differ, only those are summed."""
+    """Return the difference between two pieces' element sums. If few 8-byte words differ, only those are summed."""
     from ....protocol.codec.hashing.element_sum import range_sums  # brings numba
 
     end = new.size - new.size % 8
