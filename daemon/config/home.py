@@ -41,7 +41,7 @@ SERVE: Final = "serve"
 """The folder in which `patchswarm serve` keeps the folders that its engines start on."""
 LOG: Final = "daemon.log"
 """The log of `patchswarm daemon --detach`."""
-_OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", home_holder.NAME, "group-token", RESTORED, *TOKENS}
+_OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", home_holder.NAME, "group-token", LOG, RESTORED, *TOKENS}
 _VOLUME_NAMES: Final = {"lost+found", ".snapshot", ".snapshots", ".zfs"}
 """Entries that file systems create at the root of an empty volume."""
 

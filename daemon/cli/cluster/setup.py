@@ -11,6 +11,7 @@ from urllib.parse import unquote, urlsplit
 import click
 
 from ...config.home import Home
+from ...config.units import format_address, parse_address
 from ...errors import BadInputError
 from .. import completers, console, options, sections
 from . import keys
@@ -44,9 +45,7 @@ _socket = click.option(
 )
 @options.home
 @_site
-@options.peer_listen(
-    "--listen", help="Address for peer connections.  [default: with --advertise, every interface, port 7340]"
-)
+@options.peer_listen("--listen", help="Address for peer connections.  [default: the port of --advertise]")
 @options.address_list("--advertise", help="Address that peers dial, if it is not the listen address; repeatable.")
 @click.option(
     "--ca-dir",
@@ -84,13 +83,12 @@ def init(
 
     The head enrolls other nodes and publishes weights.
     """
-    from ...config.schema import Node
     from ...node.pki import identity
 
     if listen is None:
         if not advertise:
             raise click.UsageError("Missing option '--listen' or '--advertise': the address that other nodes dial.")
-        listen = Node().listen
+        listen = _listen_for(advertise[0])
     storage = new_storage(home, slot_dir, model_bytes, is_head=True)
     local = _local(socket, status_page)
     config = identity.init(
@@ -433,6 +431,14 @@ def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
     console.print_result({"node": node_id.hex(), "announced": announced}, text, as_json=as_json)
 
 
+def _listen_for(advertised: str) -> str:
+    """Return the address's port on every interface of its family. A loopback address stays as it is."""
+    host, port = parse_address(advertised)
+    if host in {"localhost", "::1"} or host.startswith("127."):
+        return advertised
+    return format_address("::" if ":" in host else "0.0.0.0", port)  # noqa: S104
+
+
 def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, Path]:
     bases = {}
     for stream, _, folder in (value.partition("=") for value in values):
@@ -473,6 +479,7 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
     type=click.Path(path_type=Path, readable=False),
     help="If the home is empty, recreate it from this backup, and take over from the head that ran before.",
 )
+@click.option("--started-s", type=float, hidden=True, allow_from_autoenv=False)  # from the process with --detach
 @moved_options
 def daemon(
     *,
@@ -481,6 +488,7 @@ def daemon(
     bases: dict[str, Path],
     restore: Path | None = None,
     detach: bool = False,
+    started_s: float | None = None,
     **moved: Any,
 ) -> None:
     """Run this node's daemon, which sends and receives the weights.
@@ -491,7 +499,7 @@ def daemon(
     from ...node.pki import term
 
     changes = config_changes(**moved)
-    with term.starting():
+    with term.starting(started_s) as since_s:
         if restore is not None:
             from ...node.admin.backup import ensure_restored
 
@@ -502,6 +510,6 @@ def daemon(
         if detach:
             from .detach import start
 
-            start(home, bases)
+            start(home, bases, since_s)
         else:
             run(home, log_format="json" if as_json else None, bases=bases)

@@ -57,14 +57,15 @@ def begin_term(home: Path, *, takes_over: bool) -> None:
 
 
 @contextlib.contextmanager
-def starting() -> Iterator[None]:
+def starting(started_s: float | None = None) -> Iterator[float]:
     """Date any term that begins in this context from now, before the command has touched a disk.
 
     A replacement that hangs during its restore would otherwise wake up as the latest, and oust the next one.
+    A command that hands over to another process passes on the time that this yields, as that one's `started_s`.
     """
-    token = _STARTED_S.set(time.monotonic())
+    token = _STARTED_S.set(time.monotonic() if started_s is None else started_s)
     try:
-        yield
+        yield _STARTED_S.get()
     finally:
         _STARTED_S.reset(token)
 

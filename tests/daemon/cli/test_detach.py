@@ -6,12 +6,17 @@ import select
 import signal
 import socket
 import subprocess
+import time
 
 import pytest
+from click.testing import CliRunner
 from local_fleet import COMMAND, clean_environment, free_port
 
 from patchswarm import Client
+from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.node.admin import backup
+from patchswarm.daemon.node.pki.term import stored_term
 from patchswarm.storage import linux
 
 pytestmark = [pytest.mark.extended, pytest.mark.real_start]
@@ -42,7 +47,7 @@ def test_it_returns_once_the_daemon_answers_refuses_a_second_one_and_leaves_no_l
     assert Client(root / "home/patchswarm.sock").streams() == []
     pid = int(re.search(r"'kill (\d+)'", started.stdout)[1])
     assert os.getsid(pid) == pid
-    assert (root / "home/daemon.log").exists()
+    assert (root / "home/daemon.log").stat().st_mode & 0o777 == 0o600
 
     second = patchswarm("daemon", "--detach")
     assert (second.returncode, f"in use by process {pid}" in second.stderr) == (Exit.IN_USE, True)
@@ -59,3 +64,25 @@ def test_a_failed_start_gives_the_daemons_error_and_code_without_the_earlier_log
     assert failed.returncode == Exit.IN_USE
     assert failed.stderr.startswith("error: ")
     assert (root / "home/daemon.log").read_text() == f"yesterday\n{failed.stderr}"
+
+
+def test_another_homes_daemon_on_the_same_socket_is_not_taken_for_the_new_one(root, patchswarm):
+    for home in root / "home", root / "other":
+        options = "--listen", f"127.0.0.1:{free_port()}", "--socket", root / "shared.sock", "--home", home
+        assert patchswarm("init", "--site", "a", *options).returncode == Exit.OK
+    assert patchswarm("daemon", "--detach").returncode == Exit.OK
+    second = patchswarm("daemon", "--detach", "--home", root / "other")
+    assert (second.returncode, "another daemon answers here" in second.stderr) == (Exit.IN_USE, True)
+
+
+def test_a_restored_head_dates_its_term_from_before_the_restore(root, patchswarm, monkeypatch):
+    """Otherwise a replacement that hangs in its restore would oust the one that was started after it."""
+    patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
+    assert patchswarm("backup", root / "head.tar.gz").returncode == Exit.OK
+    restoring_at, real = [], backup.ensure_restored
+    monkeypatch.setattr(backup, "ensure_restored", lambda *given: restoring_at.append(time.time()) or real(*given))
+    before = time.time()
+    done = CliRunner().invoke(main, f"daemon --detach --restore {root}/head.tar.gz --home {root}/new")
+    assert done.exit_code == Exit.OK, done.output
+    os.kill(int(re.search(r"'kill (\d+)'", done.output)[1]), signal.SIGKILL)
+    assert before - 0.1 < stored_term(root / "new").term / 1e6 < restoring_at[0] + 0.1

@@ -1,9 +1,9 @@
 """Run the job with XOR + zstd deltas in SeaweedFS's S3 server, with or without a Varnish cache in each site.
 
-This side gets every advantage. Each tensor is an object that is uploaded as soon as it is coded, and the hosts learn of
-it in no time. They download on several warm connections, and apply what has arrived straight to the weights in memory.
-Nothing is signed, encrypted or stored on a host, and no process has to start. New hosts find a compressed checkpoint
-of the latest version, which has cost the trainer nothing.
+The server is at the trainer's site, and so behind that site's link. Each tensor is an object that is uploaded as soon
+as it is coded, and the hosts learn of it in no time. They download on several warm connections, and apply what has
+arrived straight to the weights in memory. Nothing is signed, encrypted or stored on a host, and no process has to
+start. New hosts find a compressed checkpoint of the latest version, which has cost the trainer nothing.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ STORE: Final = "store"
 _STORE_RATE: Final = 100
 """The S3 server's link, in hosts' links."""
 _PIECE: Final = 1 << 19
+_SILENCE_S: Final = 600.0
 _TRIES: Final = 5
 """SeaweedFS fails some of its first concurrent writes with status 500, which S3 clients repeat."""
 
@@ -86,7 +87,7 @@ class _Client:
     def request(self, method: str, key: str, body: bytes | None = None) -> http.client.HTTPResponse:
         """Send a request on this thread's connection. Raises OSError unless it succeeds."""
         if not hasattr(self._own, "connection"):
-            self._sockets.append(opened := self._machine.call(socket.create_connection, self._server))
+            self._sockets.append(opened := self._machine.call(socket.create_connection, self._server, _SILENCE_S))
             opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._own.connection = http.client.HTTPConnection(*self._server)
             self._own.connection.sock, self._own.connection.auto_open = opened, 0
@@ -165,8 +166,7 @@ class _Fleet:
             self.deltas += [self._trainer.threads.submit(upload, *each) for each in rows]
             self.spread(hosts, self.deltas[-TENSORS:])
 
-        self.weights.step()
-        return measure(self._lab, publish)
+        return measure(self._lab, publish, self.weights.step)
 
     def upload_checkpoint(self) -> list[Upload]:
         """Upload the weights whole, which is their delta from zeros."""

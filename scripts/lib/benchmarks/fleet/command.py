@@ -42,6 +42,8 @@ def main() -> int:
         parser.error("--steps must exceed --missed by 2 or more")
     if not (given.disk.is_dir() and is_on_disk(given.disk)):
         parser.error(f"--disk {given.disk} is not a folder on a disk")
+    if given.svg and not given.svg.parent.is_dir():
+        parser.error(f"--svg: there is no folder {given.svg.parent}")
     if lacking := missing() or " and ".join(name for name in ("weed", "varnishd", "nft") if not shutil.which(name)):
         parser.error(f"this benchmark needs {lacking}")
     job = standard_job(given.mib << 20, given.steps, given.missed, given.mbit * MBIT)

@@ -26,6 +26,7 @@ _GAINS: Final = {
 def figures_of(result: Result) -> Figures:
     """Return a side's figures by name. The time of a step is a median, and its bytes are a mean."""
     steps_s = sum(each.seconds for each in result.steps)
+    others = statistics.mean(each.other_load for each in result.steps)
     return {
         STEP: statistics.median(each.seconds for each in result.steps),
         TRAFFIC: statistics.mean(each.wan_bytes for each in result.steps) / 1e6,
@@ -38,7 +39,7 @@ def figures_of(result: Result) -> Figures:
         "CPU load in the steps, %": 100 * sum(each.load * each.seconds for each in result.steps) / steps_s,
         "CPU load in the join, %": 100 * result.join.load,
         "CPU load in the catch-up, %": 100 * result.catch_up.load,
-        "load of other programs in the steps, %": 100 * statistics.mean(each.other_load for each in result.steps),
+        "load of other programs, at most, %": 100 * max(others, result.join.other_load, result.catch_up.other_load),
     }
 
 
@@ -47,6 +48,7 @@ def show(figures: Mapping[str, Figures]) -> None:
     print(f"\n{'':40}" + "".join(f"{side:>12}" for side in figures))
     for name in next(iter(figures.values())):
         print(f"{name:40}" + "".join(f"{each[name]:12.2f}" for each in figures.values()))
+    print("A load is a share of all cores. It includes the sides that ran meanwhile, as they do in a bucket's join.")
 
 
 def targets_of(figures: Mapping[str, Figures]) -> list[Target]:

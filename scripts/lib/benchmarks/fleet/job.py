@@ -109,14 +109,18 @@ class Result:
     join: Reading
 
 
-def measure(lab: Lab, work: Callable[[], object]) -> Reading:
-    """Time `work`, and count the bytes that entered any site and the CPU time of all of the benchmark's processes."""
+def measure(lab: Lab, work: Callable[[], object], prepare: Callable[[], object] = lambda: None) -> Reading:
+    """Time `work`, and count the bytes that entered any site and the CPU time of all of the benchmark's processes.
+
+    `prepare` runs first and is not timed. The bytes during it count, so that none between two steps is left out.
+    """
 
     def wan_bytes() -> int:
         return sum(count for link, count in lab.link_bytes().items() if link.endswith(" wan down"))
 
-    pids = family(os.getpid())
-    meter, before, began_s = Meter(total(cpu_s, pids)), wan_bytes(), time.monotonic()
+    before = wan_bytes()
+    prepare()
+    meter, began_s = Meter(total(cpu_s, family(os.getpid()))), time.monotonic()
     work()
     seconds, crossed = time.monotonic() - began_s, wan_bytes() - before
     busy = meter.read(total(cpu_s, family(os.getpid())), 0.0, 0.0)

@@ -39,6 +39,8 @@ def run(job: Job, root: Path) -> Result:
         with _cut_off(lab, job.absent):
             for _ in range(job.missed):
                 fleet.step(job.hosts[:-1])
+            if fleet.serves(job.absent):
+                raise SystemExit(f"error: {job.absent} was cut off, but has not missed the steps")
         catch_up = measure(lab, partial(fleet.wait, [job.absent]))
         join = measure(lab, partial(fleet.join, [host.name for host in job.joiners]))
     return Result(steps, round(statistics.median(fleet.patch_bytes)), catch_up, join)
@@ -46,10 +48,10 @@ def run(job: Job, root: Path) -> Result:
 
 @contextmanager
 def _cut_off(lab: Lab, name: str) -> Iterator[None]:
-    """Silently drop all packets from and to one machine."""
+    """Silently drop all packets from and to one machine. Its own rules change last, so the outage ends at once."""
 
     def everywhere(rules: str) -> None:
-        for machine in lab.hosts.values():
+        for machine in sorted(lab.hosts.values(), key=lambda each: each.name == name):
             subprocess.run([*machine.enter, "nft", "-f", "-"], input=rules, text=True, check=True)
 
     drops = "".join(f"iifname != lo ip {end} {lab.hosts[name].address} drop;" for end in ("saddr", "daddr"))
@@ -88,8 +90,7 @@ class _Fleet:
             self.publish()
             self.wait(names)
 
-        self._weights.step()
-        return measure(self._lab, spread)
+        return measure(self._lab, spread, self._weights.step)
 
     def join(self, names: Sequence[str]) -> None:
         """Start `serve` on machines that have nothing, and wait until they answer."""
@@ -107,6 +108,10 @@ class _Fleet:
             return until(lambda: self._hosts[name].ask(self._version), f"{name} serves the latest version", _WAIT_S)[1]
 
         self._weights.check(names, list(self._threads.map(digest, names)))
+
+    def serves(self, name: str) -> bool:
+        """Return whether a host answers with the latest version now."""
+        return self._hosts[name].ask(self._version, wait_s=0) is not None
 
     def _node(self, name: str) -> Node:
         machine = self._lab.hosts[name]
