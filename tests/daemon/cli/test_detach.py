@@ -62,8 +62,9 @@ def test_a_failed_start_gives_the_daemons_error_and_code_without_the_earlier_log
         (root / "home/daemon.log").write_text("yesterday\n")
         failed = patchswarm("daemon", "--detach")
     assert failed.returncode == Exit.IN_USE
-    assert failed.stderr.startswith("error: ")
-    assert (root / "home/daemon.log").read_text() == f"yesterday\n{failed.stderr}"
+    said = re.sub(r"^the daemon is still starting.*\n", "", failed.stderr)
+    assert said.startswith("error: ")
+    assert (root / "home/daemon.log").read_text() == f"yesterday\n{said}"
 
 
 def test_another_homes_daemon_on_the_same_socket_is_not_taken_for_the_new_one(root, patchswarm):
