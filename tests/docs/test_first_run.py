@@ -69,12 +69,13 @@ def received_bytes(shell):
 
 @contextlib.contextmanager
 def _ready_store(scratch):
-    """A new SeaweedFS takes longer over its first object than `invite` waits for a store."""
+    """The first object makes SeaweedFS create volumes, which stalls writes for longer than `invite` waits."""
     with run_seaweedfs(scratch, INTERNET) as url:
         first = urllib.request.Request(
             f"{url}/{S3_BUCKET}/first", bytes(4096), {"Content-Type": "text/plain"}, method="PUT"
         )
         urllib.request.urlopen(first).close()
+        wait_until(lambda: "Registered Volume 2 " in (scratch / "said").read_text())
         yield url
 
 
@@ -139,7 +140,6 @@ class Run:
         self._until(lambda: self._serving() == [self._latest()] * len(self.hosts), *self.hosts)
         printed = self.head.run(block("patchswarm fleet"))
         assert len(re.findall(r"^(?:eu|asia)-\d .* current$", printed, re.MULTILINE)) == len(self.hosts), printed
-        print(printed)
         assert not re.search("warning|problem", printed), printed
         self._check_downloads()
 
@@ -148,7 +148,6 @@ class Run:
 
     def _check_downloads(self):
         *europe, alone = counts = [received_bytes(each) for each in self.hosts]
-        print(counts)
         assert sum(each["site"] for each in europe) > 0.5 * alone["wan"], counts
         assert sum(each["wan"] for each in europe) < 1.5 * alone["wan"], counts
 
@@ -157,10 +156,6 @@ class Run:
 def internet(root):
     with Internet(root) as made:
         yield made
-    if kept := os.environ.get("FIRST_RUN_KEEP"):
-        os.system(
-            f"rm -rf {kept}; mkdir {kept}; cd {root}; cp --parents */output */*.log */.patchswarm/daemon.log {kept}"
-        )
 
 
 def test_with_stand_ins_the_run_outlives_its_head_and_a_site_shares_its_downloads(root, internet):
@@ -176,7 +171,11 @@ def test_verl_trains_on_vllm_through_the_loss_of_the_head_and_the_hosts_end_with
     from demo_rl.verl_run import CPU_SETTINGS, CPU_VARIABLES, chatml_tokenizer
     from real_engines.install import install
     from real_engines.launch import python_path, serve_with
-    from real_engines.models import read_tensors, write_model
+    from real_engines.models import write_model
+    from safetensors.torch import load_file
+
+    def tensors_in(folder):
+        return {name: each for file in folder.glob("*.safetensors") for name, each in load_file(file).items()}
 
     model = write_model(root / "model")
     settings = f"""
@@ -204,11 +203,12 @@ def test_verl_trains_on_vllm_through_the_loss_of_the_head_and_the_hosts_end_with
         run.follow(flags, settings.split())
 
     (saved,) = run.trainer.folder.glob(f"checkpoints/**/global_step_{STEPS}/actor/huggingface")
-    trained, base = read_tensors(saved), read_tensors(model)
+    trained = tensors_in(saved)
+    base = tensors_in(model)
     assert any(not torch.equal(each, trained[name].bfloat16()) for name, each in base.items())
     for each in run.hosts:
         with Client(socket_of(each)).lease("policy") as lease:
-            served = read_tensors(lease.path)
+            served = tensors_in(lease.path)
         assert served.keys() >= base.keys()
         assert all(torch.equal(served[name], trained[name].bfloat16()) for name in base)
     assert "patchswarm/patch_bytes" in run.trainer.output
