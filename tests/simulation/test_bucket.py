@@ -32,7 +32,7 @@ def tiny_job() -> Job:
     [
         (Rival.BUCKET, Figures(6 * 14 + 0.05, 6 * 14 * MB, 4 * 780 + 0.1, 20 * 14 + 0.1)),
         (Rival.CACHES, Figures(2 * 14 + 0.05, 2 * 14 * MB, 780 + 0.1, 20 * 14 / 4)),
-        (Rival.CDN, Figures(14 + 0.1, 2 * 14 * MB, 780 + 0.1, 20 * 14 / 4)),
+        (Rival.CDN, Figures(14 + 0.1, 2 * 14 * MB, (780 + 100 * 14) / 4, 20 * 14 / 4)),
     ],
 )
 def test_a_bucket_takes_its_bytes_over_the_narrowest_link(rival, expected):

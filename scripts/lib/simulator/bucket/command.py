@@ -104,7 +104,7 @@ def judge(hosts: int, sides: Mapping[str, Figures]) -> list[Target]:
 def _describe(job: Job) -> str:
     map_ = job.map
     line = (
-        f"simulated: {len(map_.hosts) - 1} hosts at {len(map_.sites)} sites, up to "
+        f"simulated, network time only: {len(map_.hosts) - 1} hosts at {len(map_.sites)} sites, up to "
         f"{1000 * max(map(max, map_.delay_s)):.0f} ms apart; {job.model_bytes / 1e6:,.0f} MB, a step in "
         f"{step_patch(job).chunks} chunks; {map_.sites[0].up / MBIT:g} Mbit/s per site, "
         f"{map_.hosts[0].up / MBIT:g} per host"

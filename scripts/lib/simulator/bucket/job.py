@@ -23,7 +23,7 @@ SITES: Final = {64: 4, 1000: 10}
 """The number of sites of each large fleet, by its number of hosts."""
 
 LAB_HOSTS: Final = 8
-_LAB_BYTES: Final = 128 << 20
+_LAB_BYTES: Final = 256 << 20
 _LAB_RATE: Final = 4 * MBIT
 _MODEL_BYTES: Final = 10**12
 _SITE_RATE: Final = 10 * GBIT

@@ -23,15 +23,19 @@ class Rival(StrEnum):
 
 
 def best_figures(job: Job, rival: Rival) -> Figures:
-    """Return a rival's figures. Joiners get a fresh full checkpoint, and a proxy still has the missed deltas."""
+    """Return a rival's figures. The bucket has a fresh full checkpoint, and a proxy keeps all that has passed it."""
     map_, hosts = job.map, job.map.hosts[1:]
     delta, checkpoint = DELTA_SHARE * job.model_bytes, CHECKPOINT_SHARE * job.model_bytes
     far = next(host for host in hosts if host.site == job.far_site)
     missed = min(job.missed * delta, checkpoint)
+    join_s = _download_s(map_, rival, [far] * JOINERS, checkpoint)
+    if rival is not Rival.BUCKET:  # the proxy also has the first checkpoint and all deltas
+        sharing = JOINERS if rival is Rival.CACHES else 1
+        join_s = min(join_s, sharing * (checkpoint + job.steps * delta) / far.down)
     return Figures(
         step_s=max(_download_s(map_, rival, hosts, delta), delta / map_.hosts[0].up),
         step_bytes=_copies(rival, hosts).total() * delta * job.scale,
-        join_s=_download_s(map_, rival, [far] * JOINERS, checkpoint),
+        join_s=join_s,
         catch_up_s=_download_s(map_, rival, [far], missed) if rival is Rival.BUCKET else missed / far.down,
     )
 
