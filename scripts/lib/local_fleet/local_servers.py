@@ -38,6 +38,8 @@ def run_seaweedfs(scratch: Path, host: str = "127.0.0.1", room_mb: int = 512) ->
         "dir": scratch,
         "ip": "127.0.0.1",
         "ip.bind": "127.0.0.1",
+        "idleTimeout": 3600,  # on a slow link, it would cut downloads short
+        "s3.idleTimeout": 3600,
         "master.telemetry": "false",
         "master.peers": "none",
         "master.volumeSizeLimitMB": room_mb // 32,
@@ -68,8 +70,8 @@ def run_varnish(scratch: Path, host: str, origin: tuple[str, int], room_mb: int)
     port = free_port()
     command = ["varnishd", "-F", "-j", "none", "-T", "none", "-n", str(scratch), "-s", f"malloc,{room_mb}m"]
     command += ["-a", f"127.0.0.1:{port}", "-a", f"{host}:{port}", "-b", "{}:{}".format(*origin)]
-    for limit in ("default_ttl", "timeout_idle", "backend_idle_timeout", "send_timeout", "first_byte_timeout"):
-        command += ["-p", f"{limit}=86400"]
+    waits = "timeout_idle", "backend_idle_timeout", "send_timeout", "first_byte_timeout", "between_bytes_timeout"
+    command += [part for limit in ("default_ttl", *waits) for part in ("-p", f"{limit}=86400")]
     with running(command, port, scratch / "said"):
         yield host, port
 

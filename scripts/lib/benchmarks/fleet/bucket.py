@@ -125,6 +125,8 @@ class _Host:
             for at in range(0, len(row), _PIECE):
                 piece = row[at : at + _PIECE]
                 delta = np.frombuffer(reader.read(piece.nbytes), np.uint16)
+                if len(delta) < len(piece):
+                    raise OSError(f"the download of {upload.result()[0]} on {self.name} ended early")
                 with self._locks[number % TENSORS]:
                     piece ^= delta
         response.read()
