@@ -10,12 +10,12 @@ from .figures import CACHED, CATCH_UP, DIRECT, JOIN, OURS, STEP, TRAFFIC, Figure
 _GRAY: Final = "#737d89"
 _BARS: Final = {OURS: ("patchswarm", "#2f7ae5"), CACHED: ("Bucket with caches", "#d07a00"), DIRECT: ("Bucket", _GRAY)}
 _TITLES: Final = {
-    STEP: "From the optimizer step until the last engine serves it",
+    STEP: "Until the last engine serves a step",
     TRAFFIC: "Bytes between sites for each step",
     JOIN: "Until four more hosts in a running site serve",
     CATCH_UP: "Until a host that missed {missed} steps serves again",
 }
-_LEFT, _LONGEST = 132, 190
+_LEFT, _LONGEST = 140, 170
 
 
 def draw(figures: Mapping[str, Figures], missed: int) -> str:
