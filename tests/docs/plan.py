@@ -81,7 +81,7 @@ SHELL = {
     "docs/formats.md": {"patchswarm serve": Read("needs the engine", ("tests/engines/test_formats.py",))},
     "docs/check.md": {"patchswarm check": _CHECK},
     "docs/first-run.md": {
-        "python3 -m venv": Read("the tests run in such an environment", _PACKAGING),
+        "python3.12 -m venv": Read("the tests run in such an environment", _PACKAGING),
         **dict.fromkeys(("export AWS", "patchswarm init", "patchswarm serve", "patchswarm join"), _FIRST_RUN),
         **dict.fromkeys(("python3 - ", "python3 -m verl", "patchswarm fleet", "patchswarm daemon"), _FIRST_RUN),
     },

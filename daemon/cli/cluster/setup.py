@@ -88,7 +88,7 @@ def init(
     if listen is None:
         if not advertise:
             raise click.UsageError("Missing option '--listen' or '--advertise': the address that other nodes dial.")
-        listen = _listen_for(advertise[0])
+        listen = _listen_for(advertise)
     storage = new_storage(home, slot_dir, model_bytes, is_head=True)
     local = _local(socket, status_page)
     config = identity.init(
@@ -431,12 +431,12 @@ def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
     console.print_result({"node": node_id.hex(), "announced": announced}, text, as_json=as_json)
 
 
-def _listen_for(advertised: str) -> str:
-    """Return the address's port on every interface of its family. A loopback address stays as it is."""
-    host, port = parse_address(advertised)
-    if host in {"localhost", "::1"} or host.startswith("127."):
-        return advertised
-    return format_address("::" if ":" in host else "0.0.0.0", port)  # noqa: S104
+def _listen_for(advertised: tuple[str, ...]) -> str:
+    """Return the first outside address's port on every interface of its family, or else the loopback address."""
+    for host, port in map(parse_address, advertised):
+        if host not in {"localhost", "::1"} and not host.startswith("127."):
+            return format_address("::" if ":" in host else "0.0.0.0", port)  # noqa: S104
+    return advertised[0]
 
 
 def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, Path]:

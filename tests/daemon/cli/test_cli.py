@@ -50,12 +50,13 @@ def test_init_makes_a_home_and_says_what_to_do_next(run, tmp_path):
         ("head.example:7340", "0.0.0.0:7340"),
         ("[2001:db8::1]:7400", "[::]:7400"),
         ("127.0.0.1:7400", "127.0.0.1:7400"),
+        ("127.0.0.1:7400 203.0.113.5:7400", "0.0.0.0:7400"),
     ],
 )
 def test_a_head_that_only_names_its_public_address_listens_where_that_arrives(run, tmp_path, advertised, listen):
-    run("init", "--site", "a", "--advertise", advertised, home=tmp_path / "new")
+    run("init", "--site", "a", *(f"--advertise={each}" for each in advertised.split()), home=tmp_path / "new")
     node = Config.load(Home.at(tmp_path / "new")).node
-    assert (node.listen, node.addresses) == (listen, (advertised,))
+    assert (node.listen, node.addresses) == (listen, tuple(advertised.split()))
 
 
 @pytest.mark.parametrize(("place", "baseline"), [("home", "auto"), ("slot dir", "slot_dir"), ("volume", "slot_dir")])

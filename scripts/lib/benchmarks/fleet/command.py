@@ -1,7 +1,7 @@
 """Run one job on eight hosts in three sites: with patchswarm, with deltas in a bucket, and with a cache in each site.
 
 It needs root, as `scripts/bench wan` does, and the programs `weed`, `varnishd` and `nft`. It takes about 40 minutes.
-The model is small and the links are slow to match, so that the links and not the shared cores set the time.
+The model is small and the links are slow to match, to limit the part that the shared cores have in the time.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def main() -> int:
     figures = {side: figures_of(result) for side, result in results.items()}
     show(figures)
     if given.svg:
-        given.svg.write_text(draw(figures, job.missed))
+        given.svg.write_text(draw(figures, job.steps, job.missed))
     document = {"figures": figures, "readings": {side: asdict(result) for side, result in results.items()}}
     return close(document, [] if given.only else targets_of(figures), given.json)
 
@@ -66,6 +66,8 @@ def _run(job: Job, root: Path, sides: list[str], rounds: int) -> dict[str, Resul
             (root / side).mkdir()
             if side == OURS:
                 results[side] = swarm.run(job, root / side)
+                if joining:  # in case a bucket's join fails
+                    show({side: figures_of(results[side])})
             else:
                 joining[side] = stack.enter_context(bucket.started(job, root / side, rounds, side == CACHED))
         return results | {side: finish() for side, finish in joining.items()}

@@ -12,13 +12,13 @@ _BARS: Final = {OURS: ("patchswarm", "#2f7ae5"), CACHED: ("Bucket with caches", 
 _TITLES: Final = {
     STEP: "Until the last engine serves a step",
     TRAFFIC: "Bytes between sites for each step",
-    JOIN: "Until four more hosts in a running site serve",
+    JOIN: "Until four more hosts serve, after {steps} steps",
     CATCH_UP: "Until a host that missed {missed} steps serves again",
 }
 _LEFT, _LONGEST = 140, 170
 
 
-def draw(figures: Mapping[str, Figures], missed: int) -> str:
+def draw(figures: Mapping[str, Figures], steps: int, missed: int) -> str:
     """Return the picture, which has a panel for each figure and a bar for each side."""
     lines = [
         (
@@ -29,7 +29,7 @@ def draw(figures: Mapping[str, Figures], missed: int) -> str:
     ]
     for index, (name, title) in enumerate(_TITLES.items()):
         lines.append(f'<g transform="translate({440 * (index % 2)} {16 + 116 * (index // 2)})">')
-        lines.append(f'<text font-size="14" font-weight="600">{title.format(missed=missed)}</text>')
+        lines.append(f'<text font-size="14" font-weight="600">{title.format(steps=steps, missed=missed)}</text>')
         lines += [*_bars({side: figures[side][name] for side in _BARS}, name.rpartition(" ")[2]), "</g>"]
     return "\n".join([*lines, "</svg>\n"])
 
