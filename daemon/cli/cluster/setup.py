@@ -506,7 +506,10 @@ def daemon(
             if note := ensure_restored(restore, home, changes):
                 click.echo(note, err=True)
         elif any(changes.values()):
-            raise click.UsageError("--listen, --advertise, --seed, --slot-dir and --mirror need --restore")
+            raise click.UsageError(
+                "--listen, --advertise, --seed, --slot-dir and --mirror need --restore; "
+                f"to change them in an existing home, edit {home.config}"
+            )
         if detach:
             from .detach import start
 
