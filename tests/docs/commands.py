@@ -75,7 +75,7 @@ def _own(words):
 def check_line(line):
     """Raise WrongError unless every command in the line is one that exists, with these options."""
     for words in commands_of(line):
-        name = Path(words[0]).name
+        name = re.sub(r"^python3\.\d+$", "python3", Path(words[0]).name)
         if name == "patchswarm":
             check_patchswarm(words[1:])
         elif words[0].startswith("scripts/"):
