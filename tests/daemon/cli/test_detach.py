@@ -76,6 +76,7 @@ def test_another_homes_daemon_on_the_same_socket_is_not_taken_for_the_new_one(ro
     assert (second.returncode, "another daemon answers here" in second.stderr) == (Exit.IN_USE, True)
 
 
+@pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")  # the command leaves it behind
 def test_a_restored_head_dates_its_term_from_before_the_restore(root, patchswarm, monkeypatch):
     """Otherwise a replacement that hangs in its restore would oust the one that was started after it."""
     patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")

@@ -83,7 +83,7 @@ def test_keep_overrules_the_base_and_the_configuration_says_so(publisher, head, 
     publisher.publish_model(save_fp8_base(base), fp8_block=BLOCK, keep=["*.0.mlp.up_proj.*"])
     assert tensors_of(head.path())["model.layers.0.mlp.up_proj.weight"][0] == "BF16"
     assert "model.layers.0.mlp.up_proj" in config_of(head.path())["quantization_config"]["modules_to_not_convert"]
-    assert "does not follow the FP8 base: keep" in publisher.last.warnings[0]
+    assert "does not follow the FP8 base: the keep argument" in publisher.last.warnings[0]
 
 
 def test_a_model_with_other_layers_does_not_follow_the_base(publisher, head, base):
