@@ -479,7 +479,7 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
     type=click.Path(path_type=Path, readable=False),
     help="If the home is empty, recreate it from this backup, and take over from the head that ran before.",
 )
-@click.option("--started-s", type=float, hidden=True, allow_from_autoenv=False)  # from the process with --detach
+@click.option("--started-s", type=float, hidden=True, allow_from_autoenv=False, help="When the --detach command began.")
 @moved_options
 def daemon(
     *,

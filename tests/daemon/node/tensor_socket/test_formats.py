@@ -312,7 +312,7 @@ async def test_a_name_alone_makes_no_format_and_a_format_is_not_published_alone(
             ("s", ("fp8", False), "s has bf16 in s, fp8 in s.fp8"),
             ("s", ("other", False), "s has bf16 in s"),
             ("s.bf16", ("bf16", True), "s has bf16 in s"),
-            ("t.fp8", ("fp8", True), "before t has a version"),
+            ("t.fp8", ("fp8", True), "first publish the main stream"),
         ):
             with pytest.raises(NotPublisherError, match=text):
                 run.client.publish(run.root / "plain", stream=stream, format=Format(*own, bytes(8), b""))
