@@ -7,6 +7,7 @@ The model is small and the links are slow to match, to limit the part that the s
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -59,7 +60,8 @@ def main() -> int:
 
 def _run(job: Job, root: Path, sides: list[str], rounds: int) -> dict[str, Result]:
     """Run the sides in turn, each in a lab of its own."""
-    results, joining = {}, {}
+    results: dict[str, Result] = {}
+    joining: dict[str, Callable[[], Result]] = {}
     with ExitStack() as stack:
         for side in sorted(sides, key=lambda each: each == OURS):
             print(f"running the job with {side}", flush=True)
