@@ -39,7 +39,11 @@ def help_of(path):
 
 
 def own_flags(command):
-    return [each.opts[0] for each in command.params if isinstance(each, click.Option) and each.opts[0] not in GENERAL]
+    return [
+        each.opts[0]
+        for each in command.params
+        if isinstance(each, click.Option) and not each.hidden and each.opts[0] not in GENERAL
+    ]
 
 
 def summary(command):
@@ -89,4 +93,4 @@ def test_the_reference_names_every_flag_under_its_command():
     for name, text in parts.items():
         spans = " ".join(re.findall(r"`(-[^`]+)`", text)).replace(",", " ").split()
         options = [each for each in COMMANDS[tuple(name.split())].params if isinstance(each, click.Option)]
-        assert [each.opts[0] for each in options if each.opts[0] not in spans] == [], name
+        assert [each.opts[0] for each in options if not each.hidden and each.opts[0] not in spans] == [], name
