@@ -62,7 +62,7 @@ class DialPolicy:
         self.unlimited: frozenset[str] = frozenset()
         """The issuers' addresses. They have no rate limit, which a trainer's retries in an outage would exhaust."""
         self._networks = tuple(ipaddress.ip_network(each) for each in node.dial_networks)
-        self._on_loopback = any(_is_loopback(host) for host in (*own, *seeds))
+        self._on_loopback = any(is_loopback(host) for host in (*own, *seeds))
         self._clock = clock
         self._dialled: OrderedDict[str, tuple[float, float]] = OrderedDict()  # host -> (tokens left, when)
 
@@ -152,7 +152,8 @@ def _plain(ip: Address) -> Address:
     return ip
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
+    """Return whether a host is "localhost" or a loopback address. Names are not resolved."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
