@@ -202,7 +202,7 @@ class Storage(Section, frozen=True):
         msgspec.Meta(gt=0),
         _doc(
             "With 'on_demand', the files are also updated once the pending patches exceed this share of the model "
-            "and 1 MiB. Unless this key is set, each host waits for 224 to 320 steps or 1.1 to 1.6 times the model."
+            "and 1 MiB. Unless this key is set, a host waits up to 224 to 320 steps or 1.1 to 1.6 times the model."
         ),
     ] = _UNSET_SHARE
     max_delta_bytes: Annotated[

@@ -24,6 +24,9 @@ the model then adds under 0.7% of it to each step that changes at most 1% of it.
 _SPREAD: Final = 0.3
 """Each host lowers its automatic limits by up to this share, so that hosts rebuild at different steps."""
 
+MOST_TURNS: Final = 8
+"""However many hosts a site has, their turns to rebuild divide the automatic limit into at most this many parts."""
+
 Chain = tuple[Transition, ...]
 
 
@@ -50,6 +53,7 @@ class State:
     lacks_room: bool = False
     has_old_followers: bool = False  # they forget versions by number, so skipped numbers count
     pending_share: float | None = None  # replaces the automatic limits
+    neighbors: Sequence[tuple[Order, bytes]] = ()  # the version of the files, and the ID, of the site's other hosts
 
 
 def due(state: State) -> tuple[Chain, str]:
@@ -84,8 +88,25 @@ def why_long(state: State) -> str:
     if state.pending_share is None and count >= AUTO_STEPS * factor:
         return f"{count} steps were pending"
     share = state.pending_share or round(AUTO_SHARE * factor, 2)
-    is_long = sum(map(size_of, state.steps)) > max(share * state.base.layout.size, MIN_PENDING_BYTES)
-    return f"the pending patches exceeded {share * 100:g}% of the model" if is_long else ""
+    limit_bytes = share * state.base.layout.size
+    if sum(map(size_of, state.steps)) > max(limit_bytes, MIN_PENDING_BYTES):
+        return f"the pending patches exceeded {share * 100:g}% of the model"
+    if state.pending_share is None and state.neighbors and _has_turn(state, state.base, limit_bytes):
+        return "it was this host's turn to keep its site's files recent for new hosts"
+    return ""
+
+
+def _has_turn(state: State, base: Slot, limit_bytes: float) -> bool:
+    """Return whether the site's newest files are so old that this host should rebuild before its own limit.
+
+    A new host downloads all patches after those files. The host with the oldest files goes first, so on average each
+    still rebuilds about once per limit. The next in line waits one turn longer, in case that one does not rebuild.
+    """
+    own = base.order, state.node
+    newest = max((own, *state.neighbors))[0]
+    place = 1 + sum(each < own for each in state.neighbors)
+    turn_bytes = max(limit_bytes / min(1 + len(state.neighbors), MOST_TURNS), MIN_PENDING_BYTES)
+    return sum(size_of(step) for step in state.steps if step.order > newest) > place * turn_bytes
 
 
 def scale(node: bytes, base: Slot) -> float:

@@ -4,8 +4,8 @@ While files are *wanted*, the build commits each version, so that readers hear o
 are always wanted under `each_step`, and never on a host under `on_demand`. A head that is the only node of a sharded
 trainer wants them until a step passes without a reader, because its publishes compare with the share.
 
-Invariants: a peer never causes a rebuild. A rebuild that has begun is finished even if its reader has gone, and none
-begins for a reader that has gone. A version that a reader has waited for stays in its slot until its turn.
+Invariants: a peer's request never causes a rebuild. A rebuild that has begun is finished even if its reader has gone,
+and none begins for a reader that has gone. A version that a reader has waited for stays in its slot until its turn.
 
 Locking: everything runs on the event loop. `run` takes no lock, so steps are committed during a rebuild or a lease.
 """
@@ -281,7 +281,17 @@ class Rebuilds:
             lacks_room=self._is_short,
             has_old_followers=bool(steps) and view.has_old_followers(stream),
             pending_share=self.pending_share,
+            neighbors=self._neighbors() if steps else (),
         )
+
+    def _neighbors(self) -> list[tuple[Order, bytes]]:
+        """Return the files of the site's other hosts. Only hosts that accept connections, and so new hosts, count."""
+        view = self._driver.view
+        hosts = {node: each for node, each in view.online().items() if each.site == view.site and each.addresses}
+        if hosts.pop(view.node, None) is None:
+            return []
+        heads = ((head, node) for node, record in hosts.items() for head in record.block_heads)
+        return [((head.epoch, head.version), node) for head, node in heads if head.stream == self._slots.stream]
 
     def built(self) -> None:
         """Note that a slot was committed, so that the patches after it are looked at again."""

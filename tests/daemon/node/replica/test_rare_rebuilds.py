@@ -33,6 +33,39 @@ def test_hosts_rebuild_at_different_steps_unless_a_share_is_set():
     assert due(0, 0.0012, 0.5) == 417
 
 
+def run_site(hosts, steps, stuck=0, share=None):
+    """Each step's patch is 0.65% of the model. The first `stuck` hosts never rebuild."""
+    size, rebuilds, ages = 10**12, [], []
+    chain = [SimpleNamespace(order=(1, n), parts=[SimpleNamespace(size=0.0065 * size)]) for n in range(1, steps + 1)]
+    files = {bytes([host]) * 32: 0 for host in range(hosts)}
+    for version in range(1, steps + 1):
+        known = {node: (1, at) for node, at in files.items()}
+        for node in list(files)[stuck:]:
+            at = files[node]
+            base = SimpleNamespace(order=(1, at), manifest=at.to_bytes(4), layout=SimpleNamespace(size=size))
+            others = [(order, other) for other, order in known.items() if other != node]
+            if policy.why_long(policy.State(node, base, chain[at:version], pending_share=share, neighbors=others)):
+                files[node] = version
+                rebuilds.append(version)
+        ages.append(version - max(files.values()))
+    return rebuilds, max(ages)
+
+
+@pytest.mark.parametrize(("hosts", "oldest"), [(1, 247), (2, 124), (3, 83), (12, 31)])
+def test_the_hosts_of_a_site_take_turns_and_rebuild_no_more_often_for_it(hosts, oldest):
+    rebuilds, age = run_site(hosts, 700)
+    assert 0.6 * oldest < age <= oldest
+    assert len(rebuilds) <= hosts * 700 / 172
+
+
+def test_a_host_that_never_takes_its_turn_only_delays_the_next():
+    assert 115 <= run_site(3, 170, stuck=1)[0][0] <= 165
+
+
+def test_hosts_with_a_share_take_no_turns():
+    assert run_site(3, 170, share=1.0)[0] == [154] * 3
+
+
 @pytest.mark.parametrize("has_room", [True, False])
 async def test_a_long_chain_writes_no_undo_journal_if_a_second_copy_fits(pair, monkeypatch, has_room):
     monkeypatch.setattr(policy, "AUTO_STEPS", 3)

@@ -11,7 +11,7 @@ from support.timing import MS, PATIENCE_S, until
 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.node.publish.context import PublishContext
-from patchswarm.daemon.node.replica import block_copier, bootstrap, version_reader
+from patchswarm.daemon.node.replica import block_copier, bootstrap, policy, version_reader
 from patchswarm.protocol.chain.planner import ChainPlanner
 from patchswarm.protocol.chain.snapshot_policy import size_of
 from patchswarm.protocol.gossip.state import Gossip
@@ -262,3 +262,25 @@ async def test_hosts_that_aim_at_different_versions_trade_their_blocks(run, monk
     assert set(served) == set(range(13))
     assert len(served) <= (24 if is_preempted else 19), "without trading it would be 39"
     assert across_sites(*hosts) < 0.02 * run.size
+
+
+async def test_one_host_of_a_site_rebuilds_early_and_a_new_host_needs_only_the_later_patches(run, monkeypatch):
+    await run.begin(500)
+    await connected(neighbors := [await run.add(name) for name in "xy"])
+    await run.reaches(*neighbors)
+    await run.step(*neighbors)
+    step = max(run.head.driver.swarm.gossip.routes("s"), key=lambda each: each.order)
+    monkeypatch.setattr(policy, "MIN_PENDING_BYTES", 0)
+    monkeypatch.setattr(policy, "_SPREAD", 0)
+    monkeypatch.setattr(policy, "AUTO_SHARE", 9 * size_of(step) / run.size)  # two hosts take turns after 4.5 steps
+    first, second = sorted(neighbors, key=lambda host: host.driver.node)
+    await until(lambda: knows_files_of(first, second) and knows_files_of(second, first))
+    for _ in range(4):
+        await run.step(*neighbors)
+    await until(lambda: not first.node.replicas["s"].pending.steps)
+    await run.step(*neighbors)
+    assert [host.node.replicas["s"].pending.base().version for host in (first, second)] == [6, 1]
+    assert "turn" in first.node.service.status("s").files.rebuild_reason
+    await run.drop_snapshots(*neighbors)
+    await run.check(host := await run.add("z"))
+    assert {each.version for each in host.driver.view.complete("s")} == {7}
