@@ -12,6 +12,8 @@ from simulator.bucket.rivals import Rival, best_figures
 from simulator.places import GBIT, Host, Map, Site
 from simulator.trust import remembered_signatures
 
+from patchswarm.daemon.node.replica import policy
+
 MB = 1e6
 
 
@@ -109,3 +111,17 @@ def test_impossible_options_are_refused(words, capsys):
     with pytest.raises(SystemExit, match="2"):
         command.parse(words.split())
     assert words.split()[0] in capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.extended
+def test_joiners_fetch_only_the_steps_after_the_newest_files_of_their_site(monkeypatch):
+    monkeypatch.setattr(policy, "MIN_PENDING_BYTES", 0)
+    monkeypatch.setattr(policy, "_SPREAD", 0)
+    monkeypatch.setattr(policy, "AUTO_SHARE", 0.08)  # one of the two hosts rebuilds after 7 of the 10 steps
+    job = tiny_job()
+    with remembered_signatures():
+        world = LateWorld(job, 1)
+        world.catch_up_s()
+        assert world.join_s() < math.inf
+    fetched = [node.tally.chunk_bytes for node in world.joiners]
+    assert fetched == pytest.approx([3 * PATCH_SHARE * job.model_bytes] * 4, rel=0.1)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Final
 
 from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.gossip.topology import FULL_MESH, SMALL_SITE, by_site, hubs_of
 from ....protocol.ids import digest
-from ....protocol.wire.manifest import Transition
+from ....protocol.wire.manifest import NodeRecord, Transition
 from ....storage.slots.doubts import Order
 from ....storage.slots.manager import Slot
 from .catch_up import MAX_PENDING_STEPS
@@ -53,7 +55,7 @@ class State:
     lacks_room: bool = False
     has_old_followers: bool = False  # they forget versions by number, so skipped numbers count
     pending_share: float | None = None  # replaces the automatic limits
-    neighbors: Sequence[tuple[Order, bytes]] = ()  # the version of the files, and the ID, of the site's other hosts
+    neighbors: Sequence[tuple[Order, bytes]] = ()  # the files' version and the ID of each host that it takes turns with
 
 
 def due(state: State) -> tuple[Chain, str]:
@@ -94,6 +96,13 @@ def why_long(state: State) -> str:
     if state.pending_share is None and state.neighbors and _has_turn(state, state.base, limit_bytes):
         return "it was this host's turn to keep its site's files recent for new hosts"
     return ""
+
+
+def turn_takers(online: Mapping[bytes, NodeRecord], site: str, publishers: AbstractSet[bytes]) -> list[bytes]:
+    """Return the hosts that take turns to keep a site's files recent. Every new host there dials them."""
+    sites = by_site(online)
+    is_sparse = len(online) > FULL_MESH and len(sites[site]) > SMALL_SITE
+    return [node for node in (hubs_of(sites, site, publishers) if is_sparse else sites[site]) if online[node].addresses]
 
 
 def _has_turn(state: State, base: Slot, limit_bytes: float) -> bool:

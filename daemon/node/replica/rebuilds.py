@@ -285,12 +285,12 @@ class Rebuilds:
         )
 
     def _neighbors(self) -> list[tuple[Order, bytes]]:
-        """Return the files of the site's other hosts. Only hosts that accept connections, and so new hosts, count."""
+        """Return the files of the hosts with which this one takes turns to rebuild."""
         view = self._driver.view
-        hosts = {node: each for node, each in view.online().items() if each.site == view.site and each.addresses}
-        if hosts.pop(view.node, None) is None:
+        hosts = policy.turn_takers(online := view.online(), view.site, view.records.publishers())
+        if view.node not in hosts:
             return []
-        heads = ((head, node) for node, record in hosts.items() for head in record.block_heads)
+        heads = ((head, node) for node in hosts if node != view.node for head in online[node].block_heads)
         return [((head.epoch, head.version), node) for head, node in heads if head.stream == self._slots.stream]
 
     def built(self) -> None:

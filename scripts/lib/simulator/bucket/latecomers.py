@@ -1,17 +1,20 @@
 """Simulate a site after many steps: one host returns from an outage, and then new hosts join.
 
 Gossip, dialing, the choice of peers and the trade of blocks are the protocol's code. The daemon's part is modeled on
-daemon/node/replica. Under the defaults of `serve`, a host's files stay at their first version for over 200 steps. So a
-joiner downloads every step, then takes raw blocks of that version from its neighbors, and applies the steps to them.
+daemon/node/replica. The hosts rebuild their files when the daemon's policy says so. A joiner downloads the steps after
+the site's newest files, then takes their blocks, and applies the steps to them. The blocks are not compressed, because
+the daemon does that only on far slower links than those of the large fleets.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import replace
-from itertools import islice
-from typing import Final
+from itertools import dropwhile, islice
+from types import SimpleNamespace
+from typing import Any, Final
 
+from patchswarm.daemon.node.replica import policy
 from patchswarm.daemon.node.replica.bootstrap import LOOK_S
 from patchswarm.protocol.ids import MAX_CHUNK_BYTES
 from patchswarm.protocol.swarm.block_trade import BlockTrade, Run
@@ -55,7 +58,9 @@ class _Member(Joiner):
 
 
 class _Running(_Member):
-    """A node that stores the patches `steps`, and whose files are still at the version before them."""
+    """A node that stores the patches `steps`, and whose files are at first at the version before them."""
+
+    files = 1
 
     def __init__(self, world: LateWorld, number: int, place: int, host: Host, steps: list[Release]) -> None:
         self._steps = steps
@@ -64,7 +69,7 @@ class _Running(_Member):
 
     def _record(self) -> bytes:
         self._serial += 1
-        slot = (Head(STREAM, 1, 1, self.manifest),) if self.number else ()
+        slot = (Head(STREAM, 1, self.files, self.manifest),) if self.number else ()
         return self.identity.record(self._serial, self.site, (self.address,), _head_of(self._steps[-1]), slot)
 
     def start(self) -> None:
@@ -76,6 +81,13 @@ class _Running(_Member):
                 self.learn(kind, data)
         held = frozenset({self._steps[-1].target})
         self.swarm.downloader.hold(STREAM, held, metadata_first=False, now_s=self.clock.now_s)
+        self.carry_out()
+
+    def rebuild(self, release: Release) -> None:
+        """Bring the files to a version, and say so."""
+        self.files, self.manifest = release.version, release.target
+        self.said = self._record()
+        self.swarm.announce(self.said, self.clock.now_s)
         self.carry_out()
 
 
@@ -116,8 +128,8 @@ class _New(_Member):
 
     def _fetch_steps(self) -> None:
         """Do what the daemon's `PatchSupply` does."""
-        downloader = self.swarm.downloader
-        attempts = (step.attempt for step in self.world.releases)
+        downloader, source = self.swarm.downloader, self._world.source
+        attempts = (step.attempt for step in dropwhile(lambda each: each.source != source, self.world.releases))
         ahead = set(islice((each for each in attempts if not downloader.inventory.patches[each].complete()), _AHEAD))
         if not ahead:
             self._has_steps = True
@@ -143,7 +155,7 @@ class LateWorld(BlockWorld):
         self.blocks, self.source_site = math.ceil(job.model_bytes / BLOCK_BYTES), job.far_site
         self.joiners: list[Joiner] = []
         self._missed, self._absent_place = job.missed, len(running) - 1
-        size = round(PATCH_SHARE * job.model_bytes)
+        self._job, size = job, round(PATCH_SHARE * job.model_bytes)
         chunks = max(min(chunk_count(size, job.map), _FEW_CHUNKS), math.ceil(size / MAX_CHUNK_BYTES))
         new = frozenset(range(len(running), len(running) + JOINERS))
         super().__init__(
@@ -153,7 +165,8 @@ class LateWorld(BlockWorld):
         )
 
     def _add(self, place: int, host: Host) -> Node:
-        self.source, number = self.releases[0].source, len(self.nodes)
+        if not (number := len(self.nodes)):
+            self.source = self.releases[0].source
         node: Joiner
         if place in self.options.absent:
             self.joiners.append(node := _New(self, number, place, host, self.releases[-1].target))
@@ -179,7 +192,24 @@ class LateWorld(BlockWorld):
 
     def join_s(self) -> float:
         """Start the new hosts, and return the time until all have the latest version."""
+        self._take_turns()
         return self._run_until_done([self.join(place) for place in sorted(self.options.absent)])
+
+    def _take_turns(self) -> None:
+        """Give the hosts the files that they would have after the steps. The newest become the joiners' source."""
+        gossip, site = self.head.swarm.gossip, self.nodes[-1].site
+        takers = policy.turn_takers(gossip.running(), site, gossip.publishers())
+        hosts = [node for node in self.nodes if isinstance(node, _Running) and node.id in takers]
+        layout, part = (SimpleNamespace(size=share * self._job.model_bytes) for share in (1, PATCH_SHARE))
+        steps: Any = tuple(SimpleNamespace(order=(1, each.version), parts=[part]) for each in self.releases)
+        for count, release in enumerate(self.releases, 1):
+            files = [((1, node.files), node.id) for node in hosts]
+            for node in hosts:
+                base: Any = SimpleNamespace(order=(1, node.files), manifest=node.manifest, layout=layout)
+                others = [each for each in files if each[1] != node.id]
+                if policy.why_long(policy.State(node.id, base, steps[node.files - 1 : count], neighbors=others)):
+                    node.rebuild(release)
+                    self.source = release.target
 
     def _run_until_done(self, nodes: list[Node]) -> float:
         began_s = self.clock.now_s

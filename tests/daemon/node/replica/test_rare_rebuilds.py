@@ -11,6 +11,9 @@ from support.timing import until
 from patchswarm.daemon.node.replica import policy
 from patchswarm.daemon.node.replica.building import builder, single_pass
 from patchswarm.daemon.node.replica.building.fault_check import WrongBytesError
+from patchswarm.protocol.gossip.topology import wanted_links
+from patchswarm.protocol.ids import digest
+from patchswarm.protocol.wire.manifest import NodeRecord
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots.disk.undo import UndoLog
 
@@ -60,6 +63,18 @@ def test_the_hosts_of_a_site_take_turns_and_rebuild_no_more_often_for_it(hosts, 
 
 def test_a_host_that_never_takes_its_turn_only_delays_the_next():
     assert 115 <= run_site(3, 170, stuck=1)[0][0] <= 165
+
+
+@pytest.mark.parametrize("hosts", [20, 200])
+def test_only_hosts_that_every_new_host_dials_take_turns(hosts):
+    def record(number):
+        return NodeRecord(bytes(32), bytes(16), 1, "ab"[number % 2], ("host:1",) if number % 5 else (), (), b"")
+
+    online = {digest(bytes([number])): record(number) for number in range(hosts)}
+    takers = set(policy.turn_takers(online, "a", set()))
+    assert len(takers) >= policy.MOST_TURNS
+    assert all(online[node].site == "a" and online[node].addresses for node in takers)
+    assert takers <= wanted_links(online | {bytes(32): record(0)}, bytes(32), set())
 
 
 def test_hosts_with_a_share_take_no_turns():
