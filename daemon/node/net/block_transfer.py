@@ -209,7 +209,8 @@ class BlockTransferDriver:
     def with_key(self, peer: Peer, request: BlockRequest) -> BlockRequest:
         """Return a request with a key if its block may come on a data connection."""
         supplier = self._suppliers.setdefault(peer.number, _Supplier())
-        if not peer.lanes or self._now() < supplier.tls_until_s or is_slow(self._chunk_io.limits.download):
+        has_connection = peer.lanes or peer.uploader.expects_connection
+        if not has_connection or self._now() < supplier.tls_until_s or is_slow(self._chunk_io.limits.download):
             return request
         return msgspec.structs.replace(request, key=supplier.keys.issue(request.request))
 
@@ -235,11 +236,14 @@ class BlockTransferDriver:
             if supplier.arriving - before:
                 self._swarm.blocks.note_progress(peer.number, self._now())
 
-    def connection_lost(self, number: int) -> None:
-        """Ask a peer again, over TLS, for the blocks that may have been lost with one of its data connections."""
+    def connection_lost(self, number: int, others: Iterable[DataConnection] = ()) -> None:
+        """Ask a peer again, over TLS, for the blocks that may have been lost with one of its data connections.
+
+        Those that are arriving on the `others` are not.
+        """
         if supplier := self._suppliers.get(number):
             supplier.tls_until_s = self._now() + SILENCE_S
-            for request in supplier.keys.requests():
+            for request in supplier.keys.requests(but={frame[0] for each in others if (frame := each.incoming)}):
                 self._swarm.blocks.request_again(number, request, self._now())
             self._run_effects()
 

@@ -165,6 +165,8 @@ class BlockUploader:
             self._swarm.blocks.served(peer.number)
 
         try:
+            if key:
+                await peer.uploader.first_connection()
             data = await self._read(peer, manifest, block, key if self._may_seal(peer, key) else b"", pin=pin)
             if isinstance(data, Sealed):
                 size = len(data.body) - TAG_BYTES
@@ -210,8 +212,7 @@ class BlockUploader:
             await self._chunk_io.throttle_upload(len(piece))
             peer.send(BlockPiece(request, offset, len(data), piece))
             self.count_sent(peer, len(piece))
-            async with asyncio.timeout(DRAIN_S):
-                await peer.drained()
+            await peer.drained(DRAIN_S)
 
 
 def is_slow(rate_limit: float) -> bool:

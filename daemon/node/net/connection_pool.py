@@ -34,13 +34,14 @@ LOOK_S: Final = 0.1
 
 _KEEP_ALIVE: Final = {
     "TCP_KEEPIDLE": 15,
-    "TCP_KEEPINTVL": 5,
-    "TCP_KEEPCNT": 3,
+    "TCP_KEEPINTVL": 1,
+    "TCP_KEEPCNT": 5,
     "TCP_USER_TIMEOUT": 20_000,
 }
 """Data connections idle between versions for longer than many NATs keep state, so they need keepalives.
 
-The values are seconds, except for the last: the milliseconds within which sent data must be acknowledged.
+The values are seconds, except for the last: the milliseconds within which sent data must be acknowledged. That
+also limits the silence of an idle connection, so several probes must fit into it: a full link drops some.
 """
 
 

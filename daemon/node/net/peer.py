@@ -15,6 +15,7 @@ from ....protocol.swarm.message_limit import MessageLimit
 from ....protocol.swarm.request_window import MAX_STALL_S
 from ....protocol.wire.framing import FrameDecoder, encode_frame
 from ....protocol.wire.messages import (
+    PIECE_BYTES,
     BlockPiece,
     Lossy,
     Message,
@@ -123,6 +124,8 @@ class Peer:
         self._pieces: dict[int, bytearray] = {}
         self._message_limit = MessageLimit(time.monotonic())
         self._received_bytes = 0  # over TLS and over closed data connections
+        self._read_bytes = 0  # of the control connection
+        self._heard_bytes = 0
         self._closed = asyncio.Event()
 
     @property
@@ -142,6 +145,11 @@ class Peer:
     def received_bytes(self) -> int:
         """Chunk bytes received from the peer so far, including partial chunks."""
         return self._received_bytes + sum(connection.received_bytes for connection in self.lanes)
+
+    def has_sent_more(self) -> bool:
+        """Return whether any byte has arrived on any connection since the last call."""
+        before, self._heard_bytes = self._heard_bytes, self._read_bytes + self.received_bytes
+        return self._heard_bytes > before
 
     def arriving(self) -> list[tuple[bytes, int]]:
         """Return the name and the bytes so far of each chunk or other frame that is on its way in."""
@@ -215,9 +223,25 @@ class Peer:
         """
         await within(HANG_UP_S, self._closed.wait())
 
-    async def drained(self) -> None:
-        """Wait until the network has taken what was sent. Raises OSError once the connection is gone."""
-        await self._writer.drain()
+    async def drained(self, patience_s: float | None = None) -> None:
+        """Wait until the network has taken what was sent. Raises OSError once the connection is gone.
+
+        Raises TimeoutError if the peer acknowledges less than a piece in `patience_s`. Room comes much later than that
+        on a slow link, because the buffers hold megabytes.
+        """
+        least_bytes = 0
+        while True:
+            reading = self.read() or Reading(0.0, 0.0, 0)
+            if reading.has_ended:  # uvloop's TLS drops all writes then, and reports it only when its buffer is empty
+                self.close()
+            if self.is_closed:
+                raise ConnectionResetError("the connection is gone")
+            if reading.acked_bytes < least_bytes:
+                raise TimeoutError
+            least_bytes = reading.acked_bytes + PIECE_BYTES
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(patience_s):
+                    return await self._writer.drain()
 
     def add_connection(self, connection: DataConnection) -> None:
         """Add an open data connection and start uploading on it. Closes it if the peer is already gone."""
@@ -268,6 +292,7 @@ class Peer:
     async def _read(self) -> None:
         decoder = FrameDecoder()
         while data := await self._reader.read(_READ_BYTES):
+            self._read_bytes += len(data)
             for count, body in enumerate(decoder.feed(data), 1):
                 if not count % _MESSAGES_PER_TURN:
                     await asyncio.sleep(0)

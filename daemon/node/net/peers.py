@@ -11,7 +11,7 @@ import structlog
 
 from ....protocol.errors import ProtocolError
 from ....protocol.ids import digest, short
-from ....protocol.swarm.core import NO_HELLO, SILENT, Swarm
+from ....protocol.swarm.core import NO_HELLO, SILENT, SILENT_S, Swarm
 from ....protocol.swarm.effects import Hangup, Send, Serve, ServeBlock, Withdraw
 from ....protocol.swarm.patch_state import PatchState
 from ....protocol.wire.data_frames import DataFrameCodec
@@ -214,6 +214,9 @@ class Peers:
             self._swarm.report_progress(peer.number, peer.received_bytes, now_s, connections=len(peer.lanes))
             self.blocks.note_progress(peer)
             state = self._swarm.peers.get(peer.number)
+            if peer.has_sent_more() and state:
+                # Its messages may wait behind data, but it is not silent. It is still pinged, so that it hears us.
+                state.heard_at_s = max(state.heard_at_s, now_s - SILENT_S / 2)
             is_asked = bool(state and state.requests) or self.blocks.awaits_frames(peer.number)
             peer.check_arrivals(now_s, are_due=is_asked and not self.chunk_io.is_paused)
             if now_s - peer.since_s < YOUNG_S and (reading := peer.read()):
@@ -305,7 +308,7 @@ class Peers:
 
         def closed(connection: DataConnection) -> None:
             peer.remove_connection(connection)
-            self.blocks.connection_lost(peer.number)
+            self.blocks.connection_lost(peer.number, peer.lanes)
 
         return DataConnection(
             codec,

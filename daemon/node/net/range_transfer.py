@@ -223,8 +223,7 @@ class RangeTransfer:
                     await self._chunk_io.throttle_upload(len(data))
                     peer.send(RangePiece(request.request, offset, bytes(data)))
                     self.count_sent(peer, len(data))
-                    async with asyncio.timeout(DRAIN_S):
-                        await peer.drained()
+                    await peer.drained(DRAIN_S)
             peer.send(RangePiece(request.request))
         except OSError:  # the connection is closed, or the peer is not reading and holds a slot that others need
             peer.close()

@@ -73,9 +73,11 @@ UNLIMITED: Final = 2**64 - 1
 
 _SO_MAX_PACING_RATE: Final = 47  # include/uapi/asm-generic/socket.h; Python has no name for it
 
+_ENDED: Final = (7, 8)  # TCP_CLOSE and TCP_CLOSE_WAIT in include/net/tcp_states.h
+
 _INFO_BYTES: Final = 220
-_FIELDS: Final = struct.Struct("=2xB13xI4xI40xII4xI16xI16xQ16xII4xIQ8xQQ24xI")
-"""tcpi_retransmits, tcpi_snd_mss, tcpi_unacked, tcpi_rtt, tcpi_rttvar, tcpi_snd_cwnd, tcpi_total_retrans,
+_FIELDS: Final = struct.Struct("=BxB13xI4xI40xII4xI16xI16xQ16xII4xIQ8xQQ24xI")
+"""tcpi_state, tcpi_retransmits, tcpi_snd_mss, tcpi_unacked, tcpi_rtt, tcpi_rttvar, tcpi_snd_cwnd, tcpi_total_retrans,
 tcpi_bytes_acked, tcpi_notsent_bytes, tcpi_min_rtt, tcpi_data_segs_out, tcpi_delivery_rate, tcpi_rwnd_limited,
 tcpi_sndbuf_limited and tcpi_dsack_dups of struct tcp_info (linux/tcp.h). Linux has had the last since 4.19, the others
 since 4.10."""
@@ -108,6 +110,8 @@ class Reading:
     timeouts: int = 0
     """How often in a row the oldest unacknowledged packet has timed out."""
     segment_bytes: int = 0
+    has_ended: bool = False
+    """Whether the other end has closed or reset the connection."""
 
     @property
     def queue_s(self) -> float:
@@ -235,6 +239,8 @@ class Congestion:
 
     def __init__(self, uplink: Uplink, path: Path, node: bytes) -> None:
         self.uplink = uplink
+        self.passes_large = False
+        """Whether the node has acknowledged a full segment on any data connection."""
         self._path = path
         self._node = node
         self._confirmed_at_s = math.inf  # when a stray loss is confirmed and reported to the node
@@ -316,7 +322,7 @@ def read(connection: socket.socket) -> Reading | None:
         *fields, delivery_rate, there_us, here_us, spurious = _FIELDS.unpack(info)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop raises ValueError for a closed socket
         return None
-    timeouts, segment, unacked, rtt_us, var_us, window, resent, acked, unsent, least_us, sent = fields
+    state, timeouts, segment, unacked, rtt_us, var_us, window, resent, acked, unsent, least_us, sent = fields
     return Reading(
         rtt_us / 1e6,
         least_us / 1e6,
@@ -331,6 +337,7 @@ def read(connection: socket.socket) -> Reading | None:
         delivery_rate=delivery_rate,
         timeouts=timeouts,
         segment_bytes=segment,
+        has_ended=state in _ENDED,
     )
 
 

@@ -31,7 +31,7 @@ from .....protocol.wire.encryption import unfilled
 from .....storage.chunk_store import ChunkFile
 from ....runtime.segments import SMALL_BYTES
 from ....runtime.threads import LazyWorkers, within
-from .congestion import UNLIMITED, Congestion, Reading, limit_rate, limit_unsent, read
+from .congestion import NEAR_S, UNLIMITED, Congestion, Reading, limit_rate, limit_unsent, read
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -83,7 +83,7 @@ LOST_TIMEOUTS: Final = 3
 """After this many timeouts in a row, which take at least 1.4 s, the path is taken to drop a packet for its size."""
 
 _OUTAGE_TIMEOUTS: Final = 5
-"""Replaces LOST_TIMEOUTS once a large packet has passed. So long an outage would end the control connection too."""
+"""Replaces LOST_TIMEOUTS once a large packet has reached the peer, because a full link drops packets too."""
 
 
 class DataConnection(asyncio.BufferedProtocol):
@@ -511,6 +511,8 @@ class DataConnection(asyncio.BufferedProtocol):
                     self._capped_at_s = self._read_at_s
                 if self._reading.is_under_way:
                     self._probe()
+            elif self._reading.queue_s > NEAR_S and self._reading.limited_s == before.limited_s:
+                self._queued_at_s = self._read_at_s  # a slow link, and not a slow receiver
         self._check_path(self._reading)
         return True
 
@@ -518,11 +520,12 @@ class DataConnection(asyncio.BufferedProtocol):
         """Call `choked` if full segments do not arrive. Returns whether that is still undecided."""
         self._doubts_path = False
         if reading is not None and reading.segment_bytes > SMALL_BYTES:
-            is_new = reading.acked_bytes < LARGE_BYTES
+            self._congestion.passes_large |= reading.acked_bytes >= min(reading.segment_bytes, LARGE_BYTES)
+            is_new = not self._congestion.passes_large
             if reading.timeouts >= (LOST_TIMEOUTS if is_new else _OUTAGE_TIMEOUTS):
                 self._choked()
             else:
-                self._doubts_path = is_new or reading.timeouts > 0
+                self._doubts_path = reading.acked_bytes < LARGE_BYTES or reading.timeouts > 0
         return self._doubts_path
 
     def _probe(self) -> None:

@@ -7,6 +7,7 @@ encrypted with AES-256-GCM in a worker thread. TLS would instead encrypt and cop
 from __future__ import annotations
 
 import secrets
+from collections.abc import Container
 from typing import Final, NamedTuple
 
 from blake3 import blake3
@@ -79,6 +80,6 @@ class BlockKeys:
         """Drop the key of a request that is being answered over TLS."""
         self._awaited = {name: each for name, each in self._awaited.items() if each.request != request}
 
-    def requests(self) -> list[int]:
-        """Return the numbers of the unanswered requests."""
-        return [each.request for each in self._awaited.values()]
+    def requests(self, but: Container[bytes] = ()) -> list[int]:
+        """Return the numbers of the unanswered requests, except those whose frames are named in `but`."""
+        return [each.request for name, each in self._awaited.items() if name not in but]

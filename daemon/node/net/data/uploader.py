@@ -11,12 +11,13 @@ from typing import Any, Final, Protocol
 
 from .....protocol.wire.messages import PIECE_BYTES, Message, Piece, Reason, Reject
 from .....storage.chunk_store import ChunkFile
+from ....runtime.threads import within
 from .data_connection import DataConnection
 from .priority import BLOCK_RATE, CHUNK_S, LEAST_RATE
 from .stats import Meter
 
 TLS_FALLBACK_S: Final = 2.0
-"""How long chunks wait for a first data connection before they are sent over TLS."""
+"""How long chunks and blocks wait for a first data connection before they are sent over TLS."""
 
 DRAIN_S: Final = 10.0
 """A peer that accepts no byte of a block for this long is disconnected."""
@@ -94,6 +95,7 @@ class PeerUploader:
         self._queued: dict[int, bytes] = {}  # requests in either queue that were not withdrawn
         self._busy = asyncio.Event()  # set while a chunk awaits a data connection, or there is none
         self._busy.set()
+        self._has_connected = asyncio.Event()
         self._is_stopping = False
         self._sending_count = 0  # chunks being written to a socket
         self._idle = asyncio.Event()
@@ -135,6 +137,19 @@ class PeerUploader:
     async def finish(self) -> None:
         """Wait until all started uploads have been written to their sockets."""
         await self._idle.wait()
+
+    @property
+    def expects_connection(self) -> bool:
+        """Whether the peer is so new that its first data connection may still be opening."""
+        return not (self._peer.lanes or self._has_connected.is_set()) and self._opening_s() > 0
+
+    async def first_connection(self) -> None:
+        """Wait while `expects_connection` holds."""
+        if self.expects_connection:
+            await within(self._opening_s(), self._has_connected.wait())
+
+    def _opening_s(self) -> float:
+        return self._began_s + TLS_FALLBACK_S - time.monotonic()
 
     async def send_block(self, name: bytes, sealed: memoryview, turn: Callable[[], Awaitable[None]]) -> bool:
         """Send a sealed block on the next free data connection, once `turn()` has returned.
@@ -191,6 +206,7 @@ class PeerUploader:
         The last chunks written to a broken connection may not have arrived, so their requests are all rejected. The
         peer ignores the rejects for chunks that it has, and requests the others again.
         """
+        self._has_connected.set()
         unconfirmed = _Unconfirmed()
         gone = asyncio.ensure_future(connection.gone.wait())
         try:
@@ -224,7 +240,7 @@ class PeerUploader:
         while True:
             await self.wait_for_work()
             await asyncio.sleep(TLS_FALLBACK_S / 4)
-            if self._peer.lanes or time.monotonic() - self._began_s < TLS_FALLBACK_S:
+            if self._peer.lanes or self._opening_s() > 0:
                 continue
             while not self._plain.empty() and not self._secure.full():
                 self._secure.put_nowait(self._plain.get_nowait())

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from support.timing import until
+from support.timing import MS, until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.node.net.block_uploader import SENT_AT_ONCE, SENT_EACH, BlockUploader
@@ -12,7 +12,7 @@ from patchswarm.daemon.node.net.data.chunk_io import ChunkIo
 from patchswarm.daemon.node.net.data.priority import TrafficPriority
 from patchswarm.daemon.node.net.data.sealed_blocks import open_block
 from patchswarm.daemon.node.net.data.stats import Meter
-from patchswarm.daemon.node.net.data.uploader import PeerUploader
+from patchswarm.daemon.node.net.data.uploader import TLS_FALLBACK_S, PeerUploader
 from patchswarm.protocol.swarm.effects import ServeBlock
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.protocol.wire.messages import PIECE_BYTES
@@ -38,17 +38,18 @@ class Lane:
 class Taker:
     """A peer as the driver sees it."""
 
-    def __init__(self, number, *, takes=True, lanes=0):
+    def __init__(self, number, *, takes=True, lanes=0, is_new=False):
         self.number, self.takes, self.lanes = number, takes, [Lane() for _ in range(lanes)]
         self.got, self.is_closed = [], False
         self.upload, self.uploader = Meter(), PeerUploader(None, self)
+        self.uploader._began_s -= 0 if is_new else TLS_FALLBACK_S
 
     def send(self, message):
         self.got.append(message)
 
-    async def drained(self):
+    async def drained(self, patience_s):
         if not self.takes:
-            await asyncio.Event().wait()
+            await asyncio.wait_for(asyncio.Event().wait(), patience_s)
 
     def close(self):
         self.is_closed = True
@@ -120,6 +121,16 @@ async def test_blocks_go_over_tls_when_the_last_connection_closes(driver):
     lane.room.release()
     await until(lambda: not driver.is_busy)
     assert (b"".join(piece.data for piece in peer.got), len(driver.served)) == (5 * BLOCK, 5)
+
+
+@pytest.mark.virtual_clock
+async def test_the_first_blocks_wait_for_a_data_connection_that_is_opening(driver):
+    ask(driver, peer := Taker(1, is_new=True), [0])
+    await asyncio.sleep(20 * MS)
+    peer.lanes.append(Lane())
+    peer.uploader._has_connected.set()
+    await until(lambda: peer.got or peer.lanes[0].got)
+    assert not peer.got
 
 
 async def test_a_read_that_fails_does_not_hold_up_the_requests_behind_it(driver):

@@ -23,6 +23,7 @@ from patchswarm.daemon.node.net.data.congestion import LEAST_UNSENT_BYTES, Readi
 from patchswarm.daemon.node.net.data.data_connection import FIRST_BUFFER_BYTES, DataConnection
 from patchswarm.daemon.node.net.data.priority import TrafficPriority
 from patchswarm.protocol.ids import digest
+from patchswarm.protocol.swarm.core import QUIET_S, SILENT_S
 from patchswarm.protocol.wire.data_frames import DataFrameCodec, encode_preamble
 from patchswarm.storage import linux
 
@@ -292,6 +293,39 @@ async def test_unsent_data_in_the_kernel_is_limited_on_wan_paths(head, member, m
         assert connection.watch()
     held = sock.getsockopt(socket.IPPROTO_TCP, linux.TCP_NOTSENT_LOWAT)
     assert (held == LEAST_UNSENT_BYTES) == holds_little
+
+
+@pytest.mark.parametrize(
+    ("rtt_s", "limited_s", "is_full"),
+    [(0.05, 0.0, True), (0.05, 0.05, False), (0.002, 0.0, False)],
+    ids=["a slow link", "a slow receiver", "a fast link"],
+)
+async def test_a_local_path_with_a_queue_gets_no_more_connections(head, member, monkeypatch, rtt_s, limited_s, is_full):
+    readings = (Reading(rtt_s, 0.0002, 0, limited_s=limited_s * look) for look in itertools.count())
+    monkeypatch.setattr(connection_module, "read", lambda _: next(readings))
+    connection = connections_of(head)[0]
+    connection._sent_at_s, connection._queued_at_s, connection._reading = time.monotonic(), 0.0, None
+    for _ in range(2):
+        connection.watch()
+    assert connection.path_is_full == is_full
+
+
+async def test_an_idle_connection_outlives_the_loss_of_a_few_keepalives(head, member):
+    connection = connections_of(head)[0]._out
+    options = socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_USER_TIMEOUT
+    idle_s, interval_s, limit_ms = (connection.getsockopt(socket.IPPROTO_TCP, each) for each in options)
+    assert (limit_ms / 1000 - idle_s) / interval_s >= 5
+
+
+async def test_a_peer_is_not_silent_while_its_data_arrives_and_is_still_pinged(head, member):
+    state, now_s = state_of(head), time.monotonic()
+    head.driver.peers.report_progress(now_s)
+    state.heard_at_s = now_s - 60
+    head.driver.peers.report_progress(now_s)
+    assert now_s - state.heard_at_s > SILENT_S
+    connections_of(head)[0].received_bytes += 1
+    head.driver.peers.report_progress(now_s)
+    assert QUIET_S < now_s - state.heard_at_s < SILENT_S - 1
 
 
 @pytest.mark.parametrize(

@@ -408,3 +408,12 @@ async def test_a_block_waits_for_as_long_as_the_peer_acknowledges_what_the_kerne
     with pytest.raises(TimeoutError):
         await narrow.near.send_bytes(bytes([1]) * 32, memoryview(sealed(1)), 1, 20 * MS)
     assert acked == []
+
+
+@pytest.mark.parametrize(("own", "other", "is_choked"), [(60, 60, True), (1500, 60, False), (60, 1500, False)])
+def test_a_few_timeouts_are_blamed_on_the_size_only_if_no_full_segment_has_reached_the_peer(own, other, is_choked):
+    congestion, choked = unshared(), []
+    for acked_bytes, timeouts in (other, 0), (own, module.LOST_TIMEOUTS):
+        connection = DataConnection(None, congestion, None, None, None, choked=lambda: choked.append(True))
+        connection._check_path(Reading(0.05, 0.0002, 0, acked_bytes, timeouts=timeouts, segment_bytes=1448))
+    assert bool(choked) == is_choked

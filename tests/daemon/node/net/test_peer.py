@@ -11,6 +11,7 @@ from support.timing import MS, PATIENCE_S
 
 from patchswarm.daemon.node.net import peer as module
 from patchswarm.daemon.node.net.data import uploader
+from patchswarm.daemon.node.net.data.congestion import Reading
 from patchswarm.daemon.node.net.peer import Peer
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.ids import digest
@@ -231,6 +232,29 @@ async def test_a_peer_that_stops_reading_is_disconnected(wire, monkeypatch):
         count += 1
         assert count < 10_000
     await wire.ended()
+
+
+@pytest.mark.virtual_clock
+async def test_a_slow_reader_is_awaited_for_as_long_as_it_acknowledges_pieces(monkeypatch):
+    wire, acked = await Wire(None).open(), iter([0, PIECE_BYTES, 2 * PIECE_BYTES, 2 * PIECE_BYTES + 1])
+    monkeypatch.setattr(wire.peer, "read", lambda: Reading(0.1, 0.1, 0, next(acked)))
+    monkeypatch.setattr(wire.peer._writer, "drain", asyncio.Event().wait)
+    began_s = time.monotonic()
+    with pytest.raises(TimeoutError):
+        await wire.peer.drained(10.0)
+    assert time.monotonic() - began_s == pytest.approx(30.0, abs=1.0)
+    await wire.close()
+
+
+async def test_an_upload_ends_with_the_peer_s_close_although_the_transport_has_not_reported_it():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        reader, writer = await asyncio.open_connection(*server.getsockname())
+        server.accept()[0].close()
+    peer = Peer(Owner(), reader, writer, None)
+    await reader.read()
+    with pytest.raises(ConnectionResetError):
+        await peer.drained()
+    assert peer.is_closed
 
 
 async def test_sending_on_a_closed_connection_does_nothing(wire):

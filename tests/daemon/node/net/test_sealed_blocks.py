@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -85,6 +86,22 @@ async def test_a_block_is_stored_although_those_behind_it_are_late():
     async with fetching(read) as (blocks, sizes):
         await blocks.fetch_into(bytes(32), [1, 2, 3], DIGESTS, lambda *_: loop.call_soon_threadsafe(is_stored.set))
     assert (sizes[0], sum(sizes)) == (1, 3)
+
+
+async def test_a_block_that_is_arriving_is_not_requested_again_when_another_connection_closes():
+    async def read(*_, **__):
+        await asyncio.Event().wait()
+
+    async with fetching(read) as (blocks, _):
+        task = asyncio.create_task(blocks.fetch(bytes(32), [1, 2], DIGESTS))
+        await until(lambda: blocks._suppliers)
+        ((number, supplier),) = blocks._suppliers.items()
+        (name, arriving), (_, other) = supplier.keys._awaited.items()
+        blocks.connection_lost(number, [SimpleNamespace(incoming=(name, 1))])
+        still_open = [bool(blocks._swarm.blocks.pending_block(number, each.request)) for each in (arriving, other)]
+        task.cancel()
+        await asyncio.wait([task])
+    assert still_open == [True, False]
 
 
 def site_for(head, case):
