@@ -33,6 +33,7 @@ _GOSSIP_S: Final = 10.0
 """The longest wait for gossip to bring the head's address, or a version that the head has named."""
 _ANSWER_S: Final = 30.0
 _PROBE_S: Final = 4.0
+_WHO_RETRIES: Final = "framework hooks, Publisher.for_training and a Publisher with retry_s retry until it is back"
 _LEAST_SILENT_S: Final = 8.0
 _RECORD_POLL_S: Final = 1.0
 _REMEMBERED_JOBS: Final = 1000
@@ -289,8 +290,7 @@ class RemoteHead:
                 silent_s += min(time.monotonic() - began_s, _LEAST_SILENT_S - 1)  # this process may have been frozen
         raise ConnectionLostError(
             f"the head is frozen or cut off: it gave no sign of life for {limit_s:g} s",
-            remedy="resume, restart or replace it; "
-            "framework hooks, and a Publisher with retry_s, retry until it is back",
+            remedy=f"resume, restart or replace it; {_WHO_RETRIES}",
         )
 
     def _incarnation(self) -> bytes:
@@ -336,7 +336,7 @@ class RemoteHead:
             why = f"{address} is another node, or runs an earlier release"
         unreachable = UnavailableError(
             f"the head, which signs each version of {self.stream}, cannot be reached ({why})",
-            remedy="start its daemon; framework hooks, and a Publisher with retry_s, retry until it is back",
+            remedy=f"start its daemon; {_WHO_RETRIES}",
         )
         if is_needed:
             self._unreachable = unreachable

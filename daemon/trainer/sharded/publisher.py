@@ -382,7 +382,7 @@ class _Publish:
             self._lacks_daemon = True
             raise DaemonUnavailableError(
                 f"nothing was published: rank {rank} cannot reach its daemon: {reason}",
-                remedy="start that daemon, or set retry_s",
+                remedy="start that daemon, or wait for it with Publisher.for_training or retry_s",
             )
 
     def _require_head(self) -> None:

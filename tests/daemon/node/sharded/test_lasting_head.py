@@ -113,7 +113,7 @@ def test_only_the_latest_job_with_a_valid_token_publishes(fleet, monkeypatch, tm
     wait_until(lambda: rights(host, "s") == {ids[both], ids[new]})
 
     head.kill()
-    with pytest.raises(UnavailableError, match="cannot be reached"):
+    with pytest.raises(UnavailableError, match=r"cannot be reached.*Publisher\.for_training"):
         grant("second", both, new)
     head.start()
     for job, node in [("first", old), ("first", both), ("slow to load", old), ("", old)]:
