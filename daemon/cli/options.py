@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ipaddress
+import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -10,11 +12,13 @@ from typing import Any, Final
 import click
 
 from ..config.home import Home
-from ..config.units import Rate, Size, is_ambiguous_rate, listen_address, parse_address, parse_duration_s
+from ..config.units import Rate, Size, format_host, is_ambiguous_rate, listen_address, parse_address, parse_duration_s
 from ..errors import BadInputError
 from . import completers
 
 ENVIRONMENT_PREFIX: Final = "PATCHSWARM"
+PEER_PORT: Final = 7340
+"""Equal to `config.schema.DEFAULT_PORT`, whose module is too slow to import here."""
 
 
 class Quantity(click.ParamType):  # type: ignore[type-arg]  # older supported versions are not generic
@@ -44,11 +48,32 @@ def _rate(text: str) -> Rate:
     return Rate.parse(text)
 
 
-def _listen(text: str) -> str:
-    address = listen_address(text)
+def _bare_host(text: str) -> str:
+    """Return a name or IP address that has no port, as HOST:PORT spells it. Return "" for any other text."""
+    try:
+        return format_host(str(ipaddress.ip_address(text[1:-1] if text[:1] + text[-1:] == "[]" else text)))
+    except ValueError:
+        is_name = re.fullmatch(r"[\w-]+(\.[\w-]+)*\.?", text) and not text.rstrip(".").rpartition(".")[2].isdigit()
+        return text if is_name else ""
+
+
+def expand_listen(default_host: str, default_port: int, text: str) -> str:
+    """Give a host alone or a port alone the other's default. ":PORT" means every interface. Other text stays."""
+    if text.isdigit():
+        return f"{default_host}:{text}"
+    return f"{host}:{default_port}" if (host := _bare_host(text)) else listen_address(text)
+
+
+def _listen(default_host: str, default_port: int, text: str) -> str:
+    address = expand_listen(default_host, default_port, text)
     if address:
         parse_address(address.removesuffix(":0") + ":1" if address.endswith(":0") else address)
     return address
+
+
+def listen_type(default_host: str, default_port: int) -> Quantity:
+    """Return the type of an address to listen on, as `expand_listen` reads it. "" and port 0 are allowed."""
+    return Quantity("[host]:port", partial(_listen, default_host, default_port))
 
 
 def _status_page(text: str) -> str:
@@ -73,8 +98,8 @@ SIZE: Final = Quantity("size", Size.parse)
 """Bytes, from "16G", "16Gi" or "512MiB"."""
 RATE: Final = Quantity("rate", _rate)
 """Bytes per second, from "2Gbps" or "250MB/s"."""
-LISTEN: Final = Quantity("[host]:port", _listen)
-"""HOST:PORT to listen on, or "". ":7340" means every interface; port 0 is allowed."""
+PEER_LISTEN: Final = listen_type("0.0.0.0", PEER_PORT)  # noqa: S104
+GATEWAY_ADDRESS: Final = "127.0.0.1", 9000
 
 
 def size(_ctx: click.Context, _parameter: click.Parameter, value: str | None) -> int:
@@ -118,14 +143,27 @@ def require_utf8(group: click.Group) -> None:
                 parameter.type = _Text()
 
 
-def addresses(_ctx: click.Context, _parameter: click.Parameter, value: Any) -> Any:
-    """Validate a HOST:PORT option, single or repeated."""
-    for address in value if isinstance(value, tuple) else (value,) if value else ():
-        try:
-            parse_address(address)
-        except ValueError as error:
-            raise click.BadParameter(str(error)) from None
-    return value
+def _checked(address: str) -> str:
+    try:
+        parse_address(address)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    return address
+
+
+def _fixed_port(_ctx: click.Context, _parameter: click.Parameter, value: str | None) -> str | None:
+    """Refuse port 0, which peers could not dial."""
+    return value and _checked(value)
+
+
+def _dialed(_ctx: click.Context, _parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Read other nodes' addresses. A host alone gets the usual port."""
+    return tuple(f"{host}:{PEER_PORT}" if (host := _bare_host(each)) else _checked(each) for each in values)
+
+
+def _advertised(_ctx: click.Context, _parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Read this node's addresses. A host alone stays so, because `node.advertise` gives it the listening port."""
+    return tuple(_bare_host(each) or _checked(each) for each in values)
 
 
 def seconds(_ctx: click.Context, _parameter: click.Parameter, value: str) -> float:
@@ -217,8 +255,9 @@ staging = click.option(
     type=click.Path(path_type=Path),
     help="Directory for temporary files that the daemon reads.  [default: beside the weights]",
 )
-address_list = partial(click.option, multiple=True, metavar="HOST:PORT", callback=addresses)
-peer_listen = partial(click.option, type=LISTEN, metavar="HOST:PORT", callback=addresses)
+address_list = partial(click.option, multiple=True, metavar="HOST[:PORT]", callback=_dialed)
+advertise = partial(click.option, "--advertise", multiple=True, metavar="HOST[:PORT]", callback=_advertised)
+peer_listen = partial(click.option, type=PEER_LISTEN, metavar="HOST[:PORT]", callback=_fixed_port)
 json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 json_log = click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
 stream = click.option(

@@ -141,7 +141,7 @@ def test_a_file_that_a_sentence_names_exists(span):
         "patchswarm publsh DIR --stream qwen",
         "patchswarm publish DIR --stream qwen --lable x",
         "patchswarm publish DIR",
-        "patchswarm join TOKEN --site a --listen nowhere",
+        "patchswarm join TOKEN --site a --listen nowhere:port",
         "patchswarm publisher adapt qwen",
         "kubectl exec pod -- patchswarm invite --use 3",
         "kubectl apply -f scripts/deploy/helm/examples/tail.yaml",

@@ -53,17 +53,16 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool, small: bool = 
 
 def moved_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options whose values `config_changes` takes."""
-    addresses: dict[str, Any] = {"multiple": True, "metavar": "HOST:PORT", "callback": options.addresses}
     for option in (
         click.option("--mirror", metavar="URL", help="The mirror, if it was set or moved after the backup."),
         click.option(
             "--slot-dir", metavar="DIR", type=click.Path(path_type=Path), help="New directory for checkpoints."
         ),
-        click.option("--seed", help="A running peer, if the backup lists none; repeatable.", **addresses),
-        click.option("--advertise", help="New address that peers dial; repeatable.", **addresses),
+        options.address_list("--seed", help="A running peer, if the backup lists none; repeatable."),
+        options.advertise(help="New address that peers dial; repeatable."),
         click.option(
             "--listen",
-            type=options.LISTEN,
+            type=options.PEER_LISTEN,
             help="New address for peer connections.  [default: the backup's, with this machine's IP address]",
         ),
     ):

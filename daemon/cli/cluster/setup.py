@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 import click
 
 from ...config.home import Home
-from ...config.units import format_address, parse_address
+from ...config.units import format_address, parse_address, with_port
 from ...errors import BadInputError
 from .. import completers, console, options, sections
 from . import keys
@@ -45,8 +45,8 @@ _socket = click.option(
 )
 @options.home
 @_site
-@options.peer_listen("--listen", help="Address for peer connections.  [default: the port of --advertise]")
-@options.address_list("--advertise", help="Address that peers dial, if it is not the listen address; repeatable.")
+@options.peer_listen("--listen", help="Address for peer connections.  [default: the port of --advertise, or 7340]")
+@options.advertise(help="Address that peers dial, if it is not the listen address; repeatable.")
 @click.option(
     "--ca-dir",
     metavar="DIR",
@@ -118,8 +118,7 @@ def init(
 @options.peer_listen(
     "--listen", help="Address for peer connections; '' to only dial out.  [default: every interface, port 7340]"
 )
-@options.address_list(
-    "--advertise",
+@options.advertise(
     help="Address that peers dial; repeatable.  "
     "[default: the listen address, or the local address that reaches the head]",
 )
@@ -433,10 +432,13 @@ def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
 
 def _listen_for(advertised: tuple[str, ...]) -> str:
     """Return the first outside address's port on every interface of its family, or else the loopback address."""
-    for host, port in map(parse_address, advertised):
-        if host not in {"localhost", "::1"} and not host.startswith("127."):
+    from ...node.net.dial_policy import is_loopback
+
+    addresses = [with_port(each, options.PEER_PORT) for each in advertised]
+    for host, port in map(parse_address, addresses):
+        if not is_loopback(host):
             return format_address("::" if ":" in host else "0.0.0.0", port)  # noqa: S104
-    return advertised[0]
+    return addresses[0]
 
 
 def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, Path]:
@@ -458,12 +460,17 @@ def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str
 )
 @options.home
 @click.option(
-    "--json", "as_json", is_flag=True, help="Log in JSON on a terminal too, until SIGHUP reads config.toml again."
+    "--json",
+    "as_json",
+    is_flag=True,
+    help="Log in JSON on a terminal too, until SIGHUP reads config.toml again. "
+    "With --detach, print the result as JSON.",
 )
 @click.option(
     "--detach",
     is_flag=True,
-    help="Run in the background, and return once it is ready. It logs to daemon.log in the home.",
+    help="Run in the background, and return once it is ready and has tried its mirror. "
+    "It logs to daemon.log in the home.",
 )
 @click.option(
     "--base",
@@ -513,6 +520,10 @@ def daemon(
         if detach:
             from .detach import start
 
-            start(home, bases, since_s)
+            start(home, bases, since_s, as_json=as_json)
         else:
+            if started_s is not None:
+                from .detach import limit_log
+
+                limit_log()
             run(home, log_format="json" if as_json else None, bases=bases)

@@ -32,7 +32,7 @@ _SMALL_FLEET = 32
 def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
     """Show this node's streams, their lag, and its peers.
 
-    VERSION is the newest that this node can make without the network. PROVEN means that all its bytes matched the
+    VERSION is the newest that this node can make without the network. VERIFIED means that all its bytes matched the
     publisher's signed hashes. It says 'on demand' if the files stay behind until something reads them, as is usual
     under 'serve'. 'patchswarm peers --help' explains the other table.
     """
@@ -171,7 +171,7 @@ def versions(
 
 def _state(version: VersionInfo) -> str:
     if version.path:
-        return "proven" if version.proven else "unproven"
+        return "verified" if version.proven else "unverified"
     return "on demand" if version.on_demand else "pinned" if version.pinned else "not held"
 
 
@@ -186,12 +186,12 @@ def _print_streams(streams: list[StreamStatus]) -> None:
             str(s.current.version) if s.current else "-",
             str(s.head.version) if s.head else "-",
             f"{s.lag} ({s.lag_s:.0f} s)" if s.lag else "0",
-            wording.proven(s),
+            wording.verified(s),
             f"{s.progress.stage} {s.progress.done_bytes / max(1, s.progress.total_bytes):.0%}" if s.progress else "-",
         )
         for s in streams
     ]
-    console.print_columns(("STREAM", "STATE", "VERSION", "LATEST", "LAG", "PROVEN", "PROGRESS"), rows)
+    console.print_columns(("STREAM", "STATE", "VERSION", "LATEST", "LAG", "VERIFIED", "PROGRESS"), rows)
     for s in streams:
         for hold in (each for each in s.holds if each.version is not None and not each.name.endswith(TRIAL_SUFFIX)):
             facts = f"{s.stream}: an engine is held at {hold.version}", hold.problem

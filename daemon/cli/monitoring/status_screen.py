@@ -91,7 +91,9 @@ def picture(
 
 
 def _streams(streams: Sequence[StreamStatus]) -> Table:
-    table = Table("stream", "state", "version", "latest", "behind", "proven", "progress", box=None, header_style="bold")
+    table = Table(
+        "stream", "state", "version", "latest", "behind", "verified", "progress", box=None, header_style="bold"
+    )
     for s in streams:
         progress: RenderableType = ""
         if s.progress is not None:
@@ -107,7 +109,7 @@ def _streams(streams: Sequence[StreamStatus]) -> Table:
             str(s.current.version) if s.current else "-",
             str(s.head.version) if s.head else "-",
             f"{s.lag} ({s.lag_s:.0f} s)" if s.lag else "no",
-            wording.proven(s),
+            wording.verified(s),
             progress,
         )
     return table

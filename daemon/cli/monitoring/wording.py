@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from ...ipc.schemas import Durability, PeerStatus, StreamFiles, StreamStatus
 
 
-def proven(stream: StreamStatus) -> str:
-    """Return a stream's cell in the column PROVEN."""
+def verified(stream: StreamStatus) -> str:
+    """Return a stream's cell in the column VERIFIED."""
     if stream.current is None:
         return "-"
     return "on demand" if stream.current.on_demand else "yes" if stream.proven else "not yet"

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from ...config.home import Home
-from ...config.units import listen_address
 from ...errors import BadInputError
 from .. import completers, connect, options, sections
 
@@ -61,7 +60,7 @@ TIME_LIMITS: Final = "--load-timeout --stall-timeout --read-timeout --grace"
     metavar="[NAME=]STREAM",
     help="A LoRA adapter's stream, or a glob such as 'sweep-*'; repeatable.",
 )
-@click.option("--listen", metavar="HOST:PORT", help="Address to listen on.")
+@click.option("--listen", metavar="HOST[:PORT]", help="Address to listen on.")
 @click.option(
     "--hold",
     type=int,
@@ -205,7 +204,7 @@ def section_of(stored: Gateway, given: dict[str, Any]) -> Gateway:
     import msgspec
 
     section = msgspec.structs.asdict(stored) | {name: value for name, value in given.items() if value not in {None, ()}}
-    section["listen"] = listen_address(section["listen"])
+    section["listen"] = options.expand_listen(*options.GATEWAY_ADDRESS, section["listen"])
     try:
         return msgspec.convert(section, type(stored), dec_hook=_as_given)
     except msgspec.ValidationError as error:

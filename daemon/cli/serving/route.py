@@ -34,7 +34,12 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
     },
 )
 @options.stream
-@click.option("--listen", type=options.LISTEN, default="127.0.0.1:8100", help="Where clients send their requests.")
+@click.option(
+    "--listen",
+    type=options.listen_type("127.0.0.1", 8100),
+    default="127.0.0.1:8100",
+    help="Where clients send their requests.",
+)
 @click.option(
     "--join",
     "token",
@@ -48,8 +53,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
 @options.peer_listen(
     "--peer-listen", help="Address for the hosts' connections and tunnels.  [default: every interface, port 7340]"
 )
-@options.address_list(
-    "--advertise",
+@options.advertise(
     help="Address that hosts dial; repeatable.  [default: --peer-listen, or the local address that reaches the head]",
 )
 @options.address_list("--address", help="Another address of the head, if it has moved; repeatable.")

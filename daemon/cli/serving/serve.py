@@ -128,8 +128,8 @@ class _Serve(sections.Command):
 @click.option(
     "--gateway-listen",
     default="127.0.0.1:9000",
-    type=options.LISTEN,
-    metavar="HOST:PORT",
+    type=options.listen_type(*options.GATEWAY_ADDRESS),
+    metavar="HOST[:PORT]",
     help="Where the gateway takes requests. 'patchswarm route' reaches it through the daemons, even on loopback.",
 )
 @click.option(

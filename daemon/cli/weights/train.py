@@ -43,14 +43,12 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
 @click.option("--site", help="A new home's location.  [default: the head's]")
 @click.option(
     "--listen",
-    type=options.LISTEN,
-    metavar="HOST:PORT",
+    type=options.listen_type("0.0.0.0", 0),  # noqa: S104
+    metavar="HOST[:PORT]",
     default=":0",
     help="A new home's address for peer connections. Port 0 is a free one from 20000 to 28999.",
 )
-@options.address_list(
-    "--advertise", help="Address that peers dial; repeatable.  [default: the one that reaches the head]"
-)
+@options.advertise(help="Address that peers dial; repeatable.  [default: the one that reaches the head]")
 @click.option(
     "--linger",
     "linger_s",

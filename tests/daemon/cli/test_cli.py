@@ -20,10 +20,11 @@ from daemon.cli.fakes import AWAY, FOLLOWING
 from daemon.nodes import free_port
 
 from patchswarm.daemon import errors
-from patchswarm.daemon.cli import app, console
+from patchswarm.daemon.cli import app, console, options
 from patchswarm.daemon.cli.cluster.setup import engine_rebuild
+from patchswarm.daemon.cli.serving.gateway import section_of
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.config.schema import DEFAULT_PORT, Config
 from patchswarm.daemon.errors import BadInputError, DaemonError, Exit, InUseError, reason
 from patchswarm.daemon.ipc.errors import UnknownStreamError
 from patchswarm.daemon.ipc.schemas import Progress
@@ -51,12 +52,51 @@ def test_init_makes_a_home_and_says_what_to_do_next(run, tmp_path):
         ("[2001:db8::1]:7400", "[::]:7400"),
         ("127.0.0.1:7400", "127.0.0.1:7400"),
         ("127.0.0.1:7400 203.0.113.5:7400", "0.0.0.0:7400"),
+        ("127.head.example:7400", "0.0.0.0:7400"),
     ],
 )
 def test_a_head_that_only_names_its_public_address_listens_where_that_arrives(run, tmp_path, advertised, listen):
     run("init", "--site", "a", *(f"--advertise={each}" for each in advertised.split()), home=tmp_path / "new")
     node = Config.load(Home.at(tmp_path / "new")).node
     assert (node.listen, node.addresses) == (listen, tuple(advertised.split()))
+
+
+@pytest.mark.parametrize(
+    ("given", "listen", "address"),
+    [
+        ("--advertise head.example", "0.0.0.0:7340", "head.example:7340"),
+        ("--advertise 203.0.113.5 --listen 7400", "0.0.0.0:7400", "203.0.113.5:7400"),
+        ("--advertise 2001:db8::1", "[::]:7340", "[2001:db8::1]:7340"),
+        ("--advertise [2001:db8::1] --listen ::", "[::]:7340", "[2001:db8::1]:7340"),
+        ("--advertise localhost", "localhost:7340", "localhost:7340"),
+        ("--listen 10.0.0.1", "10.0.0.1:7340", "10.0.0.1:7340"),
+    ],
+)
+def test_init_takes_a_host_without_a_port(run, tmp_path, given, listen, address):
+    run("init", "--site", "a", *given.split(), home=tmp_path / "new")
+    node = Config.load(Home.at(tmp_path / "new")).node
+    assert (node.listen, node.addresses) == (listen, (address,))
+
+
+def test_every_address_option_takes_a_host_alone_and_a_port_alone_does_not_expose_a_service():
+    assert options.PEER_PORT == DEFAULT_PORT
+    for given, listen in {"h": "h:9000", "81": "127.0.0.1:81", ":81": "0.0.0.0:81"}.items():
+        assert section_of(Config().gateway, {"listen": given}).listen == listen
+    services = {"route --listen": 8100, "serve --gateway-listen": 9000}
+    ports = services | {"train --listen": 0}
+    for name, command in app.main.commands.items():
+        context = click.Context(command)
+        for option in command.params:
+            flag = option.opts[0]
+            if flag.endswith("-listen") and name != "gateway":
+                key = f"{name} {flag}"
+                assert option.process_value(context, "h") == f"h:{ports.get(key, 7340)}", key
+                host = "127.0.0.1" if key in services else "0.0.0.0"
+                assert option.process_value(context, "81") == f"{host}:81", key
+                assert option.process_value(context, ":81") == "0.0.0.0:81", key
+            elif flag in {"--advertise", "--address", "--seed"} and option.multiple:
+                expected = "h" if flag == "--advertise" else "h:7340"
+                assert option.process_value(context, ["h", "h:1"]) == (expected, "h:1"), name
 
 
 @pytest.mark.parametrize(("place", "baseline"), [("home", "auto"), ("slot dir", "slot_dir"), ("volume", "slot_dir")])
@@ -117,11 +157,13 @@ def test_a_head_that_nobody_can_dial_is_warned_about(run, tmp_path):
     [
         ("init", "--listen", "127.0.0.1:1"),
         ("init", "--site", "a"),
-        ("init", "--site", "a", "--listen", "nowhere"),
-        ("init", "--site", "a", "--listen", "127.0.0.1:1", "--advertise", "nowhere"),
+        ("init", "--site", "a", "--listen", "no where"),
+        ("init", "--site", "a", "--listen", "127.0.0.1:1", "--advertise", "203.0.113.5.7340"),
+        ("init", "--site", "a", "--advertise", "7340"),
+        ("init", "--site", "a", "--advertise", "head.example:"),
         ("join", "token"),
         ("join", "--site", "a"),
-        ("join", "token", "--site", "a", "--listen", "nowhere"),
+        ("join", "token", "--site", "a", "--listen", "no where"),
         ("invite", "--ttl", "soon"),
         ("invite", "--uses", "0"),
         ("publish", "dir"),
@@ -258,9 +300,9 @@ def test_verify_shows_what_the_daemon_says_of_its_progress_to_whoever_looks_on(r
 def test_status_shows_streams_errors_and_peers(run, fake):
     assert run("status").stdout.splitlines() == [
         "problem: clock is slow",
-        "STREAM  STATE     VERSION  LATEST  LAG      PROVEN  PROGRESS",
-        "qwen    fetching  7        9       2 (3 s)  yes     fetch 25%",
-        "tiny    waiting   -        -       0        -       -",
+        "STREAM  STATE     VERSION  LATEST  LAG      VERIFIED  PROGRESS",
+        "qwen    fetching  7        9       2 (3 s)  yes       fetch 25%",
+        "tiny    waiting   -        -       0        -         -",
         "qwen: fetching version 9: 25 B of 100 B, 5 B/s, about 15 s left",
         "qwen: last error: no peer had chunk 4",
         "",
@@ -319,7 +361,7 @@ def test_versions_are_a_table(run, fake, monkeypatch):
     header, row = run("versions", "--stream", "qwen").stdout.splitlines()
     assert header.split() == ["VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST"]
     assert row.split()[:3] == ["7", "step", "700"]
-    assert row.split()[-4:] == ["2023-11-14", "22:13:20", "proven", "ababababab"]
+    assert row.split()[-4:] == ["2023-11-14", "22:13:20", "verified", "ababababab"]
     assert json.loads(run("versions", "--stream", "qwen", "--json").stdout)["versions"][0]["version"] == 7
 
 

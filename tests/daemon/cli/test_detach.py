@@ -1,5 +1,6 @@
 """`patchswarm daemon --detach` with real daemons."""
 
+import json
 import os
 import re
 import select
@@ -11,9 +12,11 @@ import time
 import pytest
 from click.testing import CliRunner
 from local_fleet import COMMAND, clean_environment, free_port
+from support.timing import wait_until
 
 from patchswarm import Client
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.cli.cluster import detach
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.node.admin import backup
 from patchswarm.daemon.node.pki.term import stored_term
@@ -30,7 +33,7 @@ def patchswarm(root):
     def run(*arguments, **variables):
         environment = clean_environment() | {"PATCHSWARM_HOME": str(root / "home"), **variables}
         done = subprocess.run([COMMAND, *arguments], env=environment, capture_output=True, text=True, check=False)
-        daemons.extend(linux.pidfd_open(int(pid)) for pid in re.findall(r"'kill (\d+)'", done.stdout))
+        daemons.extend(linux.pidfd_open(int(pid)) for pid in re.findall(r"""(?:'kill |"pid":)(\d+)""", done.stdout))
         return done
 
     yield run
@@ -54,6 +57,46 @@ def test_it_returns_once_the_daemon_answers_refuses_a_second_one_and_leaves_no_l
 
     assert patchswarm("leave", "--yes", "--force").returncode == Exit.OK
     assert not (root / "home/daemon.log").exists()
+
+
+@pytest.mark.parametrize("has_mirror", [True, False])
+def test_it_tries_the_mirror_before_it_returns_and_tells_a_program_the_same(root, patchswarm, has_mirror):
+    if has_mirror:
+        (root / "mirror").mkdir()
+    patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}", "--mirror", f"file://{root}/mirror")
+    started = patchswarm("daemon", "--detach", "--json")
+    assert started.returncode == Exit.OK, started.stderr
+    told = json.loads(started.stdout)
+    assert (os.getsid(told["pid"]), told["log"]) == (told["pid"], str(root / "home/daemon.log"))
+    if has_mirror:
+        assert list((root / "mirror").iterdir())
+    assert ("no such directory" in str(told["problems"])) != has_mirror
+    assert bool(re.search("warning: .*no such directory", started.stderr)) != has_mirror
+
+
+def test_it_warns_of_a_mirror_that_it_only_reads(root, patchswarm):
+    patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        config, url = root / "home/config.toml", f"http://127.0.0.1:{closed.getsockname()[1]}/m"
+        config.write_text(config.read_text().replace("[mirror]\n", f'[mirror]\nurl = "{url}"\n'))
+        started = patchswarm("daemon", "--detach")
+    assert re.search(f"warning: the mirror.*{url}", started.stderr), started.stderr
+    assert "runs without its mirror" in started.stdout
+
+
+def test_a_running_daemon_cuts_its_log_to_the_last_whole_lines(root, patchswarm):
+    (root / "hook").mkdir()
+    (root / "hook/sitecustomize.py").write_text(f"import {detach.__name__} as detach\ndetach._LOG_CHECK_S = 0.05\n")
+    patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
+    assert patchswarm("daemon", "--detach", PYTHONPATH=str(root / "hook")).returncode == Exit.OK
+    path, line = root / "home/daemon.log", b"x" * 999 + b"\n"
+    with path.open("ab", buffering=0) as log:  # as a child process of the daemon has it
+        log.write(line * (detach._LOG_LIMIT_BYTES // len(line) + 1))
+        wait_until(lambda: detach._LOG_KEPT_BYTES - len(line) <= path.stat().st_size < 2 * detach._LOG_KEPT_BYTES)
+        log.write(b"later\n")
+    assert path.read_bytes().startswith(line)
+    assert b"\nlater\n" in path.read_bytes()
 
 
 def test_a_failed_start_gives_the_daemons_error_and_code_without_the_earlier_log(root, patchswarm):

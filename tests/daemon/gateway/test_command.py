@@ -111,7 +111,7 @@ def run(*arguments):
         ([], "needs an address", Exit.HOME),
         (["--listen", "127.0.0.1:0"], "engine_url ''", Exit.HOME),
         (["--listen", "127.0.0.1:0", "--engine-url", "http://a:1"], "needs a stream", Exit.HOME),
-        (["--listen", "nowhere"], "not an address", Exit.BAD_INPUT),
+        (["--listen", "no where"], "not an address", Exit.BAD_INPUT),
         (["--stream", "no/such name"], "stream", Exit.BAD_INPUT),
         (["--lora", "poet=sweep-*"], "give a glob without a name", Exit.BAD_INPUT),
         (["--lora", "=poet"], "not NAME=STREAM", Exit.BAD_INPUT),
