@@ -13,6 +13,7 @@ from ..rng import Rng
 from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import ChunkSet, PatchState
 from ..swarm.peer import FORWARD_WAIT_S, PeerState, offered_by
+from ..swarm.request_window import BUSY_S, MIN_WINDOW_BYTES
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, Claim, Request
 from .endgame import WARM_UP_S, steal
@@ -294,11 +295,13 @@ class Requester:
         return sooner
 
     def _steal(self, peer: PeerState, patch: PatchState, plan: DownloadPlan, bits: int, now_s: float) -> None:
-        """Request chunks assigned to other relays that only the origin's site has, while `peer` has room."""
+        """Request chunks assigned to other relays that only the origin's site has, while `peer` would be idle."""
         offers = ((other.node, other.offers.advertised(patch.attempt)) for other in self._peers.values())
         held = {node: advertised.data if advertised else 0 for node, advertised in offers}
-        while peer.has_room() and not self._is_full():
-            ordinal, claimed = steal(plan, bits & ~patch.asked.data, self._rng, now_s, held)
+        is_thin = peer.path.goodput * BUSY_S < MIN_WINDOW_BYTES  # otherwise a window passes too quickly to matter
+        window = MIN_WINDOW_BYTES // max(_size_of_one(patch, bits), 1) if bits and is_thin else 0
+        while peer.has_room() and not peer.is_busy() and not self._is_full():
+            ordinal, claimed = steal(plan, bits & ~patch.asked.data, self._rng, now_s, held, window)
             if ordinal is None:
                 return
             claim = Claim(patch.attempt, 0, ((ordinal, ordinal),))

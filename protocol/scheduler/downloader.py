@@ -39,7 +39,7 @@ from .endgame import RequestRebalancer
 from .failover import Failover
 from .head_relay import HeadRelay
 from .late_imports import LateImports
-from .plans import REFUSED_S, DownloadPlans
+from .plans import DownloadPlans
 from .prefetch import Prefetcher
 from .timeouts import RequestTimeouts
 
@@ -351,7 +351,7 @@ class Downloader:
         if is_prefetch or at_origin:
             self._note_redirect(peer, pending, reject.holders)
         if plans is not None and at_origin:
-            plans[0].timers.refused_until_s[pending.ordinal] = now_s + REFUSED_S
+            plans[0].note_refusal(pending.ordinal, now_s, is_sent_out=bool(reject.holders))
         if is_prefetch:
             pass
         elif reject.reason is Reason.MISSING:

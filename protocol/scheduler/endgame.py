@@ -2,6 +2,9 @@
 
 An idle relay steals chunks assigned to other sites from the origin, and claims chunks from slow relays of its own
 site. A request that is still queued is free to cancel, so it moves to a peer that would deliver sooner.
+
+A chunk that its sender has given to the kernel arrives whatever happens, so a second request costs a second copy. Such
+a chunk is left alone unless it is late by the measure of this download's other chunks.
 """
 
 from __future__ import annotations
@@ -17,12 +20,14 @@ from ..rng import Rng
 from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
+from ..swarm.request_window import MIN_WINDOW_BYTES
 from ..wire.messages import META_ORDINAL, Cancel
 from .plans import HORIZON, DownloadPlan, DownloadPlans
 from .relay_assignment import Assignment
 
 ENDGAME_S: Final = 0.5
-"""Once no chunk has arrived from another site for this long, even the chunks that are normally spared may be stolen."""
+"""Once no chunk has arrived from another site for this long, and for one chunk's transfer time, even the chunks that
+are normally spared may be stolen."""
 
 SPARED_CHUNKS: Final = 4
 """A relay keeps at least this many chunks if it is at this site or has only just started. They are probably in
@@ -68,7 +73,8 @@ AGAIN_S: Final = 0.5
 """The minimum time between two moves of one request."""
 
 LONG_S: Final = 1.0
-"""One of the last chunks that would take longer than this may also move to a peer that has delivered nothing yet."""
+"""A chunk that would take longer than this may also move to the exit if it is overdue, or to a peer that has delivered
+nothing yet if it is one of the last."""
 
 FEW: Final = 4
 """A download is ending, and the link no longer full, when at most FEW chunks and 1/FEW of the patch are outstanding."""
@@ -80,26 +86,28 @@ def _was_relieved(plan: DownloadPlan, assignment: Assignment) -> bool:
 
 
 def steal(
-    plan: DownloadPlan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]
+    plan: DownloadPlan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int], window: int = 0
 ) -> tuple[int | None, bool]:
     """Choose a chunk to take from the origin in place of the slowest relay. Returns (ordinal, needs a claim).
 
     `free` are the chunks that only the origin's site has and that are neither stored nor requested. Chunks of this
     node's column come first, because the connections to the relays that wait for them are warm. Near the end, chunks of
     other columns follow; those need a claim. The ordinal is None if there is nothing to steal.
+
+    `window` is the number of chunks that a relay has probably requested already, whatever its rate.
     """
     assignment = plan.active
     if assignment is None or free & plan.mine & plan.owned or _was_relieved(plan, assignment):
         return None, False
     free &= ~bits_of(ordinal for ordinal, until_s in plan.timers.refused_until_s.items() if until_s > now_s)
-    ordinal = _pick_from_slowest(plan, free & plan.mine, chance, now_s, held)
+    ordinal = _pick_from_slowest(plan, free & plan.mine, chance, now_s, held, window)
     if ordinal is not None:
         plan.owned |= 1 << ordinal
         return ordinal, False
     if not assignment.is_relay or free.bit_count() * LAST_PART > plan.assigned.bit_count():
         return None, False
     others = free & plan.assigned & ~plan.mine & ~plan.takeovers.unclaimable(now_s)
-    ordinal = _pick_from_slowest(plan, others, chance, now_s, held)
+    ordinal = _pick_from_slowest(plan, others, chance, now_s, held, window)
     if ordinal is not None:
         plan.owned |= 1 << ordinal
         plan.take_over(1 << ordinal, now_s)
@@ -107,15 +115,15 @@ def steal(
 
 
 def _pick_from_slowest(
-    plan: DownloadPlan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]
+    plan: DownloadPlan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int], window: int
 ) -> int | None:
     """Return a random chunk from the later half of what the slowest relay has left in `free`.
 
     That relay works from the front, and the random choice keeps several stealing relays apart. A relay that is almost
-    done is spared until nothing has arrived for ENDGAME_S.
+    done, or has requested all the rest, is spared until nothing has arrived for ENDGAME_S.
     """
     passed_s = max(now_s - plan.progress.began_s, LEFT_S)
-    spares = now_s - plan.progress.last_arrival_s < ENDGAME_S
+    spares = now_s - plan.progress.last_arrival_s < max(ENDGAME_S, plan.progress.mean_transfer_s)
     slowest, most_s = 0, 0.0
     own_rate = plan.imports.get(plan.assignment.me, 0).bit_count() / passed_s if plan.assignment else 0.0
     for relay, imports in plan.imports.items():
@@ -125,8 +133,7 @@ def _pick_from_slowest(
         left_s = theirs.bit_count() / max(rate, LEAST_RATE)
         # An early rate based on few chunks is unreliable, since the relay may be in TCP slow start.
         spared = math.ceil(rate * LEFT_S) if done >= SPARED_CHUNKS or passed_s > WARM_UP_S else SPARED_CHUNKS
-        if passed_s > WARM_UP_S and SLOW * rate < own_rate:
-            spared = 0
+        spared = 0 if passed_s > WARM_UP_S and SLOW * rate < own_rate else max(spared, window)
         if theirs.bit_count() > (spared if spares else 0) and left_s > most_s:
             slowest, most_s = theirs, left_s
     count = slowest.bit_count()
@@ -208,6 +215,7 @@ class _Queued(NamedTuple):
     pending: PendingRequest
     left_s: float
     has_begun: bool = False
+    is_sent: bool = False  # probably in the sender's kernel, which takes about one smallest window ahead
 
 
 class RequestRebalancer:
@@ -247,9 +255,11 @@ class RequestRebalancer:
         site = self._site()
         for peer in self._peers.values():
             if peer.site != site:
-                for place, (pending, left_s) in enumerate(peer.queue()):
+                ahead = 0
+                for pending, left_s in peer.queue():
                     if pending.attempt == patch.attempt and pending.ordinal < META_ORDINAL:
-                        yield _Queued(peer, pending, left_s, has_begun=place == 0)
+                        yield _Queued(peer, pending, left_s, has_begun=not ahead, is_sent=ahead < MIN_WINDOW_BYTES)
+                    ahead += pending.size
 
     def _stalled_prefetches(self, patch: PatchState, now_s: float) -> Iterator[_Queued]:
         """Yield the prefetches whose remote relay is overdue in getting the chunk from its neighbors."""
@@ -268,7 +278,7 @@ class RequestRebalancer:
         yielded = [
             each
             for each in self._in_flight(patch)
-            if ordinals >> each.pending.ordinal & 1 and not each.has_begun and each.left_s > YIELD_S
+            if ordinals >> each.pending.ordinal & 1 and not each.is_sent and each.left_s > YIELD_S
         ]
         for each in yielded:
             self._cancel(each.peer, each.pending, patch)
@@ -292,18 +302,27 @@ class RequestRebalancer:
         A transfer that has begun moves only to a neighbor, because its remaining bytes cross the WAN anyway. The last
         few chunks may move to any peer: the links are idle by then, and the whole version waits for the slowest
         connection.
+
+        A request whose chunk was sent moves to another site only if it is overdue: it has taken as long as a chunk
+        usually does, and needs as long again. It may then move to the exit too, since a slow peer can hold a whole
+        share of small chunks, which leaves nothing to steal.
         """
         best: PeerState | None = None
         site, pending = self._site(), queued.pending
         ends = _is_last_few(patch)
         waits_long = ends and queued.left_s > LONG_S
+        is_on_time = min(queued.left_s, now_s - pending.sent_at_s) < plan.progress.mean_transfer_s
+        may_use_exit = queued.is_sent and queued.left_s > LONG_S
         spared = (
             plan.timers.refused_until_s.get(pending.ordinal, 0.0) > now_s
         )  # the origin's site has sent it out already
         for peer in self._peers.values():
             if peer is queued.peer or peer.is_doubtful or not (peer.path.goodput or waits_long) or not peer.has_room():
                 continue
-            if peer.site != site and not ends and (queued.has_begun or plan.origin.is_source(peer)):
+            if peer.site != site and queued.is_sent and is_on_time:
+                continue
+            is_reserved = plan.origin.is_source(peer) and not (may_use_exit and plan.origin.is_exit(peer.node))
+            if peer.site != site and not ends and (queued.has_begun or is_reserved):
                 continue
             if spared and plan.origin.is_source(peer):
                 continue

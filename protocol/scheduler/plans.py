@@ -171,6 +171,15 @@ class DownloadPlan:
                 self.redirected |= 1 << ordinal
         self.imports[other] = self.imports.get(other, 0) | 1 << ordinal
 
+    def note_refusal(self, ordinal: int, now_s: float, *, is_sent_out: bool) -> None:
+        """Record that the exit has rejected a chunk. If it `is_sent_out` to another node, a theft of it is undone.
+
+        Otherwise this node would ask until the exit gives in, and get the chunk from both.
+        """
+        self.timers.refused_until_s[ordinal] = now_s + REFUSED_S
+        if is_sent_out and self.active is not None and self.active.site_rank(ordinal) > 0:
+            self.owned &= ~(1 << ordinal)
+
     def stolen(self, ordinals: int, thief: bytes) -> Iterator[int]:
         """Redirect and yield those chunks claimed by a remote relay that this node was to take from the origin."""
         assignment = self.active

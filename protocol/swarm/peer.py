@@ -124,6 +124,13 @@ class PeerState:
         soon_s = LOOK_S if self.path.is_near else BUSY_S
         return len(self.requests) < MIN_REQUESTS and (not self.path.goodput or left < self.path.goodput * soon_s)
 
+    def is_busy(self) -> bool:
+        """Whether the pending requests will keep the path full for a while.
+
+        On a slow path the smallest window takes seconds, so room in the window does not mean that the path is idle.
+        """
+        return self.left_bytes() > self.path.rate_now() * max(BUSY_S, 2 * self.path.least_rtt_s)
+
     def left_bytes(self) -> int:
         """Return the requested bytes that have not arrived, as of the last progress report."""
         return max(self._outstanding_bytes - self._partial_bytes(), 0)

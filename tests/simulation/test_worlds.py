@@ -5,7 +5,7 @@ from functools import cache
 import pytest
 from simulation.worlds import check, liars, make, run, small_map, thin_map, with_host, with_hosts
 from simulator import places
-from simulator.places import Lie, Patch
+from simulator.places import MBIT, Lie, Patch, map_of_sites
 from simulator.report import measure
 from simulator.tcp import Tcp
 from simulator.trust import remembered_signatures
@@ -229,3 +229,11 @@ def test_each_byte_leaves_a_head_with_a_thin_uplink_once():
     world = run(map_, 2, Patch(12_000_000, 96))
     check(world)
     assert measure(world, 0.0, 0.0).ratio.max <= 1.6, "its mates wait for bytes that other sites have long had"
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_patch_enters_a_site_once_although_a_window_takes_seconds(seed):
+    map_ = map_of_sites((3, 3, 3), wan=4 * MBIT, access=16 * MBIT, seed=seed)
+    world = run(map_, seed, Patch(1_700_000, 64, encode_rate=2e6), versions=2, every_s=8.0)
+    check(world)
+    assert measure(world, 0.0, 0.0).copies_in.max < 2 * 1.03

@@ -96,6 +96,17 @@ def test_stealing_works_if_the_origin_does_not_advertise_chunks_that_are_stored_
     assert harness.asked_of()[ORIGIN] <= set(iterate(theirs))
 
 
+@pytest.mark.parametrize(("rate", "steals"), [(1e5, False), (1e6, True)], ids=["two seconds", "a moment"])
+def test_nothing_is_stolen_while_the_pending_requests_keep_the_exit_busy(harness, rate, steals):
+    harness.patch.missing = harness.plan.mine & ~harness.plan.owned
+    origin = harness.peer(ORIGIN)
+    origin.offers.remember(ATTEMPT, ((0, COUNT - 1),))
+    origin.add_request(ATTEMPT, COUNT, b"pending", 200_000, 0.0)
+    origin.path.rate = rate
+    assert origin.has_room()
+    assert bool(harness.asked_of()) == steals
+
+
 def test_nothing_is_stolen_while_the_origin_still_lacks_missing_chunks(harness):
     theirs = harness.plan.mine & ~harness.plan.owned
     harness.patch.missing = theirs

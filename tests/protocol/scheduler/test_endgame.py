@@ -201,3 +201,43 @@ def test_only_a_chunk_that_was_taken_over_can_be_released_and_only_once(plan, pl
     assert plan.release(taken[0])
     assert not plan.mine >> taken[0] & 1
     assert not plan.release(taken[0])
+
+
+@pytest.fixture
+def behind(plan):
+    """The last five chunks of a relay at another site that is a little behind this one, three seconds in."""
+    theirs = plan.mine & ~plan.owned
+    plan.imports = {OTHER: theirs, plan.assignment.me: bits_of(list(iterate(plan.mine & plan.owned))[:5])}
+    plan.progress.last_arrival_s = 3.0
+    return bits_of(list(iterate(theirs))[-5:])
+
+
+@pytest.mark.parametrize(("window", "is_stolen"), [(4, True), (5, False)])
+def test_chunks_that_fit_their_relays_window_are_not_stolen(plan, behind, window, is_stolen):
+    plan.imports[OTHER] |= 1 << COUNT
+    assert (steal(plan, behind, random.Random(1), 3.0, {}, window)[0] is not None) == is_stolen
+
+
+def test_a_slow_relay_loses_even_the_chunks_in_its_window(plan, behind):
+    assert steal(plan, behind, random.Random(1), 3.0, {OTHER: 0}, COUNT)[0] is not None
+
+
+def test_a_pause_shorter_than_a_chunks_transfer_does_not_start_the_endgame(plan, behind):
+    plan.imports[OTHER] |= 1 << COUNT
+    plan.progress.mean_transfer_s = 4 * ENDGAME_S
+    assert steal(plan, behind, random.Random(1), 3.0 + 3 * ENDGAME_S, {}, COUNT) == (None, False)
+    assert steal(plan, behind, random.Random(1), 3.0 + 4 * ENDGAME_S, {}, COUNT)[0] is not None
+
+
+def test_a_thief_stops_asking_for_a_chunk_that_the_exit_has_sent_to_another_node(plan):
+    own = next(iterate(plan.mine & plan.owned))
+    stolen, _ = steal(plan, plan.mine & ~plan.owned, random.Random(1), 0.0, {})
+    plan.note_refusal(stolen, 0.0, is_sent_out=False)
+    assert plan.owned >> stolen & 1
+    for ordinal in (own, stolen):
+        plan.note_refusal(ordinal, 0.0, is_sent_out=True)
+    assert plan.owned & bits_of([own, stolen]) == 1 << own, "its own chunk has no other way into the site"
+    assert (
+        steal(plan, 1 << stolen, random.Random(1), WARM_UP_S + REFUSED_S, {plan.assignment.importer(stolen): 0})[0]
+        == stolen
+    )

@@ -6,6 +6,7 @@ from support.protocol.relay import ATTEMPT, COUNT, NEIGHBOR, ORIGIN, Harness
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.scheduler.endgame import AGAIN_S
 from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S
+from patchswarm.protocol.swarm.request_window import MIN_WINDOW_BYTES
 from patchswarm.protocol.wire.messages import Cancel, Request
 
 
@@ -223,3 +224,36 @@ def test_duplicate_requests_are_cancelled_when_the_chunk_arrives(harness, others
     assert len(harness.sent) == 1, "once"
     assert queue[0] not in harness.patch.asked, "it can be requested again if the store loses it"
     assert len(slow.requests) == len(queue) - 1, "the other requests are still pending"
+
+
+@pytest.fixture
+def sent(harness, others, request):
+    """A `queue` of chunks that take a second each, and are so small that the sender's kernel has them all."""
+    harness.patch.entry = lambda ordinal: (b"%032d" % ordinal, MIN_WINDOW_BYTES // 4)
+    ordinals = request.getfixturevalue("queue")
+    others[0].path.rate = MIN_WINDOW_BYTES / 4
+    return ordinals
+
+
+@pytest.mark.parametrize(("transfer_s", "moves"), [(2.0, False), (0.9, True)], ids=["on time", "overdue"])
+def test_a_chunk_that_was_sent_is_requested_again_only_if_it_is_overdue(harness, sent, transfer_s, moves):
+    harness.plan.progress.mean_transfer_s = transfer_s
+    assert bool(moved(harness)[0]) == moves
+
+
+def test_a_chunk_that_was_not_sent_moves_although_it_is_on_time(harness, queue):
+    harness.plan.progress.mean_transfer_s = 2.0
+    assert moved(harness)[0]
+
+
+def test_overdue_small_chunks_move_to_the_exit(harness, others, sent):
+    _, quick = others
+    quick.path.goodput = 0.0
+    origin = harness.peer(ORIGIN)
+    origin.path.goodput = 10e6
+    origin.offers.remember(ATTEMPT, ((0, COUNT - 1),))
+    assert moved(harness)[0] == [(origin.number, ordinal) for ordinal in sent[:0:-1]]
+
+
+def test_a_claim_cancels_no_request_whose_chunk_was_sent(harness, sent):
+    assert not harness.rebalancer.cancel_queued(harness.patch, bits_of(sent))
