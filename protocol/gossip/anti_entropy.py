@@ -31,6 +31,10 @@ second, so news spreads within a few rounds without a message per second on ever
 COMPARED_EVERY: Final = 8
 """Every peer is compared at least once in this many seconds, however many there are."""
 
+NEWS_TICKS: Final = 2
+"""For this many ticks after a node's set has changed, pushes are probably still in flight. A peer that agreed last time
+and differs now is then only compared again, which saves the 2 kB of bucket sums."""
+
 _INVENTORY_MAX: Final = 1800
 _PULL_MAX: Final = 1024
 _HEADERS_MAX: Final = 256
@@ -72,7 +76,9 @@ class AntiEntropy:
         self._taken: dict[int, int] = {}  # connection -> object bytes received since the last tick
         self._given: dict[int, int] = {}  # connection -> object bytes sent since the last tick
         self._differing: set[int] = set()  # connections whose set differed since the last tick
+        self._agreeing: set[int] = set()  # connections whose last summary equalled this node's
         self._turn = 0
+        self._news_until = 0  # the turn until which this node's set counts as just changed
         self._first_pull_s: dict[bytes, float] = {}  # by body digest
         self._untold: dict[int, dict[str, list[bytes]]] = {}  # connection -> stream -> expired headers still to push
         self.needed_by_peers: Callable[[str], list[bytes]] = lambda _: []
@@ -96,10 +102,13 @@ class AntiEntropy:
         match message:
             case Summary() | Buckets() | Inventory() if self._first.leaves_out(peer):
                 pass
+            case Summary() if message.digest == self._set_of(peer).summary():
+                self._agreeing.add(peer.number)
             case Summary():
-                if message.digest != self._set_of(peer).summary():
-                    self._differing.add(peer.number)
+                if peer.number not in self._agreeing or self._turn >= self._news_until:
                     self._send(peer, Buckets(self._set_of(peer).sums()))
+                self._agreeing.discard(peer.number)
+                self._differing.add(peer.number)
             case Buckets():
                 self._differing.add(peer.number)
                 mine = self._set_of(peer)
@@ -193,6 +202,7 @@ class AntiEntropy:
         for peers in self._waiting.values():
             peers.discard(peer.number)
         self._untold.pop(peer.number, None)
+        self._agreeing.discard(peer.number)
 
     def _compare(self, peer: PeerState, inventory: Inventory) -> None:
         theirs = set(inventory.digests)
@@ -223,6 +233,7 @@ class AntiEntropy:
         name = object_digest(data, type(new))
         self._first.learned(new, is_from_peer=peer is not None)
         if not isinstance(new, Beacon):
+            self._news_until = self._turn + NEWS_TICKS
             self._emit(Persist(kind, name, data))
         sender = peer.number if peer else -1
         others = [other for other in self._peers.values() if other.number != sender and other.record is not None]

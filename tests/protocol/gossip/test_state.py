@@ -11,7 +11,7 @@ from support.examples import examples
 from support.protocol.versions import Publisher, body, header, key_of, membership, node_record, raw
 
 from patchswarm.protocol.errors import MessageError, SignatureError
-from patchswarm.protocol.gossip.anti_entropy import COMPARED_EACH_TURN, COMPARED_EVERY
+from patchswarm.protocol.gossip.anti_entropy import COMPARED_EACH_TURN, COMPARED_EVERY, NEWS_TICKS
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.swarm.effects import Forget, Persist, Send
@@ -356,6 +356,25 @@ def test_where_sets_differed_the_next_second_compares_again_and_then_no_more(wor
     node.spread.handle_message(node.links[link], word, 1.5)
     assert link in compared(node, 2)
     assert link not in compared(node, 3)
+
+
+@pytest.mark.parametrize(
+    ("has_agreed", "ticks", "answers"),
+    [(True, 0, [False, True]), (True, NEWS_TICKS, [True, True]), (False, 0, [True, True])],
+    ids=["news in flight", "old news", "new peer"],
+)
+def test_bucket_sums_wait_for_a_second_mismatch_only_while_news_is_in_flight(has_agreed, ticks, answers):
+    node = with_links(1)
+    summary = Summary(node.gossip.summary())
+    if has_agreed:
+        node.spread.handle_message(node.links[0], summary, 0.0)
+    node.spread.publish(ObjectKind.NODE, node_record(CA, key_of("other")), 0.0)
+    for second in range(ticks):
+        node.spread.tick(second)
+    node.sent()
+    for is_answered in answers:
+        node.spread.handle_message(node.links[0], summary, ticks)
+        assert node.sent() == [Buckets(node.gossip.sums())] * is_answered
 
 
 def test_a_nodes_own_record_reaches_every_peer_without_a_comparison():
