@@ -511,8 +511,8 @@ class DataConnection(asyncio.BufferedProtocol):
                     self._capped_at_s = self._read_at_s
                 if self._reading.is_under_way:
                     self._probe()
-            elif self._reading.queue_s > NEAR_S and self._reading.limited_s == before.limited_s:
-                self._queued_at_s = self._read_at_s  # a slow link, and not a slow receiver
+            elif _fills_local_link(before, self._reading):
+                self._queued_at_s = self._read_at_s
         self._check_path(self._reading)
         return True
 
@@ -568,3 +568,9 @@ class DataConnection(asyncio.BufferedProtocol):
         """Abort the connection and discard any queued data."""
         if self._transport is not None:
             self._transport.abort()
+
+
+def _fills_local_link(before: Reading, now: Reading) -> bool:
+    """Whether a near path has a queue. A slow receiver, or an idle one's delayed acknowledgment, only looks like it."""
+    is_busy = now.acked_bytes - before.acked_bytes > LARGE_BYTES
+    return is_busy and now.queue_s > NEAR_S and now.limited_s == before.limited_s

@@ -296,12 +296,14 @@ async def test_unsent_data_in_the_kernel_is_limited_on_wan_paths(head, member, m
 
 
 @pytest.mark.parametrize(
-    ("rtt_s", "limited_s", "is_full"),
-    [(0.05, 0.0, True), (0.05, 0.05, False), (0.002, 0.0, False)],
-    ids=["a slow link", "a slow receiver", "a fast link"],
+    ("rtt_s", "acked", "limited_s", "is_full"),
+    [(0.05, 10**5, 0.0, True), (0.05, 10**5, 0.05, False), (0.002, 10**8, 0.0, False), (0.04, 0, 0.0, False)],
+    ids=["a slow link", "a slow receiver", "a fast link", "an idle link"],
 )
-async def test_a_local_path_with_a_queue_gets_no_more_connections(head, member, monkeypatch, rtt_s, limited_s, is_full):
-    readings = (Reading(rtt_s, 0.0002, 0, limited_s=limited_s * look) for look in itertools.count())
+async def test_a_local_path_with_a_queue_gets_no_more_connections(
+    head, member, monkeypatch, rtt_s, acked, limited_s, is_full
+):
+    readings = (Reading(rtt_s, 0.0002, 0, acked * look, limited_s=limited_s * look) for look in itertools.count())
     monkeypatch.setattr(connection_module, "read", lambda _: next(readings))
     connection = connections_of(head)[0]
     connection._sent_at_s, connection._queued_at_s, connection._reading = time.monotonic(), 0.0, None
