@@ -59,6 +59,8 @@ _LEAST_PERIOD_S: Final = 1.0
 _RUN_S: Final = 2.0
 """A run is written, and offered to partners, only when it is complete. So it should take no longer than this."""
 _LEAST_LONE: Final = 4
+_LONE_RUNS: Final = 64
+"""The first runs of a lone host are at most this small a part of the model. Partners that come later wait for them."""
 _RUNS_EACH: Final = 16
 """A model has at least this many runs for each joiner, so that little of it is claimed at a time."""
 _LONE_IMPORTS: Final = 3
@@ -520,7 +522,9 @@ class BlockTrade:
 
     def _run_blocks(self) -> int:
         most, timely = max(self.window // 2, 1), int(self._import_rate * _RUN_S)
-        return min(most, self._share(), max(timely, 1)) if self.partners else min(most, max(timely, _LEAST_LONE))
+        if self.partners:
+            return min(most, self._share(), max(timely, 1))
+        return min(most, max(timely, min(len(self._have) // _LONE_RUNS, _LEAST_LONE), 1))
 
     def _start(self, unowned: bitarray) -> int:
         """Return the next block to import. Continuing in order reuses the chunks of the patches being applied."""

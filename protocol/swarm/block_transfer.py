@@ -41,6 +41,9 @@ _WORK_S: Final = 0.03
 _RATE_S: Final = 0.5
 """The time over which a rate is averaged."""
 
+_LEAST_PER_PARTNER: Final = 2
+"""With only one request, the partner's link would idle while its block is verified and the next is requested."""
+
 _LEAST_TRADED: Final = 8
 """The blocks requested from all partners at a time, until their rate calls for more."""
 
@@ -60,7 +63,16 @@ STALL_S: Final = 6.0
 """A peer that sends nothing for this long has stalled, unless it has answered after a stall before."""
 
 SLOW_S: Final = 10.0
-"""After this long, an idle holder is asked for the block too. If it delivers first, such holders are preferred."""
+"""After this long, a slow block is requested from an idle holder too. If that delivers first, others are preferred."""
+
+_OVERTAKEN: Final = 32
+"""A block is slow once this many others have come since its request, or none has for SLOW_S per sender.
+
+Its age alone says nothing: on a full link every block takes long, and a second copy only delays the others.
+"""
+
+_SLOW_GAIN: Final = 2.0
+"""The idle holder must have sent its last block this many times as fast."""
 
 
 @dataclass(slots=True)
@@ -101,6 +113,7 @@ class _PendingBlock:
     deadline_s: float
     asked_s: float
     heard_s: float
+    arrivals: int  # the count of all blocks when it was requested
     is_doubled: bool = False
     is_whole: bool = False
 
@@ -127,6 +140,7 @@ class BlockTransfer:
         self._load = Counter[int]()  # their number, by connection
         self._paces: dict[int, _Pace] = {}
         self._trade_pace = _Pace()
+        self._arrivals, self._arrived_s = 0, -math.inf  # the count of good blocks, and the time of the last
         self._heard_s: dict[int, float] = {}  # connection -> when part of a block last came
         self._watch = SilenceWatch(peers, self._heard_s, emit)
         self._serving: dict[int, int] = {}  # blocks being sent, by connection
@@ -275,7 +289,7 @@ class BlockTransfer:
         room, burst = window - len(wanted.blocks), max(window // _BURSTS, 1)
         if room < burst or not trade.hopeful:
             return
-        least = max(BLOCKS_PER_PEER // len(trade.partners), 1)
+        least = max(BLOCKS_PER_PEER // len(trade.partners), _LEAST_PER_PARTNER)
         for number in sorted(trade.hopeful - self._stalled.keys(), key=lambda each: self._took_s(each, now_s)):
             peer = self._peers[number]
             free = self._room(peer, least)
@@ -367,7 +381,9 @@ class BlockTransfer:
 
     def _send_request(self, peer: PeerState, block: int, wanted: _Wanted, now_s: float) -> None:
         number, self._next = self._next, (self._next + 1) % 2**31
-        self._requests[peer.number, number] = _PendingBlock(wanted, block, now_s + SILENCE_S, now_s, now_s)
+        self._requests[peer.number, number] = _PendingBlock(
+            wanted, block, now_s + SILENCE_S, now_s, now_s, self._arrivals
+        )
         self._load[peer.number] += 1
         wanted.unasked.discard(block)
         self._emit(Send(peer.number, BlockRequest(number, wanted.manifest, block, wanted.pin)))
@@ -428,6 +444,11 @@ class BlockTransfer:
         wanted = self._requests[number, request].wanted
         return sum(each.wanted is wanted and not each.is_whole for each in self._requests.values())
 
+    def is_receiving(self, asked_before_s: float, now_s: float) -> bool:
+        """Whether a request from before that time is still open at a peer whose bytes keep coming."""
+        asked = (number for (number, _), pending in self._requests.items() if pending.asked_s < asked_before_s)
+        return any(now_s - self._heard_s.get(number, -math.inf) < STALL_S for number in asked)
+
     def note_progress(self, number: int, now_s: float) -> None:
         """Extend the deadlines of all requests on a connection, because part of a block has arrived on it."""
         if number not in self._watch.silent and self._stalled.pop(number, None) is not None:
@@ -462,6 +483,7 @@ class BlockTransfer:
             wanted = pending.wanted
             wanted.blocks.discard(pending.block)
             wanted.unasked.discard(pending.block)
+            self._arrivals, self._arrived_s = self._arrivals + 1, now_s
             self._busy_since_s.pop(number, None)
             self._paces.setdefault(number, _Pace()).add(now_s - pending.asked_s, now_s)
             if wanted.trade is not None:
@@ -515,14 +537,20 @@ class BlockTransfer:
                 if is_partner or self.can_spare(number, pending.wanted.manifest):
                     self._pass_over(number, now_s)
         self.request(now_s)
+        senders = len(+self._load)  # they may share this node's link, and then finish their blocks together
         for pending in list(self._requests.values()):
-            if not pending.is_doubled and now_s >= max(pending.asked_s + SLOW_S, self._idle_until_s):
+            if self._arrivals - pending.arrivals >= _OVERTAKEN:
+                slow_s = pending.asked_s + SLOW_S
+            else:
+                slow_s = max(pending.asked_s, self._arrived_s) + senders * SLOW_S
+            if not pending.is_doubled and now_s >= max(slow_s, self._idle_until_s):
                 self._double(pending, now_s)
 
     def _double(self, pending: _PendingBlock, now_s: float) -> None:
         wanted = pending.wanted
         sources = (peer for peer in self._sources_of(wanted) if _offers(peer, wanted, pending.block))
-        idle = (peer for peer in sources if not self._load[peer.number])
+        most_s = (now_s - pending.asked_s) / _SLOW_GAIN
+        idle = (peer for peer in sources if not self._load[peer.number] and self._took_s(peer.number, now_s) <= most_s)
         holder = next((peer for peer in idle if wanted.trade or self._advertises(peer, wanted.manifest)), None)
         if holder is not None and pending.block in wanted.blocks:
             self._send_request(holder, pending.block, wanted, now_s)

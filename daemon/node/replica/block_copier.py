@@ -35,7 +35,7 @@ from .replica import Replica
 from .version_reader import Reading
 
 STALL_S: Final = 15.0
-"""After this long without a block, other sites are asked too. After as long again, the attempt ends."""
+"""After this long with no block made or arriving, other sites are asked too. After as long again, the attempt ends."""
 
 REFUSED_S: Final = 0.1
 """Pause after no copy gave some blocks. Peers may be about to commit their version, or the next one."""
@@ -301,7 +301,9 @@ class BlockCopier:
 
     def _check_progress(self, extra_s: float = 0.0) -> None:
         """Turn to other sites if this one has stalled. Raises StorageError if they have too."""
-        if time.monotonic() - self._progress_s <= STALL_S + extra_s:
+        now_s, due_s = time.monotonic(), self._progress_s + STALL_S + extra_s
+        # Later requests do not count, or blocks that come but cannot be used would keep the attempt going.
+        if now_s <= due_s or self._driver.swarm.blocks.is_receiving(due_s, now_s):
             return
         if not self._is_near():
             raise StorageError(f"no connected peer serves blocks of version {self.order(self._copy.manifest)[1]}")

@@ -56,6 +56,12 @@ def test_runs_grow_only_on_a_link_that_completes_them_soon(joiner, took_s, block
     assert len(joiner.run(took_s).blocks) == blocks
 
 
+def test_the_first_of_several_joiners_claims_little_of_a_small_model():
+    joiner = Joiner(bitarray(64))
+    assert [run and run.blocks for run in (joiner.run() for _ in range(4))] == [[0], [1], [2], None]
+    assert len(Joiner(bitarray(256)).run().blocks) == 4
+
+
 def test_nothing_is_imported_until_the_peers_without_a_copy_have_answered(joiner):
     for peer in joiner.peers.values():
         joiner.trade.greet(peer)

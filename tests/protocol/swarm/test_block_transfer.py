@@ -171,6 +171,40 @@ def test_a_slow_holder_is_overtaken_and_then_asked_only_when_no_other_is_left(wo
     assert [peer for peer, _, _ in world.requests()] == [slow]
 
 
+def test_a_block_is_not_requested_twice_while_the_other_holder_s_blocks_are_as_slow(world):
+    world.blocks.site = "far from both"
+    world.blocks.want(MANIFEST, [0, 1], 0.0)
+    (slow, _, _), (other, request, _) = world.requests()
+    world.blocks.arrived(other, request, 1.5 * SLOW_S, good=True)
+    for at_s, again in (2.5 * SLOW_S, []), (4 * SLOW_S, [other]):
+        world.blocks.note_progress(slow, at_s)
+        world.blocks.tick(at_s)
+        assert [peer for peer, _, _ in world.requests()] == again
+
+
+@pytest.mark.parametrize(("others", "is_doubled"), [(4, False), (40, True)])
+def test_while_other_blocks_arrive_a_block_is_requested_twice_only_if_many_have_passed_it(world, others, is_doubled):
+    world.blocks.site = "far from both"
+    world.blocks.want(MANIFEST, [0], 0.0)
+    [(slow, _, _)] = world.requests()
+    for block in range(1, others + 1):
+        world.blocks.want(MANIFEST, [block], SLOW_S - 1)
+        [(other, request, _)] = world.requests()
+        world.blocks.arrived(other, request, SLOW_S - 1, good=True)
+    world.blocks.note_progress(slow, SLOW_S)
+    world.blocks.tick(SLOW_S)
+    assert bool(world.requests()) == is_doubled
+
+
+def test_only_the_bytes_for_an_early_request_count_as_receiving(world):
+    world.blocks.want(MANIFEST, [0], 5.0)
+    assert not world.blocks.is_receiving(6.0, 7.0)
+    world.blocks.note_progress(HOLDS_TOO, 20.0)
+    assert world.blocks.is_receiving(6.0, 21.0)
+    assert not world.blocks.is_receiving(4.0, 21.0)
+    assert not world.blocks.is_receiving(6.0, 20.0 + STALL_S)
+
+
 def test_a_stalled_holder_is_passed_over_until_it_answers_and_is_then_given_time(world):
     del world.peers[EMPTY]
     world.blocks.want(MANIFEST, [0], 0.0, within_site=True)

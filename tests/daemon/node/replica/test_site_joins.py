@@ -1,6 +1,8 @@
 """What a join and an outage cost: bytes across sites, and bytes written."""
 
 import asyncio
+import math
+from types import SimpleNamespace
 
 import pytest
 from daemon.nodes import free_port
@@ -179,6 +181,16 @@ async def test_a_neighbor_that_serves_no_block_is_passed_although_steps_keep_com
         await run.step(neighbor)
         await asyncio.sleep(1)
     assert host.node.replicas["s"].slots.slots()
+
+
+def test_a_refusal_does_not_end_a_join_while_a_slow_block_is_arriving():
+    copier = object.__new__(block_copier.BlockCopier)
+    copier._progress_s, copier._has_stalled, copier._is_near = -math.inf, False, lambda: True
+    for is_receiving in True, False:
+        blocks = SimpleNamespace(is_receiving=lambda *_, answer=is_receiving: answer)
+        copier._driver = SimpleNamespace(swarm=SimpleNamespace(blocks=blocks))
+        copier._check_progress()
+        assert copier._has_stalled != is_receiving
 
 
 @pytest.mark.slow
