@@ -76,7 +76,7 @@ class AntiEntropy:
         self._taken: dict[int, int] = {}  # connection -> object bytes received since the last tick
         self._given: dict[int, int] = {}  # connection -> object bytes sent since the last tick
         self._differing: set[int] = set()  # connections whose set differed since the last tick
-        self._agreeing: set[int] = set()  # connections whose last summary equalled this node's
+        self._agreeing: set[int] = set()  # connections that agreed last time, and that pushes should keep up to date
         self._turn = 0
         self._news_until = 0  # the turn until which this node's set counts as just changed
         self._first_pull_s: dict[bytes, float] = {}  # by body digest
@@ -93,6 +93,7 @@ class AntiEntropy:
 
     def add_hello_record(self, peer: PeerState, record: bytes, now_s: float) -> None:
         """Add the node record from a peer's Hello."""
+        self._agreeing.clear()  # no push carries this record to the other peers
         self._take(peer, ObjectKind.NODE, record, now_s)
 
     def handle_message(self, peer: PeerState, message: Message, now_s: float) -> None:
@@ -245,6 +246,8 @@ class AntiEntropy:
         elif peer is None:
             for other in others:  # created here: pushing saves everyone a pull or a comparison
                 self._send(other, Object(kind, data))
+        elif isinstance(new, NodeRecord) and new.node_key != peer.node_key:
+            self._agreeing.clear()  # it is spreading by comparisons, which must not wait
         for waiting in self._waiting.pop(name, ()):
             if waiting in self._peers and peer is not None:
                 self._send(self._peers[waiting], Object(kind, data))

@@ -377,6 +377,20 @@ def test_bucket_sums_wait_for_a_second_mismatch_only_while_news_is_in_flight(has
         assert node.sent() == [Buckets(node.gossip.sums())] * is_answered
 
 
+@pytest.mark.parametrize("is_hello", [True, False], ids=["hello", "second hand"])
+def test_a_record_that_nobody_pushes_is_compared_at_once(is_hello):
+    node, record = with_links(2), node_record(CA, key_of("other"))
+    summary = Summary(node.gossip.summary())
+    node.spread.handle_message(node.links[0], summary, 0.0)
+    if is_hello:
+        node.links[1].node_key = raw(key_of("other"))
+        node.spread.add_hello_record(node.links[1], record, 0.0)
+    else:
+        node.spread.handle_message(node.links[1], Object(ObjectKind.NODE, record), 0.0)
+    node.spread.handle_message(node.links[0], summary, 0.0)
+    assert node.sent() == [Buckets(node.gossip.sums())]
+
+
 def test_a_nodes_own_record_reaches_every_peer_without_a_comparison():
     node = with_links(50)
     node.spread.publish(ObjectKind.NODE, node_record(CA, key_of("n")), 0.0)
