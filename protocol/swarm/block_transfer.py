@@ -41,9 +41,6 @@ _WORK_S: Final = 0.03
 _RATE_S: Final = 0.5
 """The time over which a rate is averaged."""
 
-_LEAST_PER_PARTNER: Final = 2
-"""With only one request, the partner's link would idle while its block is verified and the next is requested."""
-
 _LEAST_TRADED: Final = 8
 """The blocks requested from all partners at a time, until their rate calls for more."""
 
@@ -289,7 +286,7 @@ class BlockTransfer:
         room, burst = window - len(wanted.blocks), max(window // _BURSTS, 1)
         if room < burst or not trade.hopeful:
             return
-        least = max(BLOCKS_PER_PEER // len(trade.partners), _LEAST_PER_PARTNER)
+        least = max(BLOCKS_PER_PEER // len(trade.partners), 1)
         for number in sorted(trade.hopeful - self._stalled.keys(), key=lambda each: self._took_s(each, now_s)):
             peer = self._peers[number]
             free = self._room(peer, least)
