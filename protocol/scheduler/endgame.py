@@ -312,7 +312,7 @@ class RequestRebalancer:
         ends = _is_last_few(patch)
         waits_long = ends and queued.left_s > LONG_S
         is_on_time = min(queued.left_s, now_s - pending.sent_at_s) < plan.progress.mean_transfer_s
-        may_use_exit = queued.is_sent and queued.left_s > LONG_S
+        may_use_exit = queued.is_sent and queued.left_s > LONG_S and not plan.origin.is_source(queued.peer)
         spared = (
             plan.timers.refused_until_s.get(pending.ordinal, 0.0) > now_s
         )  # the origin's site has sent it out already

@@ -246,13 +246,16 @@ def test_a_chunk_that_was_not_sent_moves_although_it_is_on_time(harness, queue):
     assert moved(harness)[0]
 
 
-def test_overdue_small_chunks_move_to_the_exit(harness, others, sent):
-    _, quick = others
+@pytest.mark.parametrize("shares_uplink", [False, True])
+def test_overdue_small_chunks_move_to_the_exit_unless_they_come_from_its_site(harness, others, sent, shares_uplink):
+    slow, quick = others
+    if shares_uplink:
+        harness.plan.origin.sites |= {slow.site}
     quick.path.goodput = 0.0
     origin = harness.peer(ORIGIN)
     origin.path.goodput = 10e6
     origin.offers.remember(ATTEMPT, ((0, COUNT - 1),))
-    assert moved(harness)[0] == [(origin.number, ordinal) for ordinal in sent[:0:-1]]
+    assert moved(harness)[0] == [(origin.number, ordinal) for ordinal in sent[:0:-1] if not shares_uplink]
 
 
 def test_a_claim_cancels_no_request_whose_chunk_was_sent(harness, sent):
