@@ -95,6 +95,7 @@ async def run(head, root, monkeypatch):
         monkeypatch.setattr(module, name, PATIENCE_S / 3)
     patient_peers.apply(monkeypatch.setattr)
     monkeypatch.setattr(version_reader, "_MOST_BLOCKS", 4)  # runs of two blocks
+    monkeypatch.setattr(block_trade, "_LONE_RUNS", 1)  # from the first on
     monkeypatch.setattr(PartialCopy, "write_all", counted)
     made = Run(head, root)
     sizes = made.written
