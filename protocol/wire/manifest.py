@@ -35,7 +35,7 @@ FOLLOWERS_REVISION: Final = 3
 COUNTING_REVISION: Final = 4
 """From this revision on, a node's gossip window counts versions instead of version numbers."""
 TRADING_REVISION: Final = 5
-"""From this revision on, joining nodes trade blocks, and a node accepts more block requests at a time."""
+"""From this revision on, joining nodes trade blocks, and a node takes compressed blocks and more requests at a time."""
 REVISION: Final = 5
 """This release's revision of format 1. The first release is revision 0: it ignores extra fields, but it closes a
 connection on a message type that it does not know."""

@@ -26,6 +26,7 @@ from ....protocol.wire.messages import BlockPiece, BlockRequest
 from ....storage.verify import DIGEST_BYTES
 from ...runtime.threads import finish, within
 from .block_uploader import BlockUploader, is_slow
+from .data.block_compression import decompress_block
 from .data.sealed_blocks import Awaited, BlockKeys, open_block
 
 if TYPE_CHECKING:
@@ -77,9 +78,15 @@ class _Job:
         data = open_block(key, memoryview(arrival.body), buffer) if key else arrival.body
         if data is None:
             return None
-        if is_good := self.digests.startswith(digest(data), DIGEST_BYTES * arrival.block):
-            self.store(arrival.block, data)
-        return is_good
+        if not self._matches(arrival.block, data):
+            data = decompress_block(data)
+            if data is None or not self._matches(arrival.block, data):
+                return False
+        self.store(arrival.block, data)
+        return True
+
+    def _matches(self, block: int, data: Body) -> bool:
+        return self.digests.startswith(digest(data), DIGEST_BYTES * block)
 
     def take_batch(self) -> list[_Arrival]:
         """Return the blocks that have collected, and begin a new batch."""

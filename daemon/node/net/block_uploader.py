@@ -1,17 +1,19 @@
 """Upload 4 MiB blocks of a version's files.
 
-One job in a thread reads a block into a buffer, verifies it and encrypts it into another. A data connection sends it
-from there. Without a key or such a connection, a block goes over TLS in pieces.
+One job in a thread reads a block into a buffer, verifies it, compresses it for a slow link, and encrypts it into
+another. A data connection sends it from there. Without a key or such a connection, a block goes over TLS in pieces.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from weakref import WeakSet
 
 import structlog
 
@@ -19,9 +21,12 @@ from ....protocol.swarm.core import Swarm
 from ....protocol.swarm.effects import ServeBlock
 from ....protocol.wire.encryption import TAG_BYTES, unfilled
 from ....protocol.wire.layout import BLOCK_BYTES
+from ....protocol.wire.manifest import TRADING_REVISION
 from ....protocol.wire.messages import PIECE_BYTES, BlockPiece, BlockReject, Reason
+from .data.block_compression import compress_block, is_worthwhile
 from .data.sealed_blocks import KEY_BYTES, frame_name, seal_block
 from .data.uploader import DRAIN_S
+from .dial_policy import is_loopback
 
 if TYPE_CHECKING:
     from .data.chunk_io import ChunkIo
@@ -92,6 +97,7 @@ class BlockUploader:
         self._room = max(SENT_AT_ONCE, chunk_io.upload_bytes // BLOCK_BYTES)
         self._requests: dict[Peer, _Requests] = {}
         self._throttled = asyncio.Lock()
+        self._fast: WeakSet[Peer] = WeakSet()  # the peers whose links take blocks too fast for compression to pay
 
     @property
     def is_busy(self) -> bool:
@@ -167,17 +173,25 @@ class BlockUploader:
         try:
             if key:
                 await peer.uploader.first_connection()
-            data = await self._read(peer, manifest, block, key if self._may_seal(peer, key) else b"", pin=pin)
+            await self._priority.let_steps_pass()
+            began_s, compress = time.monotonic(), self._compresses(peer)
+            read = partial(self._read, peer, manifest, block, pin=pin, compress=compress)
+            data, read_s = await read(key if self._may_seal(peer, key) else b""), time.monotonic()
             if isinstance(data, Sealed):
                 size = len(data.body) - TAG_BYTES
                 if await peer.uploader.send_block(frame_name(key), data.body, turn):
                     self.count_sent(peer, size)
-                    return
-                data = await self._read(peer, manifest, block, b"", pin=pin)
+                else:
+                    data = await read(b"")
+            if data is None:
+                peer.send(BlockReject(request, Reason.MISSING))
+                return
             if isinstance(data, bytes):
                 await self._send_pieces(peer, request, data)
+            if is_worthwhile(read_s - began_s, time.monotonic() - read_s, was_compressed=compress):
+                self._fast.discard(peer)
             else:
-                peer.send(BlockReject(request, Reason.MISSING))
+                self._fast.add(peer)
         except TimeoutError:
             peer.close()  # it is not reading, and holds memory that others need
         except OSError:
@@ -189,17 +203,26 @@ class BlockUploader:
     def _may_seal(self, peer: Peer, key: bytes) -> bool:
         return len(key) == KEY_BYTES and bool(peer.lanes) and not is_slow(self._chunk_io.limits.upload)
 
-    async def _read(self, peer: Peer, manifest: bytes, block: int, key: bytes, *, pin: bool) -> Block | None:
+    def _compresses(self, peer: Peer) -> bool:
+        """Whether a peer's next block is compressed. Raises OSError if the peer is gone."""
+        if peer in self._fast or is_loopback(peer.remote[0]):
+            return False
+        state = self._swarm.peers.get(peer.number)
+        return state is not None and state.speaks(TRADING_REVISION)
+
+    async def _read(
+        self, peer: Peer, manifest: bytes, block: int, key: bytes, *, pin: bool, compress: bool
+    ) -> Block | None:
         """Return a verified block, sealed if there is a key. Raises OSError if the peer is gone."""
 
         async def run(read: BlockingRead) -> Block | None:
             if peer.is_closed:  # so are the threads, if this node is stopping
                 return None
             take = partial(self._chunk_io.buffers.take, BLOCK_BYTES + TAG_BYTES)
+            read = partial(_compressed, read) if compress else read
             job = partial(_seal, key, read, take(), take()) if key else partial(_copy, read, take())
             return await self._chunk_io.block_threads.do(job)
 
-        await self._priority.let_steps_pass()
         if peer.is_closed:
             raise ConnectionResetError("the connection is gone")
         data = await self.read(manifest, block, pin=pin, run=run)
@@ -218,6 +241,11 @@ class BlockUploader:
 def is_slow(rate_limit: float) -> bool:
     """Whether blocks go over TLS in pieces under this rate limit."""
     return 0 < rate_limit < _WHOLE_BLOCK_RATE
+
+
+def _compressed(read: BlockingRead, buffer: memoryview) -> bytes | memoryview | None:
+    data = read(buffer)
+    return None if data is None else compress_block(data)
 
 
 def _seal(key: bytes, read: BlockingRead, plain: memoryview, buffer: memoryview) -> Sealed | None:

@@ -38,6 +38,8 @@ class Lane:
 class Taker:
     """A peer as the driver sees it."""
 
+    remote = "127.0.0.1", 7340
+
     def __init__(self, number, *, takes=True, lanes=0, is_new=False):
         self.number, self.takes, self.lanes = number, takes, [Lane() for _ in range(lanes)]
         self.got, self.is_closed = [], False
@@ -158,3 +160,19 @@ async def test_every_piece_counts_against_the_upload_limit(driver):
     for block in range(2):
         await driver.send(Taker(1), block, bytes(32), block)
     assert driver.left == 6 * [PIECE_BYTES]
+
+
+@pytest.mark.virtual_clock
+async def test_blocks_are_compressed_while_sending_takes_far_longer_than_preparing(driver):
+    async def read(_manifest, _block, *, run, **_):
+        await asyncio.sleep(0.01)
+        return await run(lambda _: BLOCK)
+
+    peer, compressed = Taker(1, lanes=1), []
+    peer.remote, driver.read = ("192.0.2.1", 7340), read
+    driver._swarm.peers = {1: SimpleNamespace(speaks=lambda _: True)}
+    for sent_s in 0.1, 0.02, 0.1, 0.3, 0.1, 0.1:
+        asyncio.get_running_loop().call_later(0.01 + sent_s, peer.lanes[0].room.release)
+        await driver.send(peer, 0, bytes(32), 0, key=KEY)
+        compressed.append(peer.lanes[0].got[-1] != BLOCK)
+    assert compressed == [True, True, False, False, True, True]
