@@ -50,6 +50,8 @@ def _rate(text: str) -> Rate:
 
 def _bare_host(text: str) -> str:
     """Return a name or IP address that has no port, as HOST:PORT spells it. Return "" for any other text."""
+    if ":" in text and not text.startswith("[") and text not in {"::", "::1"}:  # its last group may be meant as a port
+        return ""
     try:
         return format_host(str(ipaddress.ip_address(text[1:-1] if text[:1] + text[-1:] == "[]" else text)))
     except ValueError:
@@ -64,16 +66,16 @@ def expand_listen(default_host: str, default_port: int, text: str) -> str:
     return f"{host}:{default_port}" if (host := _bare_host(text)) else listen_address(text)
 
 
-def _listen(default_host: str, default_port: int, text: str) -> str:
-    address = expand_listen(default_host, default_port, text)
+def _listen(expand: Callable[[str], str], text: str) -> str:
+    address = expand(text)
     if address:
         parse_address(address.removesuffix(":0") + ":1" if address.endswith(":0") else address)
     return address
 
 
 def listen_type(default_host: str, default_port: int) -> Quantity:
-    """Return the type of an address to listen on, as `expand_listen` reads it. "" and port 0 are allowed."""
-    return Quantity("[host]:port", partial(_listen, default_host, default_port))
+    """Return the type of a gateway's or router's address, as `expand_listen` reads it. "" and port 0 are allowed."""
+    return Quantity("[host]:port", partial(_listen, partial(expand_listen, default_host, default_port)))
 
 
 def _status_page(text: str) -> str:
@@ -98,7 +100,11 @@ SIZE: Final = Quantity("size", Size.parse)
 """Bytes, from "16G", "16Gi" or "512MiB"."""
 RATE: Final = Quantity("rate", _rate)
 """Bytes per second, from "2Gbps" or "250MB/s"."""
-PEER_LISTEN: Final = listen_type("0.0.0.0", PEER_PORT)  # noqa: S104
+PEER_LISTEN: Final = Quantity("[host]:port", partial(_listen, listen_address))
+"""HOST:PORT to listen on, or "". ":7340" means every interface; port 0 is allowed.
+
+A host alone would ignore the port of --advertise or of a backup, and a port alone would open every interface.
+"""
 GATEWAY_ADDRESS: Final = "127.0.0.1", 9000
 
 
@@ -147,7 +153,8 @@ def _checked(address: str) -> str:
     try:
         parse_address(address)
     except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+        hint = "; an IPv6 host needs brackets" if address.count(":") > 1 and "[" not in address else ""
+        raise click.BadParameter(f"{error}{hint}") from None
     return address
 
 
@@ -257,7 +264,7 @@ staging = click.option(
 )
 address_list = partial(click.option, multiple=True, metavar="HOST[:PORT]", callback=_dialed)
 advertise = partial(click.option, "--advertise", multiple=True, metavar="HOST[:PORT]", callback=_advertised)
-peer_listen = partial(click.option, type=PEER_LISTEN, metavar="HOST[:PORT]", callback=_fixed_port)
+peer_listen = partial(click.option, type=PEER_LISTEN, metavar="HOST:PORT", callback=_fixed_port)
 json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 json_log = click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
 stream = click.option(

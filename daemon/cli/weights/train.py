@@ -43,8 +43,7 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
 @click.option("--site", help="A new home's location.  [default: the head's]")
 @click.option(
     "--listen",
-    type=options.listen_type("0.0.0.0", 0),  # noqa: S104
-    metavar="HOST[:PORT]",
+    type=options.PEER_LISTEN,
     default=":0",
     help="A new home's address for peer connections. Port 0 is a free one from 20000 to 28999.",
 )
@@ -114,12 +113,14 @@ def train(
                 changes = _changes(seat.home, given, head_site, reconfigure=reconfigure)
                 joining.refresh(seat.home, text, address, changes=changes)
             else:
+                source = click.get_current_context().get_parameter_source("listen")
+                dials_out = proxy and source is click.core.ParameterSource.DEFAULT and not (advertise or no_proxy)
                 enroll = partial(
                     setup.enroll,
                     text,
                     seat.home,
                     site=site or head_site,
-                    listen="" if proxy and listen == ":0" and not (advertise or no_proxy) else _with_port(listen),
+                    listen="" if dials_out else _with_port(listen),
                     advertise=advertise,
                     quiet=True,
                     address=address,

@@ -65,11 +65,9 @@ def test_a_head_that_only_names_its_public_address_listens_where_that_arrives(ru
     ("given", "listen", "address"),
     [
         ("--advertise head.example", "0.0.0.0:7340", "head.example:7340"),
-        ("--advertise 203.0.113.5 --listen 7400", "0.0.0.0:7400", "203.0.113.5:7400"),
-        ("--advertise 2001:db8::1", "[::]:7340", "[2001:db8::1]:7340"),
-        ("--advertise [2001:db8::1] --listen ::", "[::]:7340", "[2001:db8::1]:7340"),
+        ("--advertise 203.0.113.5 --listen :7400", "0.0.0.0:7400", "203.0.113.5:7400"),
+        ("--advertise [2001:db8::1]", "[::]:7340", "[2001:db8::1]:7340"),
         ("--advertise localhost", "localhost:7340", "localhost:7340"),
-        ("--listen 10.0.0.1", "10.0.0.1:7340", "10.0.0.1:7340"),
     ],
 )
 def test_init_takes_a_host_without_a_port(run, tmp_path, given, listen, address):
@@ -78,25 +76,40 @@ def test_init_takes_a_host_without_a_port(run, tmp_path, given, listen, address)
     assert (node.listen, node.addresses) == (listen, (address,))
 
 
-def test_every_address_option_takes_a_host_alone_and_a_port_alone_does_not_expose_a_service():
+def test_only_a_peer_listener_needs_host_and_port_and_a_port_alone_does_not_expose_a_service():
     assert options.PEER_PORT == DEFAULT_PORT
     for given, listen in {"h": "h:9000", "81": "127.0.0.1:81", ":81": "0.0.0.0:81"}.items():
         assert section_of(Config().gateway, {"listen": given}).listen == listen
     services = {"route --listen": 8100, "serve --gateway-listen": 9000}
-    ports = services | {"train --listen": 0}
     for name, command in app.main.commands.items():
         context = click.Context(command)
         for option in command.params:
             flag = option.opts[0]
             if flag.endswith("-listen") and name != "gateway":
                 key = f"{name} {flag}"
-                assert option.process_value(context, "h") == f"h:{ports.get(key, 7340)}", key
-                host = "127.0.0.1" if key in services else "0.0.0.0"
-                assert option.process_value(context, "81") == f"{host}:81", key
+                if key in services:
+                    assert option.process_value(context, "h") == f"h:{services[key]}", key
+                    assert option.process_value(context, "81") == "127.0.0.1:81", key
+                else:
+                    for bare in "h", "10.0.0.1", "::", "[::1]", "81":
+                        with pytest.raises(click.BadParameter, match="write HOST:PORT"):
+                            option.process_value(context, bare)
                 assert option.process_value(context, ":81") == "0.0.0.0:81", key
             elif flag in {"--advertise", "--address", "--seed"} and option.multiple:
                 expected = "h" if flag == "--advertise" else "h:7340"
                 assert option.process_value(context, ["h", "h:1"]) == (expected, "h:1"), name
+
+
+@pytest.mark.parametrize(("name", "flag"), [("init", "advertise"), ("join", "address"), ("restore", "seed")])
+def test_an_ipv6_host_needs_brackets_so_that_a_port_is_not_taken_for_its_last_group(name, flag):
+    context = click.Context(command := app.main.commands[name])
+    (option,) = (each for each in command.params if f"--{flag}" in each.opts)
+    for unclear in "2001:db8::1:7400", "::1:7400", "2001:db8::1":
+        with pytest.raises(click.BadParameter, match="needs brackets"):
+            option.process_value(context, [unclear])
+    port = "" if flag == "advertise" else ":7340"
+    read = option.process_value(context, ["::", "::1", "[2001:db8::1]", "[2001:db8::1]:7400"])
+    assert read == (f"[::]{port}", f"[::1]{port}", f"[2001:db8::1]{port}", "[2001:db8::1]:7400")
 
 
 @pytest.mark.parametrize(("place", "baseline"), [("home", "auto"), ("slot dir", "slot_dir"), ("volume", "slot_dir")])
