@@ -14,6 +14,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 import click
 
@@ -35,6 +36,9 @@ from ..options import ENVIRONMENT_PREFIX
 _POLL_S: Final = 0.1
 _QUIET_POLLS: Final = 100
 _MIRROR_S: Final = 5.0
+_FOLDER_POLLS: Final = 10
+_FAILURES: Final = ("the mirror is unusable", "the head's tokens and rights")
+_ONLY_SLOW: Final = "the store has not answered"
 _LOG_LIMIT_BYTES: Final = 32 << 20
 _LOG_KEPT_BYTES: Final = 8 << 20
 _LOG_CHECK_S: Final = 60.0
@@ -67,14 +71,14 @@ def start(home: Home, bases: Mapping[str, Path], started_s: float, *, as_json: b
             if polls == _QUIET_POLLS:
                 click.echo(f"the daemon is still starting; it logs to {path}", err=True)
             time.sleep(_POLL_S)
-        problems = _mirror_problems(home, config) if child.returncode is None else []
+        problems, has_failed = _try_mirror(home, config) if child.returncode is None else ([], False)
     except BaseException:  # after Ctrl-C, nobody would know its process ID
         child.terminate()
         raise
     if (code := child.poll()) is None:
         for problem in problems:
             click.echo(f"warning: {console.printable(problem)}", err=True)
-        state = "runs without its mirror," if problems else "is ready"
+        state = "runs without its mirror," if has_failed else "is ready"
         text = f"the daemon {state} and logs to {path}; stop it with 'kill {child.pid}'"
         console.print_result({"pid": child.pid, "log": str(path), "problems": problems}, text, as_json=as_json)
         return
@@ -110,29 +114,50 @@ def _trim(log: int) -> None:
             os.write(log, kept)
 
 
-def _mirror_problems(home: Home, config: Config) -> list[str]:
-    """Return why the running daemon cannot use the home's mirror. A head must write to it, and other nodes read it."""
+def _try_mirror(home: Home, config: Config) -> tuple[list[str], bool]:
+    """Return the warnings about the home's mirror, and whether it is known to fail. Only an interruption raises."""
     if not (url := config.mirror.url):
-        return []
-    from ...node.mirror.bucket import Bucket  # the daemon would not have started without obstore
-
+        return [], False
     try:
-        if is_writable(url) and lookup.exists(home.keys / PUBLISHER_KEY):
-            try:
-                save_state(config.local.socket)
-            except UnavailableError:
-                return Client(config.local.socket).node().problems or [_silent(url)]
-        else:
-            asyncio.run(asyncio.wait_for(Bucket(url).check(), _MIRROR_S))
-    except DaemonError as error:
-        return [f"the mirror is unusable: {error}"]
+        problems = _mirror_problems(home, config)
+    except (KeyboardInterrupt, SystemExit):
+        raise
     except TimeoutError:
-        return [_silent(url)]
+        return [f"the mirror {url} has not answered yet; see 'patchswarm status'"], False
+    except BaseException as error:  # a panic in obstore is no Exception
+        return [f"the mirror {url} could not be checked ({type(error).__name__}: {error})"], False
+    return problems, bool(problems)
+
+
+def _mirror_problems(home: Home, config: Config) -> list[str]:
+    """Return why the daemon cannot use the mirror, which a head writes and other nodes read. Raises TimeoutError."""
+    url, address = config.mirror.url, config.local.socket
+    if is_writable(url) and lookup.exists(home.keys / PUBLISHER_KEY):
+        try:
+            save_state(address)
+        except UnavailableError:
+            if problems := _reported_failures(address):
+                return problems
+            raise TimeoutError from None
+    elif urlsplit(url).scheme == "file":  # a hung mount would block a thread, and this process could not exit
+        for _ in range(_FOLDER_POLLS):  # the daemon's own check may still be running
+            if problems := _reported_failures(address):
+                return problems
+            time.sleep(_POLL_S)
+    else:
+        from ...node.mirror.bucket import Bucket
+
+        try:
+            asyncio.run(asyncio.wait_for(Bucket(url).check(), _MIRROR_S))
+        except DaemonError as error:
+            return [f"the mirror is unusable: {error}"]
     return []
 
 
-def _silent(url: str) -> str:
-    return f"the mirror {url} has not answered yet; see 'patchswarm status'"
+def _reported_failures(address: Path) -> list[str]:
+    """Return those of the daemon's problems that tell of a failed request to its mirror."""
+    problems = Client(address).node().problems
+    return [each for each in problems if each.startswith(_FAILURES) and not each.endswith(_ONLY_SLOW)]
 
 
 def _answers(address: Path, pid: int) -> bool:

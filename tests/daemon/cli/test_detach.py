@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import time
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -17,8 +18,11 @@ from support.timing import wait_until
 from patchswarm import Client
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.cluster import detach
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.ipc.errors import UnavailableError
 from patchswarm.daemon.node.admin import backup
+from patchswarm.daemon.node.pki.identity import PUBLISHER_KEY
 from patchswarm.daemon.node.pki.term import stored_term
 from patchswarm.storage import linux
 
@@ -83,6 +87,59 @@ def test_it_warns_of_a_mirror_that_it_only_reads(root, patchswarm):
         started = patchswarm("daemon", "--detach")
     assert re.search(f"warning: the mirror.*{url}", started.stderr), started.stderr
     assert "runs without its mirror" in started.stdout
+
+
+@pytest.fixture
+def start_beside(root, patchswarm, monkeypatch, capsys):
+    """Start a mock of a healthy daemon that has this mirror and these problems, and return what is printed."""
+
+    def start(url, *problems, is_head=False):
+        patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
+        home, child = Home.at(root / "home"), Mock(pid=0, returncode=None, poll=lambda: None)
+        home.config.write_text(home.config.read_text().replace("[mirror]\n", f'[mirror]\nurl = "{url}"\n'))
+        if not is_head:
+            (home.keys / PUBLISHER_KEY).unlink()
+        monkeypatch.setattr(detach, "subprocess", Mock(Popen=Mock(return_value=child)))
+        monkeypatch.setattr(detach, "_answers", lambda *_: True)
+        monkeypatch.setattr(detach, "save_state", Mock(side_effect=UnavailableError("not yet")))
+        monkeypatch.setattr(detach, "Client", lambda _: Mock(node=lambda: Mock(problems=problems)))
+        detach.start(home, {}, 0.0, as_json=False)
+        child.terminate.assert_not_called()
+        return capsys.readouterr()
+
+    return start
+
+
+@pytest.mark.parametrize("error", [ImportError, RuntimeError, BaseException])
+def test_a_probe_that_fails_only_warns(start_beside, monkeypatch, error):
+    monkeypatch.setattr("patchswarm.daemon.node.mirror.bucket.Bucket", Mock(side_effect=error("broken")))
+    out, err = start_beside("http://127.0.0.1:1/m")
+    assert "is ready" in out
+    assert re.search("warning: .*could not be checked.*broken", err)
+
+
+def test_only_the_daemon_touches_a_mounted_mirror(root, start_beside, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.node.mirror.bucket.Bucket", bucket := Mock())
+    out, err = start_beside(f"file://{root}/mirror", "clock is slow", "the mirror is unusable: gone")
+    bucket.assert_not_called()
+    assert ("runs without its mirror" in out, err) == (True, "warning: the mirror is unusable: gone\n")
+
+
+def test_a_slow_mirror_is_not_called_a_failed_one(root, start_beside):
+    slow = "the head's tokens and rights have not been read from the mirror: the store has not answered"
+    out, err = start_beside(url := f"file://{root}/mirror", "clock is slow", slow, is_head=True)
+    assert "is ready" in out
+    assert err == f"warning: the mirror {url} has not answered yet; see 'patchswarm status'\n"
+
+
+def test_a_host_warns_of_a_missing_mirror_folder(root, patchswarm):
+    patchswarm("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
+    patchswarm("daemon", "--detach")
+    host = "--home", str(root / "host")
+    patchswarm("join", patchswarm("invite").stdout.strip(), "--site", "a", "--listen", "", *host)
+    config = root / "host/config.toml"
+    config.write_text(config.read_text().replace("[mirror]\n", f'[mirror]\nurl = "file://{root}/mirror"\n'))
+    assert re.search("warning: .*no such directory", patchswarm("daemon", "--detach", *host).stderr)
 
 
 def test_a_running_daemon_cuts_its_log_to_the_last_whole_lines(root, patchswarm):
