@@ -217,6 +217,11 @@ class DaemonAddress:
                 f"{self}: no daemon answers here ({reason}), and this home was last used on another machine, {machine}",
                 remedy=f"run this there, or {home_holder.REMEDY}",
             )
+        if self.path and isinstance(error, FileNotFoundError) and not os.access(self.path.parent, os.F_OK):
+            return NotRunningError(
+                f"{self}: no daemon answers here, and the folder {self.path.parent} does not exist",
+                remedy=f"check PATCHSWARM_HOME and PATCHSWARM_SOCKET, or {NotRunningError.remedy}",
+            )
         return NotRunningError(f"{self}: no daemon answers here ({reason})")
 
     def _connect(self) -> _Socket:

@@ -37,6 +37,15 @@ def test_bad_input_inside_the_daemon_reaches_the_caller_as_an_invalid_request():
     assert (type(error), str(error)) == (InvalidRequestError, "cause")
 
 
+def test_a_wrong_home_is_named_as_the_reason_why_no_daemon_answers(tmp_path, monkeypatch):
+    monkeypatch.delenv("PATCHSWARM_SOCKET", raising=False)
+    for home, is_missing in (tmp_path / "typo", True), (tmp_path, False):
+        monkeypatch.setenv("PATCHSWARM_HOME", str(home))
+        with pytest.raises(patchswarm.NotRunningError, match="no daemon answers here") as raised:
+            Client().node()
+        assert (f"the folder {home} does not exist" in str(raised.value)) == is_missing
+
+
 def test_a_token_may_end_with_a_newline_and_a_malformed_one_is_refused(api):
     url = "http://{}:{}".format(*api.api.tcp)
     assert Client(url, token=TOKEN + "\n").ready()
