@@ -100,7 +100,7 @@ SIZE: Final = Quantity("size", Size.parse)
 """Bytes, from "16G", "16Gi" or "512MiB"."""
 RATE: Final = Quantity("rate", _rate)
 """Bytes per second, from "2Gbps" or "250MB/s"."""
-PEER_LISTEN: Final = Quantity("[host]:port", partial(_listen, listen_address))
+LISTEN: Final = Quantity("[host]:port", partial(_listen, listen_address))
 """HOST:PORT to listen on, or "". ":7340" means every interface; port 0 is allowed.
 
 A host alone would ignore the port of --advertise or of a backup, and a port alone would open every interface.
@@ -158,9 +158,11 @@ def _checked(address: str) -> str:
     return address
 
 
-def _fixed_port(_ctx: click.Context, _parameter: click.Parameter, value: str | None) -> str | None:
-    """Refuse port 0, which peers could not dial."""
-    return value and _checked(value)
+def addresses(_ctx: click.Context, _parameter: click.Parameter, value: Any) -> Any:
+    """Validate a HOST:PORT option, single or repeated. Port 0 is refused, because peers could not dial it."""
+    for address in value if isinstance(value, tuple) else (value,) if value else ():
+        _checked(address)
+    return value
 
 
 def _dialed(_ctx: click.Context, _parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
@@ -264,7 +266,7 @@ staging = click.option(
 )
 address_list = partial(click.option, multiple=True, metavar="HOST[:PORT]", callback=_dialed)
 advertise = partial(click.option, "--advertise", multiple=True, metavar="HOST[:PORT]", callback=_advertised)
-peer_listen = partial(click.option, type=PEER_LISTEN, metavar="HOST:PORT", callback=_fixed_port)
+peer_listen = partial(click.option, type=LISTEN, metavar="HOST:PORT", callback=addresses)
 json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 json_log = click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
 stream = click.option(

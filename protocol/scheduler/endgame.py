@@ -133,7 +133,10 @@ def _pick_from_slowest(
         left_s = theirs.bit_count() / max(rate, LEAST_RATE)
         # An early rate based on few chunks is unreliable, since the relay may be in TCP slow start.
         spared = math.ceil(rate * LEFT_S) if done >= SPARED_CHUNKS or passed_s > WARM_UP_S else SPARED_CHUNKS
-        spared = 0 if passed_s > WARM_UP_S and SLOW * rate < own_rate else max(spared, window)
+        if passed_s > WARM_UP_S and SLOW * rate < own_rate:
+            spared = 0
+        elif own_rate or passed_s <= WARM_UP_S:  # a site without a share of its own cannot tell slow from dead
+            spared = max(spared, window)
         if theirs.bit_count() > (spared if spares else 0) and left_s > most_s:
             slowest, most_s = theirs, left_s
     count = slowest.bit_count()

@@ -48,6 +48,8 @@ class RequestTimeouts:
             for pending in peer.requests.values():
                 if pending.is_counted_on and (self._stalls(peer, pending, now_s) or self._is_too_slow(peer, pending)):
                     self._give_up(peer, pending, now_s)
+                elif pending.moved and not pending.late and self._stalls(peer, pending, now_s):
+                    peer.time_out(pending, now_s)  # the other peer may have refused it, and this offer hides the rest
 
     def check_deadlines(self, now_s: float) -> None:
         """Time out requests past their deadline, and disconnect peers that never answer. Call once a second."""

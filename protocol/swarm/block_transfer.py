@@ -68,6 +68,9 @@ _OVERTAKEN: Final = 32
 Its age alone says nothing: on a full link every block takes long, and a second copy only delays the others.
 """
 
+_FAR_FASTER: Final = 16
+"""A block is also slow if an idle peer has sent its last one this many times as fast."""
+
 _SLOW_GAIN: Final = 2.0
 """The idle holder must have sent its last block this many times as fast."""
 
@@ -441,9 +444,14 @@ class BlockTransfer:
         wanted = self._requests[number, request].wanted
         return sum(each.wanted is wanted and not each.is_whole for each in self._requests.values())
 
-    def is_receiving(self, asked_before_s: float, now_s: float) -> bool:
-        """Whether a request from before that time is still open at a peer whose bytes keep coming."""
-        asked = (number for (number, _), pending in self._requests.items() if pending.asked_s < asked_before_s)
+    def is_receiving(self, stream: str, asked_before_s: float, now_s: float) -> bool:
+        """Whether a stream's request from before that time is still open at a peer whose bytes keep coming."""
+        asked = (
+            number
+            for (number, _), pending in self._requests.items()
+            if pending.asked_s < asked_before_s
+            if (version := self._gossip.manifests.get(pending.wanted.manifest)) and version.stream == stream
+        )
         return any(now_s - self._heard_s.get(number, -math.inf) < STALL_S for number in asked)
 
     def note_progress(self, number: int, now_s: float) -> None:
@@ -535,8 +543,9 @@ class BlockTransfer:
                     self._pass_over(number, now_s)
         self.request(now_s)
         senders = len(+self._load)  # they may share this node's link, and then finish their blocks together
+        idle_s = min((pace.took_s for number, pace in self._paces.items() if not self._load[number]), default=math.inf)
         for pending in list(self._requests.values()):
-            if self._arrivals - pending.arrivals >= _OVERTAKEN:
+            if self._arrivals - pending.arrivals >= _OVERTAKEN or _FAR_FASTER * idle_s < now_s - pending.asked_s:
                 slow_s = pending.asked_s + SLOW_S
             else:
                 slow_s = max(pending.asked_s, self._arrived_s) + senders * SLOW_S

@@ -62,7 +62,7 @@ def moved_options(command: Callable[..., None]) -> Callable[..., None]:
         options.advertise(help="New address that peers dial; repeatable."),
         click.option(
             "--listen",
-            type=options.PEER_LISTEN,
+            type=options.LISTEN,
             help="New address for peer connections.  [default: the backup's, with this machine's IP address]",
         ),
     ):

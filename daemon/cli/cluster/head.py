@@ -27,7 +27,7 @@ from .. import options, sections
 @click.option("--no-fence", is_flag=True, help="Do not claim version numbers in that mirror.")
 @click.option("--keep-copy", is_flag=True, help="Keep a copy of the stream, which outlasts the trainer and the hosts.")
 @click.option("--site", required=True, metavar="NAME", callback=options.site, help="This node's location.")
-@click.option("--listen", default="0.0.0.0:7340", type=options.PEER_LISTEN, help="Address for peer connections.")
+@click.option("--listen", default="0.0.0.0:7340", type=options.LISTEN, help="Address for peer connections.")
 @options.advertise(required=True, help="Address that peers dial; repeatable.")
 @options.home
 @options.json_log

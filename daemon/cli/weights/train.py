@@ -43,7 +43,7 @@ _TOKEN: Final = f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"
 @click.option("--site", help="A new home's location.  [default: the head's]")
 @click.option(
     "--listen",
-    type=options.PEER_LISTEN,
+    type=options.LISTEN,
     default=":0",
     help="A new home's address for peer connections. Port 0 is a free one from 20000 to 28999.",
 )

@@ -208,6 +208,10 @@ class BlockTransferDriver:
             if job.checking:
                 await finish(asyncio.wait(job.checking))
 
+    def is_receiving(self, stream: str, asked_before_s: float) -> bool:
+        """Whether a block of a stream that was requested before that time is still arriving."""
+        return self._swarm.blocks.is_receiving(stream, asked_before_s, self._now())
+
     def refused(self) -> None:
         """Wake the downloads after a peer has refused a block."""
         for job in self._jobs.values():
@@ -216,7 +220,8 @@ class BlockTransferDriver:
     def with_key(self, peer: Peer, request: BlockRequest) -> BlockRequest:
         """Return a request with a key if its block may come on a data connection."""
         supplier = self._suppliers.setdefault(peer.number, _Supplier())
-        has_connection = peer.lanes or peer.uploader.expects_connection
+        # Only the dialer hears of every connection. The other end would not notice one that loses a block as it opens.
+        has_connection = peer.lanes or (peer.address is not None and peer.uploader.expects_connection)
         if not has_connection or self._now() < supplier.tls_until_s or is_slow(self._chunk_io.limits.download):
             return request
         return msgspec.structs.replace(request, key=supplier.keys.issue(request.request))

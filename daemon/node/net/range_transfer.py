@@ -218,12 +218,15 @@ class RangeTransfer:
                     await self.fill(part)
                 except (OSError, StorageError, ProtocolError) as error:  # without an answer, the peer would wait
                     _log.debug("parts of a block cannot be read", block=request.block, reason=str(error))
+                left_s = SILENCE_S  # or a few readers that trickle would hold all the slots
                 for offset, data in part.pieces():
                     await self._priority.give_way(len(data))
                     await self._chunk_io.throttle_upload(len(data))
                     peer.send(RangePiece(request.request, offset, bytes(data)))
                     self.count_sent(peer, len(data))
-                    await peer.drained(DRAIN_S)
+                    async with asyncio.timeout(left_s) as limit:
+                        await peer.drained(DRAIN_S)
+                    left_s = (limit.when() or 0.0) - asyncio.get_running_loop().time()
             peer.send(RangePiece(request.request))
         except OSError:  # the connection is closed, or the peer is not reading and holds a slot that others need
             peer.close()

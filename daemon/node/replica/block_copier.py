@@ -303,7 +303,7 @@ class BlockCopier:
         """Turn to other sites if this one has stalled. Raises StorageError if they have too."""
         now_s, due_s = time.monotonic(), self._progress_s + STALL_S + extra_s
         # Later requests do not count, or blocks that come but cannot be used would keep the attempt going.
-        if now_s <= due_s or self._driver.swarm.blocks.is_receiving(due_s, now_s):
+        if now_s <= due_s or (now_s <= due_s + SILENCE_S and self._blocks.is_receiving(self._stream, due_s)):
             return
         if not self._is_near():
             raise StorageError(f"no connected peer serves blocks of version {self.order(self._copy.manifest)[1]}")

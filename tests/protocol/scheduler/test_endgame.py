@@ -241,3 +241,8 @@ def test_a_thief_stops_asking_for_a_chunk_that_the_exit_has_sent_to_another_node
         steal(plan, 1 << stolen, random.Random(1), WARM_UP_S + REFUSED_S, {plan.assignment.importer(stolen): 0})[0]
         == stolen
     )
+
+
+def test_a_site_without_a_share_of_its_own_steals_a_silent_relay_s_window(plan, behind):
+    del plan.imports[plan.assignment.me]
+    assert steal(plan, behind, random.Random(1), 3.0, {OTHER: 0}, COUNT)[0] is not None

@@ -5,6 +5,7 @@ from support.protocol.relay import ATTEMPT, COUNT, NEIGHBOR, ORIGIN, Harness
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.scheduler.endgame import AGAIN_S
+from patchswarm.protocol.scheduler.timeouts import RequestTimeouts
 from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S
 from patchswarm.protocol.swarm.request_window import MIN_WINDOW_BYTES
 from patchswarm.protocol.wire.messages import Cancel, Request
@@ -260,3 +261,13 @@ def test_overdue_small_chunks_move_to_the_exit_unless_they_come_from_its_site(ha
 
 def test_a_claim_cancels_no_request_whose_chunk_was_sent(harness, sent):
     assert not harness.rebalancer.cancel_queued(harness.patch, bits_of(sent))
+
+
+def test_a_peer_that_answers_no_moved_request_is_soon_in_doubt(harness, others, sent):
+    slow, released = others[0], []
+    assert moved(harness)[0]
+    for number in [number for number, pending in slow.requests.items() if not pending.moved]:
+        slow.close_request(number, 1.6, arrived=True)
+    RequestTimeouts({each.number: each for each in others}, harness.sent.append, released.append).check_stalls(10.0)
+    assert slow.is_doubtful
+    assert not released, "the chunks are requested from the other peer already"

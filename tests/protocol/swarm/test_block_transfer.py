@@ -188,7 +188,7 @@ def test_while_other_blocks_arrive_a_block_is_requested_twice_only_if_many_have_
     world.blocks.want(MANIFEST, [0], 0.0)
     [(slow, _, _)] = world.requests()
     for block in range(1, others + 1):
-        world.blocks.want(MANIFEST, [block], SLOW_S - 1)
+        world.blocks.want(MANIFEST, [block], SLOW_S - 2)
         [(other, request, _)] = world.requests()
         world.blocks.arrived(other, request, SLOW_S - 1, good=True)
     world.blocks.note_progress(slow, SLOW_S)
@@ -196,13 +196,29 @@ def test_while_other_blocks_arrive_a_block_is_requested_twice_only_if_many_have_
     assert bool(world.requests()) == is_doubled
 
 
+def test_a_slow_holder_s_own_blocks_do_not_keep_a_far_faster_one_idle(world):
+    world.blocks.site = "far from both"
+    world.blocks.want(MANIFEST, range(4), 0.0)
+    asked = world.requests()
+    slow, fast = asked[0][0], asked[1][0]
+    for peer, request, _ in asked:
+        if peer == fast:
+            world.blocks.arrived(peer, request, 0.05, good=True)
+    world.blocks.arrived(slow, asked[0][1], SLOW_S - 1, good=True)
+    world.blocks.note_progress(slow, SLOW_S)
+    world.blocks.tick(SLOW_S)
+    assert [(peer, block) for peer, _, block in world.requests()] == [(fast, asked[2][2])]
+
+
 def test_only_the_bytes_for_an_early_request_count_as_receiving(world):
+    world.blocks._gossip.manifests[MANIFEST] = SimpleNamespace(stream="s")
     world.blocks.want(MANIFEST, [0], 5.0)
-    assert not world.blocks.is_receiving(6.0, 7.0)
+    assert not world.blocks.is_receiving("s", 6.0, 7.0)
     world.blocks.note_progress(HOLDS_TOO, 20.0)
-    assert world.blocks.is_receiving(6.0, 21.0)
-    assert not world.blocks.is_receiving(4.0, 21.0)
-    assert not world.blocks.is_receiving(6.0, 20.0 + STALL_S)
+    assert world.blocks.is_receiving("s", 6.0, 21.0)
+    assert not world.blocks.is_receiving("another", 6.0, 21.0)
+    assert not world.blocks.is_receiving("s", 4.0, 21.0)
+    assert not world.blocks.is_receiving("s", 6.0, 20.0 + STALL_S)
 
 
 def test_a_stalled_holder_is_passed_over_until_it_answers_and_is_then_given_time(world):

@@ -190,6 +190,8 @@ class DataConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """Release the socket and notify the owner."""
         self._transport = None
+        if self._doubts_path:  # the path's MTU may have shrunk
+            self._congestion.passes_large = False
         self._has_room()
         self._release_socket()
         self.gone.set()

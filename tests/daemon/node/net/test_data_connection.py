@@ -417,3 +417,13 @@ def test_a_few_timeouts_are_blamed_on_the_size_only_if_no_full_segment_has_reach
         connection = DataConnection(None, congestion, None, None, None, choked=lambda: choked.append(True))
         connection._check_path(Reading(0.05, 0.0002, 0, acked_bytes, timeouts=timeouts, segment_bytes=1448))
     assert bool(choked) == is_choked
+
+
+def test_a_connection_that_times_out_puts_the_path_in_doubt_again():
+    congestion = unshared()
+    connection = DataConnection(None, congestion, None, None, lambda _: None)
+    connection._check_path(Reading(0.3, 0.3, 0, 1 << 20, timeouts=4, segment_bytes=1448))
+    assert congestion.passes_large
+    connection._release_socket = lambda: None
+    connection.connection_lost(TimeoutError())
+    assert not congestion.passes_large

@@ -12,8 +12,10 @@ from support.timing import MS, PATIENCE_S, until
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.node.net import block_transfer, block_uploader
 from patchswarm.daemon.node.net.block_uploader import _seal
+from patchswarm.daemon.node.net.connection_pool import ConnectionPool
 from patchswarm.daemon.node.net.data.data_connection import DataConnection
 from patchswarm.daemon.node.net.data.sealed_blocks import BlockKeys, frame_name, open_block
+from patchswarm.daemon.node.net.data.uploader import PeerUploader
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 
@@ -137,3 +139,20 @@ def test_sealing_and_opening_leave_their_input_unchanged():
     sent = bytes(sealed)
     assert (open_block(key, sealed), sealed, plain[:7]) == (b"weights", sent, b"weights")
     assert open_block(bytes(32), sealed) is None
+
+
+async def test_no_block_is_lost_on_a_data_connection_that_only_its_dialer_takes_for_open(monkeypatch):
+    async def accept(_pool, connection, _preamble):  # a firewall that completes the handshake and passes only TLS
+        swallowed.enter_context(connection)
+
+    async def read(_manifest, block, **_):
+        return BLOCKS[block]
+
+    monkeypatch.setattr(ConnectionPool, "accept", accept)
+    monkeypatch.setattr(PeerUploader, "_opening_s", lambda _: 1.0)
+    with contextlib.ExitStack() as swallowed, short_path() as root:
+        async with head_of(root) as head, member_of(head, root, site=head.config.node.site) as host:
+            host.driver.peers.blocks.uploader.read = read
+            await until(lambda: host.driver.peers.data_connections() and head.driver.view.connected())
+            async with asyncio.timeout(20_000 * MS):
+                assert await head.driver.peers.blocks.fetch(bytes(32), [3], DIGESTS) == {3: BLOCKS[3]}

@@ -1,7 +1,7 @@
 """What a join and an outage cost: bytes across sites, and bytes written."""
 
 import asyncio
-import math
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -184,14 +184,15 @@ async def test_a_neighbor_that_serves_no_block_is_passed_although_steps_keep_com
     assert host.node.replicas["s"].slots.slots()
 
 
-def test_a_refusal_does_not_end_a_join_while_a_slow_block_is_arriving():
+@pytest.mark.parametrize(
+    ("waited_s", "is_receiving", "has_stalled"), [(20, True, False), (20, False, True), (100, True, True)]
+)
+def test_a_slow_block_that_is_arriving_extends_a_join_s_patience_for_a_while(waited_s, is_receiving, has_stalled):
     copier = object.__new__(block_copier.BlockCopier)
-    copier._progress_s, copier._has_stalled, copier._is_near = -math.inf, False, lambda: True
-    for is_receiving in True, False:
-        blocks = SimpleNamespace(is_receiving=lambda *_, answer=is_receiving: answer)
-        copier._driver = SimpleNamespace(swarm=SimpleNamespace(blocks=blocks))
-        copier._check_progress()
-        assert copier._has_stalled != is_receiving
+    copier._progress_s, copier._has_stalled, copier._is_near = time.monotonic() - waited_s, False, lambda: True
+    copier._stream, copier._blocks = "s", SimpleNamespace(is_receiving=lambda *_: is_receiving)
+    copier._check_progress()
+    assert copier._has_stalled is has_stalled
 
 
 @pytest.mark.slow
