@@ -90,10 +90,9 @@ def why_long(state: State) -> str:
     if state.pending_share is None and count >= AUTO_STEPS * factor:
         return f"{count} steps were pending"
     share = state.pending_share or round(AUTO_SHARE * factor, 2)
-    limit_bytes = share * state.base.layout.size
-    if sum(map(size_of, state.steps)) > max(limit_bytes, MIN_PENDING_BYTES):
+    if sum(map(size_of, state.steps)) > max(share * state.base.layout.size, MIN_PENDING_BYTES):
         return f"the pending patches exceeded {share * 100:g}% of the model"
-    if state.pending_share is None and state.neighbors and _has_turn(state, state.base, limit_bytes):
+    if state.pending_share is None and state.neighbors and _has_turn(state, state.base):
         return "it was this host's turn to keep its site's files recent for new hosts"
     return ""
 
@@ -105,17 +104,18 @@ def turn_takers(online: Mapping[bytes, NodeRecord], site: str, publishers: Abstr
     return [node for node in (hubs_of(sites, site, publishers) if is_sparse else sites[site]) if online[node].addresses]
 
 
-def _has_turn(state: State, base: Slot, limit_bytes: float) -> bool:
+def _has_turn(state: State, base: Slot) -> bool:
     """Return whether the site's newest files are so old that this host should rebuild before its own limit.
 
-    A new host downloads all patches after those files. The host with the oldest files goes first, so on average each
-    still rebuilds about once per limit. The next in line waits one turn longer, in case that one does not rebuild.
+    A new host downloads all patches after those files. The host with the oldest files goes first, so each has a turn
+    at most once per lowest automatic limit. The next in line waits half a turn longer, in case that one is sick.
     """
     own = base.order, state.node
     newest = max((own, *state.neighbors))[0]
-    place = 1 + sum(each < own for each in state.neighbors)
+    ahead = sum(each < own for each in state.neighbors)
+    limit_bytes = AUTO_SHARE * (1 - _SPREAD) * base.layout.size  # the same for all, so that they go in order
     turn_bytes = max(limit_bytes / min(1 + len(state.neighbors), MOST_TURNS), MIN_PENDING_BYTES)
-    return sum(size_of(step) for step in state.steps if step.order > newest) > place * turn_bytes
+    return sum(size_of(step) for step in state.steps if step.order > newest) > (1 + ahead / 2) * turn_bytes
 
 
 def scale(node: bytes, base: Slot) -> float:

@@ -54,7 +54,7 @@ def run_site(hosts, steps, stuck=0, share=None):
     return rebuilds, max(ages)
 
 
-@pytest.mark.parametrize(("hosts", "oldest"), [(1, 247), (2, 124), (3, 83), (12, 31)])
+@pytest.mark.parametrize(("hosts", "oldest"), [(1, 247), (2, 86), (3, 57), (12, 21)])
 def test_the_hosts_of_a_site_take_turns_and_rebuild_no_more_often_for_it(hosts, oldest):
     rebuilds, age = run_site(hosts, 700)
     assert 0.6 * oldest < age <= oldest
@@ -62,7 +62,7 @@ def test_the_hosts_of_a_site_take_turns_and_rebuild_no_more_often_for_it(hosts, 
 
 
 def test_a_host_that_never_takes_its_turn_only_delays_the_next():
-    assert 115 <= run_site(3, 170, stuck=1)[0][0] <= 165
+    assert run_site(3, 170, stuck=1)[0] == [87]
 
 
 @pytest.mark.parametrize("hosts", [20, 200])

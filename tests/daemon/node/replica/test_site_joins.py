@@ -296,5 +296,9 @@ async def test_one_host_of_a_site_rebuilds_early_and_a_new_host_needs_only_the_l
     assert [host.node.replicas["s"].pending.base().version for host in (first, second)] == [6, 1]
     assert "turn" in first.node.service.status("s").files.rebuild_reason
     await run.drop_snapshots(*neighbors)
-    await run.check(host := await run.add("z"))
+    with monkeypatch.context() as waiting:  # or it may begin with the only neighbor that it has reached
+        waiting.setattr(bootstrap.Bootstrap, "_is_stuck", lambda _: False)
+        await connected([*neighbors, host := await run.add("z")])
+        await until(lambda: knows_files_of(host, first))
+    await run.check(host)
     assert {each.version for each in host.driver.view.complete("s")} == {7}
