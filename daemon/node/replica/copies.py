@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -9,6 +10,7 @@ from enum import IntEnum
 from functools import partial
 from pathlib import Path
 
+from ....protocol.ids import digest
 from ....protocol.swarm.block_trade import BlockTrade
 from ....protocol.wire.layout import BLOCK_BYTES, Layout
 from ....protocol.wire.manifest import NodeRecord
@@ -113,6 +115,29 @@ def copies_elsewhere(view: View, stream: str, target: bytes) -> Iterator[Copy]:
         yield Copy(newest.target, Distance.FAR)
         for record in view.online().values():
             yield from _copy_of(record, stream, Distance.FAR)
+
+
+def count_rivals(view: View, stream: str) -> int:
+    """Return how many hosts of this site are joining by blocks like this one, but are not connected to it."""
+    if stream not in view.joins:
+        return 0
+    reached = {view.node, *(peer.node for peer in view.connected())}
+    return sum(
+        any(head.stream == stream for head in record.slot_heads)
+        and all(head.stream != stream for head in record.all_heads)
+        for node, record in view.online().items()
+        if record.site == view.site and node not in reached
+    )
+
+
+def crowding(node: bytes, copy: Copy, holders: int, rivals: int) -> float:
+    """Return the surcharge on a neighbor's copy, in multiples of the bytes to read, while `rivals` cannot trade.
+
+    They would all wait for the host with the newest files. So each draws an exponential surcharge for each version,
+    which spreads them over the versions in proportion to their `holders`.
+    """
+    draw = (int.from_bytes(digest(node + copy.manifest)[:4]) + 1) / 2**32
+    return -math.log(draw) * rivals / holders
 
 
 def _copy_of(record: NodeRecord, stream: str, distance: Distance) -> list[Copy]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Final
 
 from ....protocol.chain.snapshot_policy import size_of
-from ....protocol.gossip.topology import FULL_MESH, SMALL_SITE, by_site, hubs_of
+from ....protocol.gossip.topology import FULL_MESH, SMALL_SITE
 from ....protocol.ids import digest
 from ....protocol.wire.manifest import NodeRecord, Transition
 from ....storage.slots.doubts import Order
@@ -97,11 +96,14 @@ def why_long(state: State) -> str:
     return ""
 
 
-def turn_takers(online: Mapping[bytes, NodeRecord], site: str, publishers: AbstractSet[bytes]) -> list[bytes]:
-    """Return the hosts that take turns to keep a site's files recent. Every new host there dials them."""
-    sites = by_site(online)
-    is_sparse = len(online) > FULL_MESH and len(sites[site]) > SMALL_SITE
-    return [node for node in (hubs_of(sites, site, publishers) if is_sparse else sites[site]) if online[node].addresses]
+def turn_takers(online: Mapping[bytes, NodeRecord], site: str) -> list[bytes]:
+    """Return the hosts that take turns to keep a site's files recent. Every new host there dials them.
+
+    A site that is no full mesh has none. Its new hosts seldom reach each other, so one recent copy could not feed them.
+    """
+    members = [node for node, record in online.items() if record.site == site]
+    is_sparse = len(online) > FULL_MESH and len(members) > SMALL_SITE
+    return [] if is_sparse else [node for node in members if online[node].addresses]
 
 
 def _has_turn(state: State, base: Slot) -> bool:

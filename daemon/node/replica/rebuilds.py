@@ -287,7 +287,7 @@ class Rebuilds:
     def _neighbors(self) -> list[tuple[Order, bytes]]:
         """Return the files of the hosts with which this one takes turns to rebuild."""
         view = self._driver.view
-        hosts = policy.turn_takers(online := view.online(), view.site, view.records.publishers())
+        hosts = policy.turn_takers(online := view.online(), view.site)
         if view.node not in hosts:
             return []
         heads = ((head, node) for node in hosts if node != view.node for head in online[node].block_heads)

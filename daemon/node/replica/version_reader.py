@@ -45,7 +45,7 @@ from ..net.driver import SwarmDriver
 from ..net.range_transfer import BlockPart
 from ..net.view import RANGES_REVISION
 from .building.patch_reader import chunk_readers, read_digests, read_layout
-from .copies import Copy, Distance, blocks_of, copies_elsewhere
+from .copies import Copy, Distance, blocks_of, copies_elsewhere, count_rivals, crowding
 from .patch_supply import PatchSupply
 
 _log: Final = structlog.get_logger(__name__)
@@ -192,6 +192,15 @@ class VersionReader:
         yield Copy(NOTHING)
         yield from copies_elsewhere(self._driver.view, self._stream, target)
 
+    def surcharges(self, copies: Sequence[Copy]) -> dict[Copy, float]:
+        """Return what the site's copies cost besides their patches, in multiples of the bytes to read."""
+        holders = Counter(copy for copy in copies if copy.distance is Distance.SITE)
+        rivals = count_rivals(self._driver.view, self._stream) if len(holders) > 1 else 0
+        return {
+            copy: (copy in self.poor) / 4 + crowding(self._driver.node, copy, count, rivals)
+            for copy, count in holders.items()
+        }
+
     async def download(self, copy: Copy, numbers: Sequence[int], digests: bytes) -> Made:
         """Return those verified blocks of a copy in peers' slots that they supply."""
         is_near, got = copy.distance is Distance.SITE, Made()
@@ -334,10 +343,9 @@ class Reading:
                 if not costs:
                     break
                 distance = min(costs, key=costs.__getitem__).distance
-                rivals = {
-                    c: cost + (c in poor) * size_bytes // 4 for c, cost in costs.items() if c.distance is distance
-                }
-                copy = min(rivals, key=rivals.__getitem__)
+                extra = self._reader.surcharges(known)
+                near = {c: cost + extra.get(c, 0) * size_bytes for c, cost in costs.items() if c.distance is distance}
+                copy = min(near, key=near.__getitem__)
                 tries[copy.distance] += 1
                 if (given := await self._try(copy, paths.path(copy.manifest), left, whole=whole)) is not None:
                     tried.add(copy)

@@ -197,8 +197,7 @@ class LateWorld(BlockWorld):
 
     def _take_turns(self) -> None:
         """Give the hosts the files that they would have after the steps. The newest become the joiners' source."""
-        gossip, site = self.head.swarm.gossip, self.nodes[-1].site
-        takers = policy.turn_takers(gossip.running(), site, gossip.publishers())
+        takers = policy.turn_takers(self.head.swarm.gossip.running(), self.nodes[-1].site)
         hosts = [node for node in self.nodes if isinstance(node, _Running) and node.id in takers]
         layout, part = (SimpleNamespace(size=share * self._job.model_bytes) for share in (1, PATCH_SHARE))
         steps: Any = tuple(SimpleNamespace(order=(1, each.version), parts=[part]) for each in self.releases)

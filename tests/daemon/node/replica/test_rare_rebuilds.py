@@ -65,14 +65,14 @@ def test_a_host_that_never_takes_its_turn_only_delays_the_next():
     assert run_site(3, 170, stuck=1)[0] == [87]
 
 
-@pytest.mark.parametrize("hosts", [20, 200])
-def test_only_hosts_that_every_new_host_dials_take_turns(hosts):
+@pytest.mark.parametrize(("hosts", "count"), [(20, 8), (200, 0)])
+def test_only_hosts_that_every_new_host_dials_take_turns(hosts, count):
     def record(number):
         return NodeRecord(bytes(32), bytes(16), 1, "ab"[number % 2], ("host:1",) if number % 5 else (), (), b"")
 
     online = {digest(bytes([number])): record(number) for number in range(hosts)}
-    takers = set(policy.turn_takers(online, "a", set()))
-    assert len(takers) >= policy.MOST_TURNS
+    takers = set(policy.turn_takers(online, "a"))
+    assert len(takers) == count
     assert all(online[node].site == "a" and online[node].addresses for node in takers)
     assert takers <= wanted_links(online | {bytes(32): record(0)}, bytes(32), set())
 
