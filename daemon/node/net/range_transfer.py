@@ -7,6 +7,7 @@ checks the data that it assembles from the parts.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
@@ -218,15 +219,15 @@ class RangeTransfer:
                     await self.fill(part)
                 except (OSError, StorageError, ProtocolError) as error:  # without an answer, the peer would wait
                     _log.debug("parts of a block cannot be read", block=request.block, reason=str(error))
-                left_s = SILENCE_S  # or a few readers that trickle would hold all the slots
+                due_s = time.monotonic() + LONGEST_S / 4
                 for offset, data in part.pieces():
+                    if self._sending.locked() and time.monotonic() > due_s:
+                        break  # or a few readers that trickle would hold all the slots
                     await self._priority.give_way(len(data))
                     await self._chunk_io.throttle_upload(len(data))
                     peer.send(RangePiece(request.request, offset, bytes(data)))
                     self.count_sent(peer, len(data))
-                    async with asyncio.timeout(left_s) as limit:
-                        await peer.drained(DRAIN_S)
-                    left_s = (limit.when() or 0.0) - asyncio.get_running_loop().time()
+                    await peer.drained(DRAIN_S)
             peer.send(RangePiece(request.request))
         except OSError:  # the connection is closed, or the peer is not reading and holds a slot that others need
             peer.close()

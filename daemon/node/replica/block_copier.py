@@ -302,10 +302,13 @@ class BlockCopier:
     def _check_progress(self, extra_s: float = 0.0) -> None:
         """Turn to other sites if this one has stalled. Raises StorageError if they have too."""
         now_s, due_s = time.monotonic(), self._progress_s + STALL_S + extra_s
-        # Later requests do not count, or blocks that come but cannot be used would keep the attempt going.
-        if now_s <= due_s or (now_s <= due_s + SILENCE_S and self._blocks.is_receiving(self._stream, due_s)):
+        if now_s <= due_s:
             return
-        if not self._is_near():
+        is_near = self._is_near()
+        # Later requests do not count, or blocks that come but cannot be used would keep the attempt going.
+        if self._blocks.is_receiving(self._stream, due_s) and (now_s <= due_s + SILENCE_S or not is_near):
+            return
+        if not is_near:
             raise StorageError(f"no connected peer serves blocks of version {self.order(self._copy.manifest)[1]}")
         self._has_stalled, self._progress_s = True, time.monotonic()
 

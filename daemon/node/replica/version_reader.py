@@ -197,7 +197,7 @@ class VersionReader:
         holders = Counter(copy for copy in copies if copy.distance is Distance.SITE)
         rivals = count_rivals(self._driver.view, self._stream) if len(holders) > 1 else 0
         return {
-            copy: (copy in self.poor) / 4 + crowding(self._driver.node, copy, count, rivals)
+            copy: (copy in self.poor) * (1 / 4 + 2 * rivals) + crowding(self._driver.node, copy, count, rivals)
             for copy, count in holders.items()
         }
 
@@ -343,8 +343,12 @@ class Reading:
                 if not costs:
                     break
                 distance = min(costs, key=costs.__getitem__).distance
-                extra = self._reader.surcharges(known)
-                near = {c: cost + extra.get(c, 0) * size_bytes for c, cost in costs.items() if c.distance is distance}
+                extra, most = self._reader.surcharges(known), min(costs.values()) + size_bytes // 2
+                near = {
+                    c: cost + extra.get(c, 0) * size_bytes
+                    for c, cost in costs.items()
+                    if c.distance is distance and cost <= most  # no surcharge is worth a longer chain
+                }
                 copy = min(near, key=near.__getitem__)
                 tries[copy.distance] += 1
                 if (given := await self._try(copy, paths.path(copy.manifest), left, whole=whole)) is not None:

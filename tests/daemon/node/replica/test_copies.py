@@ -44,3 +44,12 @@ def test_rivals_spread_over_the_holders(tmp_path, rivals, old_holders, share):
         return extra[NEW] < extra[OLD] + 0.4
 
     assert sum(takes_new(b"host %d" % number) for number in range(500)) / 500 == pytest.approx(share, abs=0.06)
+
+
+def test_a_slow_copy_loses_whatever_the_draw(tmp_path):
+    records, slots = {bytes([each]): record() for each in range(11)}, SimpleNamespace(stream="s", directory=tmp_path)
+    for node in (b"host %d" % number for number in range(50)):
+        reader = VersionReader(slots, None, SimpleNamespace(node=node, view=view_of(node, records)), 1)
+        reader.poor.append(NEW)
+        extra = reader.surcharges([NEW, *[OLD] * 8])
+        assert extra[NEW] > extra[OLD] + 0.4
