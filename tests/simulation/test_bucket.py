@@ -114,14 +114,15 @@ def test_impossible_options_are_refused(words, capsys):
 
 
 @pytest.mark.extended
-def test_joiners_fetch_only_the_steps_after_the_newest_files_of_their_site(monkeypatch):
+@pytest.mark.parametrize(("share", "steps"), [(0.08, 3), (0.055, 0)])  # two hosts take turns after 7 or 5 of 10 steps
+def test_joiners_fetch_only_the_steps_after_the_newest_files_of_their_site(monkeypatch, share, steps):
     monkeypatch.setattr(policy, "MIN_PENDING_BYTES", 0)
     monkeypatch.setattr(policy, "_SPREAD", 0)
-    monkeypatch.setattr(policy, "AUTO_SHARE", 0.08)  # one of the two hosts rebuilds after 7 of the 10 steps
+    monkeypatch.setattr(policy, "AUTO_SHARE", share)
     job = tiny_job()
     with remembered_signatures():
         world = LateWorld(job, 1)
         world.catch_up_s()
         assert world.join_s() < math.inf
     fetched = [node.tally.chunk_bytes for node in world.joiners]
-    assert fetched == pytest.approx([3 * PATCH_SHARE * job.model_bytes] * 4, rel=0.1)
+    assert fetched == pytest.approx([steps * PATCH_SHARE * job.model_bytes] * 4, abs=30_000)

@@ -105,6 +105,7 @@ class _New(_Member):
     def start(self) -> None:
         """Come up, and hold back the snapshot, as `Bootstrap` does if the site has a copy."""
         super().start()
+        self.have.setall(0)  # even if a neighbor's files are at the latest version
         self.swarm.downloader.planner.prefers_copy[STREAM] = lambda _: True
         self.swarm.downloader.hold(STREAM, frozenset(), metadata_first=False, now_s=self.clock.now_s)
         self._await_neighbor()
