@@ -143,7 +143,7 @@ class RangeTransfer:
                 link = self._link(number)
                 async with link.asking.turn(size_of(part.missing)):
                     if is_put_off or asyncio.get_running_loop().time() >= link.slow_until_s:
-                        await self._ask(number, link, part)
+                        await self._ask_to_end(number, link, part)
                     else:
                         queue.append((number, True))
 
@@ -152,6 +152,16 @@ class RangeTransfer:
             most = self.most_served(number) // 2  # the peer may still count as many that were given up here
             self._links[number] = _Link(RequestLimit(BLOCKS_PER_PEER, 0, most))
         return self._links[number]
+
+    async def _ask_to_end(self, number: int, link: _Link, part: BlockPart) -> None:
+        """Ask a peer, and again for the rest after each slow answer, because a busy peer cuts those short."""
+        clock = asyncio.get_running_loop().time
+        ends_s = clock() + (SILENCE_S if self.can_spare(number, part.manifest) else LONGEST_S)
+        while True:
+            began_s, missing_bytes = clock(), size_of(part.missing)
+            await self._ask(number, link, part)
+            if not (0 < size_of(part.missing) < missing_bytes and began_s + SLOW_S < clock() < ends_s):
+                return
 
     async def _ask(self, number: int, link: _Link, part: BlockPart) -> None:
         clock = asyncio.get_running_loop().time
@@ -219,7 +229,7 @@ class RangeTransfer:
                     await self.fill(part)
                 except (OSError, StorageError, ProtocolError) as error:  # without an answer, the peer would wait
                     _log.debug("parts of a block cannot be read", block=request.block, reason=str(error))
-                due_s = time.monotonic() + LONGEST_S / 4
+                due_s = time.monotonic() + SILENCE_S / 2  # before a waiting reader gives up
                 for offset, data in part.pieces():
                     if self._sending.locked() and time.monotonic() > due_s:
                         break  # or a few readers that trickle would hold all the slots

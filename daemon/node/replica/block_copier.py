@@ -304,11 +304,10 @@ class BlockCopier:
         now_s, due_s = time.monotonic(), self._progress_s + STALL_S + extra_s
         if now_s <= due_s:
             return
-        is_near = self._is_near()
         # Later requests do not count, or blocks that come but cannot be used would keep the attempt going.
-        if self._blocks.is_receiving(self._stream, due_s) and (now_s <= due_s + SILENCE_S or not is_near):
+        if self._blocks.is_receiving(self._stream, due_s) and (now_s <= due_s + SILENCE_S or not self._is_near()):
             return
-        if not is_near:
+        if not self._is_near():
             raise StorageError(f"no connected peer serves blocks of version {self.order(self._copy.manifest)[1]}")
         self._has_stalled, self._progress_s = True, time.monotonic()
 
