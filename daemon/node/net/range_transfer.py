@@ -229,7 +229,9 @@ class RangeTransfer:
                     await self.fill(part)
                 except (OSError, StorageError, ProtocolError) as error:  # without an answer, the peer would wait
                     _log.debug("parts of a block cannot be read", block=request.block, reason=str(error))
-                due_s = time.monotonic() + SILENCE_S / 2  # before a waiting reader gives up
+                # Waiting readers give up after SILENCE_S. So does this one up to 0.5.0, which never asks for the rest.
+                asks_again = self.most_served(peer.number) > SERVED_PER_PEER
+                due_s = time.monotonic() + (SILENCE_S / 2 if asks_again else SILENCE_S)
                 for offset, data in part.pieces():
                     if self._sending.locked() and time.monotonic() > due_s:
                         break  # or a few readers that trickle would hold all the slots

@@ -9,20 +9,22 @@ import pytest
 from patchswarm.daemon.node.net.block_uploader import SENT_AT_ONCE
 from patchswarm.daemon.node.net.data.priority import TrafficPriority
 from patchswarm.daemon.node.net.range_transfer import BlockPart, RangeTransfer
-from patchswarm.protocol.swarm.block_transfer import SILENCE_S
+from patchswarm.protocol.swarm.block_transfer import SERVED_PER_PEER, SERVED_PER_TRADER, SILENCE_S
 from patchswarm.protocol.wire.messages import PIECE_BYTES, RangePiece, RangeRequest
 
 
 @pytest.mark.virtual_clock
-@pytest.mark.parametrize(("readers", "pieces"), [(SENT_AT_ONCE - 1, 10), (SENT_AT_ONCE, 4)])
-async def test_a_slow_answer_ends_early_only_if_all_slots_are_taken(readers, pieces):
+@pytest.mark.parametrize(
+    ("readers", "is_old", "pieces"), [(SENT_AT_ONCE - 1, False, 10), (SENT_AT_ONCE, False, 4), (SENT_AT_ONCE, True, 8)]
+)
+async def test_a_slow_answer_ends_early_only_if_all_slots_are_taken(readers, is_old, pieces):
     async def fill(part):
         part.add([(0, bytes(10 * PIECE_BYTES))])
 
-    peers = {number: Mock(number=number, drained=lambda _: asyncio.sleep(SILENCE_S / 7)) for number in range(readers)}
+    peers = {number: Mock(number=number, drained=lambda _: asyncio.sleep(SILENCE_S / 7.5)) for number in range(readers)}
     answers = []
     ranges = RangeTransfer(peers, SimpleNamespace(throttle_upload=AsyncMock()), TrafficPriority(), answers.append)
-    ranges.fill = fill
+    ranges.fill, ranges.most_served = fill, lambda _: SERVED_PER_PEER if is_old else SERVED_PER_TRADER
     for peer in peers.values():
         ranges.serve(peer, RangeRequest(0, bytes(32), 0, ((0, 10 * PIECE_BYTES),)))
     await asyncio.gather(*answers)
