@@ -39,6 +39,7 @@ _MIRROR_S: Final = 5.0
 _FOLDER_POLLS: Final = 10
 _FAILURES: Final = ("the mirror is unusable", "the head's tokens and rights")
 _ONLY_SLOW: Final = "the store has not answered"
+"""The daemon's problems with its mirror begin with one of _FAILURES, and end with this if it is merely slow."""
 _LOG_LIMIT_BYTES: Final = 32 << 20
 _LOG_KEPT_BYTES: Final = 8 << 20
 _LOG_CHECK_S: Final = 60.0

@@ -229,7 +229,8 @@ class RangeTransfer:
                     await self.fill(part)
                 except (OSError, StorageError, ProtocolError) as error:  # without an answer, the peer would wait
                     _log.debug("parts of a block cannot be read", block=request.block, reason=str(error))
-                # Waiting readers give up after SILENCE_S. So does this one up to 0.5.0, which never asks for the rest.
+                # The slot must be free before a waiting reader gives up, after SILENCE_S. A reader of 0.5.0 or earlier
+                # never asks for the rest of an answer, so it gets all the time for which it waits.
                 asks_again = self.most_served(peer.number) > SERVED_PER_PEER
                 due_s = time.monotonic() + (SILENCE_S / 2 if asks_again else SILENCE_S)
                 for offset, data in part.pieces():

@@ -54,7 +54,7 @@ class State:
     lacks_room: bool = False
     has_old_followers: bool = False  # they forget versions by number, so skipped numbers count
     pending_share: float | None = None  # replaces the automatic limits
-    neighbors: Sequence[tuple[Order, bytes]] = ()  # the files' version and the ID of each host that it takes turns with
+    neighbors: Sequence[tuple[Order, bytes]] = ()  # the other hosts that take turns, as (version of the files, ID)
 
 
 def due(state: State) -> tuple[Chain, str]:
@@ -99,7 +99,7 @@ def why_long(state: State) -> str:
 def turn_takers(online: Mapping[bytes, NodeRecord], site: str) -> list[bytes]:
     """Return the hosts that take turns to keep a site's files recent. Every new host there dials them.
 
-    A site that is no full mesh has none. Its new hosts seldom reach each other, so one recent copy could not feed them.
+    A site without a full mesh has none. Its new hosts can seldom trade, so they would all wait for one recent copy.
     """
     members = [node for node, record in online.items() if record.site == site]
     is_sparse = len(online) > FULL_MESH and len(members) > SMALL_SITE

@@ -347,7 +347,7 @@ class Reading:
                 near = {
                     c: cost + extra.get(c, 0) * size_bytes
                     for c, cost in costs.items()
-                    if c.distance is distance and cost <= most  # no surcharge is worth a longer chain
+                    if c.distance is distance and cost <= most  # surcharges add at most half of the bytes in patches
                 }
                 copy = min(near, key=near.__getitem__)
                 tries[copy.distance] += 1
