@@ -29,17 +29,23 @@ REFUSED: Final = {
     "engram-config.disk_offload": "reads embedding tables from the files that the engine started with",
     "engram-config.peer_group_size": "reads embedding tables from other engines, which may hold other versions",
     "load-format": "keeps weights in another process or file, which updates do not change",
+    "enable-npu-megakernel": "gives the weights to another program's kernels, which updates may not reach",
+    "cp-decode-attn-mode": "makes copies of attention weights that updates do not change",
     # The plugin asks SGLang about the options whose effect depends on the model or the GPU.
     "dense-dwdp-size": _REJECTS,
     "shared-experts-dwdp-size": _REJECTS,
+    "activation-monitors": _REJECTS,
+    "model-forward-backend": _REJECTS,
     "enable-amd-monokernel": _REJECTS,
+    "enable-xpu-monokernel": _REJECTS,
+    "enable-megakernel": _REJECTS,
     "enable-nvidia-megakernel": _REJECTS,
     "enable-paged-experts": _REJECTS,
     "weight-cache-mode": _REJECTS,
 }
 """Why each option is refused. An option that requires another comes before it, so that errors name the cause."""
 _FOREIGN_FORMATS: Final = frozenset({"ipc_cache", "expert_pack"})
-_OFF: Final = frozenset({"", "false", "no", "off", "none", "null"})
+_OFF: Final = frozenset({"", "false", "no", "off", "none", "null", "[]"})
 _DEPTH: Final = 3
 """How deep an option can lie in vLLM's config, as `offload_config.prefetch.offload_group_size` does."""
 

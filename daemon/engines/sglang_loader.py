@@ -17,6 +17,7 @@ import torch
 
 from ..errors import BadInputError
 from .in_place import Move, move_in_place
+from .sglang.derived import refreshers
 from .sglang.releases import tensor_parallel_place
 
 LOADER: Final = f"{__name__}.load"
@@ -58,3 +59,5 @@ def load(model: torch.nn.Module, named_tensors: Iterable[tuple[str, torch.Tensor
         ) from None
     rank, world = tensor_parallel_place()
     move_in_place(model, move, rank=rank, world=world)
+    for refresh in refreshers(model):
+        refresh()

@@ -96,7 +96,7 @@ def _keep_rounded_scales(original: Callable[..., Any], *args: Any, **kwargs: Any
 
         from .placement.requantization import are_rounded
 
-        weight, scales, block = (*args, *kwargs.values())
+        weight, scales, block, *_ = (*args, *kwargs.values())
         if are_rounded(scales):
             packed = transform_scale_ue8m0(scales.data.float(), mn=weight.shape[-2], block_mn=block[0])
             return weight.data.contiguous(), packed

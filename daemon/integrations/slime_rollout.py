@@ -79,7 +79,9 @@ def _add_top_p_tokens(meta: dict[str, Any]) -> None:
     if not _lacks_top_p_tokens(meta):
         return
     tokens = meta["output_token_logprobs"]
-    masks, logprobs = meta.get("output_token_sampling_mask") or (), meta.get("output_token_sampling_logprobs") or ()
+    rows = meta.get("output_sampling_mask_logprobs") or ()  # from SGLang 1.0.2
+    masks = meta.get("output_token_sampling_mask") or [[token for _, token in row] for row in rows]
+    logprobs = meta.get("output_token_sampling_logprobs") or ()
     if not len(tokens) == len(masks) == len(logprobs):
         raise RolloutError(
             "--rollout-top-p needs each token's sampling mask, which a host did not return",

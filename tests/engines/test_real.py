@@ -122,6 +122,14 @@ class TestFp8View:
         assert (torch.tensor(served) - expected).abs().mean() < 0.1 * expected.std()
 
 
+ABSENT_OPTIONS = {
+    "1.0.1": {"enable-megakernel", "enable-npu-megakernel", "enable-xpu-monokernel"}
+    | {"activation-monitors", "cp-decode-attn-mode", "model-forward-backend"},
+    "1.0.2": {"enable-nvidia-megakernel"},
+}
+"""The refused options that a release of SGLang lacks."""
+
+
 class TestPlugin:
     SETUPS = ("dense",)
 
@@ -137,7 +145,8 @@ class TestPlugin:
         known = {option for option in REFUSED if setting_name(option) in settings}
         of_vllm = {"enable-elastic-ep", "engram-config.disk_offload", "engram-config.peer_group_size"}
         common = {"enable-eplb", "offload-group-size", "load-format"}
-        assert known == (common | {"enable-elastic-ep"} if rig.engine.kind == "vllm" else REFUSED.keys() - of_vllm)
+        of_sglang = REFUSED.keys() - of_vllm - ABSENT_OPTIONS.get(info.get("version"), set())
+        assert known == (common | {"enable-elastic-ep"} if rig.engine.kind == "vllm" else of_sglang)
         assert refusal(settings.get) == ""
 
     async def test_weights_that_somebody_else_has_loaded_are_replaced(self, rig):

@@ -195,7 +195,9 @@ class TestSglang:
                 continue
             body = {"input_ids": sample.tokens[: start + position], "sampling_params": cut | {"max_new_tokens": 1}}
             meta = (await rig.ask_engine("/generate", body | {"return_sampling_mask": True})).json()["meta_info"]
-            assert len(set(masks[position]) ^ set(meta["output_token_sampling_mask"][0])) <= 2  # a prefill rounds
+            rows = meta.get("output_sampling_mask_logprobs")
+            mask = {token for _, token in rows[0]} if rows else set(meta["output_token_sampling_mask"][0])
+            assert len(set(masks[position]) ^ mask) <= 2  # a prefill rounds
             (own,) = await direct(rig, body["input_ids"], k=2 * K, **WARM)
             total = np.logaddexp.reduce([own[token] for token in masks[position]])
             expected = own[sample.tokens[start + position]] - total

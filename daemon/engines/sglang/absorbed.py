@@ -24,7 +24,7 @@ from ..slices import breathe
 
 _log = logging.getLogger(__name__)
 _LOADER: Final = "sglang.srt.models.deepseek_common.deepseek_weight_loader"
-_OVERWRITTEN: Final = ("w_kc", "w_vc", "w_scale_k", "w_scale_v")
+_OVERWRITTEN: Final = ("w_kc", "w_vc", "w_vc_bf16", "w_scale_k", "w_scale_v")
 """The attributes that the hook overwrites in place if they exist."""
 
 

@@ -80,7 +80,11 @@ def _fp8_linears(model_config: Any) -> list[Choice]:
 def refusal(model: Any) -> str:
     """Return why the kernels that were chosen for a model cannot be reloaded, or ""."""
     layers = (each for each in model.modules() if not getattr(each, "is_fallback", False))
-    if any("Humming" in type(getattr(each, "quant_method", None)).__name__ for each in layers):
+    methods = [getattr(each, "quant_method", None) for each in layers]
+    if any(getattr(each, "_bi_state", None) is not None for each in methods):  # a trace would change that state
+        variable = "SGLANG_ENABLE_DETERMINISTIC_FLASHINFER_BI_KERNELS=0"
+        return f"the MoE runner flashinfer_batch_invariant cannot be updated; leave it out, and set {variable}"
+    if any("Humming" in type(each).__name__ for each in methods):
         options = "--quantization humming and --moe-runner-backend humming"
         return f"SGLang converts weights for Humming only at its start; leave out {options}"
     return ""

@@ -14,12 +14,13 @@ SUPPORTED: Final = ReleaseRange("SGLang", (1, 0, 1))
 """The supported releases. Earlier ones lack the request field that carries the gateway's commands."""
 
 UPDATABLE: Final = {
+    "SGLANG_ENABLE_DETERMINISTIC_FLASHINFER_BI_KERNELS": "0",
     "SGLANG_K3_SHARDED_MOE": "0",
     "SGLANG_OPT_DEEPGEMM_HC_PRENORM": "0",
     "SGLANG_OPT_HOPPER_BLOCK_FP8_BF16": "0",
     "SGLANG_QWEN35_PACKED_IN_PROJ": "0",
 }
-"""These variables turn off the default optimizations under which SGLang rejects every update."""
+"""These variables turn off the default optimizations under which SGLang or the plugin rejects every update."""
 _INDEXER: Final = "enable-dsa-fused-indexer"
 _REPLICATED_Q: Final = "dcp-replicate-q-proj"
 """The option that replicates the Q projection.
@@ -47,7 +48,7 @@ def updatable_options(release: str, given: Collection[str], environment: Mapping
 
 def drops_packed_experts(release: str) -> bool:
     """Return whether Qwen3-MoE's loader is known to skip compressed-tensors' MXFP4 experts."""
-    return numbers(release)[:3] == (1, 0, 1)
+    return numbers(release)[:3] in {(1, 0, 1), (1, 0, 2)}
 
 
 def model_options(folder: Path, given: Collection[str], environment: Mapping[str, str]) -> list[str]:
@@ -76,6 +77,13 @@ def setting(arguments: Any, name: str) -> object:
 
             return get_parallel().dcp_replicate_q_proj
     return getattr(arguments, name, None)
+
+
+def speculative_worker(manager: Any) -> tuple[str, Any]:
+    """Return the name and the value of the field that holds the draft models' worker. The value may be None."""
+    if hasattr(manager, "spec_worker"):  # from 1.0.2
+        return "spec_worker", manager.spec_worker
+    return "draft_worker", manager.draft_worker
 
 
 def gather(value: object) -> list[Any]:

@@ -68,6 +68,18 @@ def reload_problem(model: torch.nn.Module) -> str:
     """Return why a reload would destroy this model, or ""."""
     if any(map(_is_converted_once, model.modules())):
         return "SGLang converts MX formats to FNUZ only at its start; publish block FP8 (fp8_block=128) for this GPU"
+    if any(getattr(each, "_tlx_decode_moe", None) is not None for each in model.modules()):
+        variables = "SGLANG_USE_TLX_TP_MOE and SGLANG_USE_TLX_ATTN_BOUNDARY_ROUTE"
+        return f"the TLX kernels keep copies of weights that updates do not change; unset {variables}"
+    return ""
+
+
+def delta_problem(model: torch.nn.Module, config: object) -> str:
+    """Return why a model with this `config.json` can only be reloaded in full, or ""."""
+    if str(getattr(config, "ora_precision", "")).lower() in {"fp8", "nvfp4"}:
+        return "SGLang expands this checkpoint's row scales only while it reads all files"
+    if type(getattr(model, "pooler", None)).__name__ == "JointSchemaPooler":
+        return "SGLang loads this model's joint head from a file outside the checkpoint's index"
     return ""
 
 

@@ -19,9 +19,9 @@ from ..placement.module_state import addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Verify
 from ..refused_options import refusal
 from ..worker import UpdateRefusedError, Worker
-from . import absorbed, kernel_choice, releases
+from . import absorbed, derived, kernel_choice, releases
 from .lora import Wrappers
-from .reload import SglangRepacker, reading_only, reload_problem
+from .reload import SglangRepacker, delta_problem, reading_only, reload_problem
 from .watchdog import extended
 
 _log = logging.getLogger(__name__)
@@ -39,6 +39,8 @@ class SglangWorker(Worker):
         super().__init__(runner.model, "" if draft or arguments.load_format == "dummy" else arguments.model_path)
         self._drafts = Drafts(self, () if draft else _find_drafts(manager))
         self._runner = runner
+        self._refreshers = derived.refreshers(self.model)
+        derived.drop_vision_graphs(self.model)
         self.wrappers = Wrappers(self.model)
         self.repacker = SglangRepacker(runner.model_config.dtype)
         with contextlib.suppress(AttributeError, TypeError):  # another release then gets no advice on options
@@ -54,6 +56,7 @@ class SglangWorker(Worker):
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
         self.refusal = "" if draft else refusal(partial(releases.setting, arguments))
+        self.unsupported = delta_problem(self.model, runner.model_config.hf_config)
         problem = kernel_choice.refusal(self.model) or reload_problem(self.model)
         if rejection := self._updater.load_rejection("an update") or problem:
             self.forbidden = rejection.rstrip(".")  # it holds for full reloads too
@@ -67,11 +70,21 @@ class SglangWorker(Worker):
         with self._updater.weight_scope(), self.wrappers.removed():
             return self._drafts.handle(message, partial(super().handle, message))
 
-    def working(self, command: Command) -> contextlib.AbstractContextManager[None]:
-        """Keep the watchdog from ending a command whose time grows with the model."""
+    @contextlib.contextmanager
+    def working(self, command: Command) -> Iterator[None]:
+        """Keep the watchdog from ending a command whose time grows with the model. Refresh the drafts after it."""
         is_long = isinstance(command, Inspect | Reload | Loaded | Commit | Verify)
         is_long |= isinstance(command, Describe) and command.checksums
-        return extended(self._scheduler) if is_long else contextlib.nullcontext()
+        with extended(self._scheduler) if is_long else contextlib.nullcontext():
+            yield
+            if isinstance(command, Reload | Commit):
+                self._refresh_drafts()
+
+    def _refresh_drafts(self) -> None:
+        """Have the drafts copy the target's head again, which SGLang can do from 1.0.2."""
+        _, drafts = releases.speculative_worker(self._manager)
+        if refresh := getattr(drafts, "refresh_weight_copies", None):
+            refresh()
 
     def forget(self, *, discarded: bool = False) -> None:
         """Forget the version. If the weights were discarded, forget the drafts' too, whose memory goes with them."""
@@ -91,14 +104,16 @@ class SglangWorker(Worker):
 
         def reload_target() -> Reply:
             nonlocal reply
-            drafts, self._manager.draft_worker = self._manager.draft_worker, None
+            field, drafts = releases.speculative_worker(self._manager)
+            setattr(self._manager, field, None)
             try:
                 with self.changing(), self.reloading(path):
                     reply = load()
+                self.refresh()
             except UpdateRefusedError as error:
                 return Reply(error=str(error))
             finally:
-                self._manager.draft_worker = drafts
+                setattr(self._manager, field, drafts)
             return Reply()
 
         with contextlib.nullcontext() if self.forbidden else self.wrappers.removed():  # a wrapper may forbid the reload
@@ -140,19 +155,24 @@ class SglangWorker(Worker):
             success, message = self._updater.update_weights_from_disk(path, "auto", weight_name_filter=wanted)
         if not success:
             raise UpdateRefusedError(message)
-        if names is not None:  # the loader has derived nothing from the tensors that were patched
+        if names is None:
+            self.refresh()
+        else:  # the loader has derived nothing from the tensors that were patched
             self.plan_refresh()()
 
     def refresh(self) -> None:
-        """Do nothing, because SGLang's reload derives its tensors inside `load_weights`."""
+        """Run the model's hooks for direct writes. SGLang's reload derives all other tensors inside `load_weights`."""
+        for hook in self._refreshers:
+            hook()
 
     def plan_refresh(self) -> Callable[[], None]:
-        """Return a function that rebuilds MLA's absorbed projections. It moves no tensor, so it needs no `changing`."""
+        """Return a function that also rebuilds MLA's absorbed projections. It moves no tensor."""
         layers = list(absorbed.attentions(self.model, self._map.refreshed if self._map else set()))
 
         def refresh() -> None:
             for each in layers:
                 each.rebuild()
+            self.refresh()
 
         return refresh
 
@@ -166,9 +186,13 @@ class _DraftWorker(SglangWorker):
         with fixed_addresses(self.model):
             yield
 
+    def _refresh_drafts(self) -> None:
+        """Do nothing, because the target changes after its drafts."""
+
 
 def _find_drafts(manager: Any) -> list[Draft]:
-    runners = manager.draft_worker.weight_update_runners() if manager.draft_worker else ()
+    _, drafts = releases.speculative_worker(manager)
+    runners = drafts.weight_update_runners() if drafts else ()
     return [
         Draft(
             _DraftWorker(manager, runner),

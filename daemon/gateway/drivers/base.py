@@ -282,6 +282,10 @@ class Engine(Protocol):
     def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
         """Return the request with an ID to abort it by, and a prefix cache key for these weights."""
 
+    def own_path(self, path: str) -> str:
+        """Return the engine's path for a request's path, which may include a query. They differ for renamed routes."""
+        return path
+
     def bypasses_cache_key(self, request: Members) -> bool:
         """Return whether a request fills a cache that the key from `prepare` does not separate."""
         del request

@@ -236,6 +236,11 @@ class SglangEngine(PluginEngine):
             changed[field] = encode(keys)
         return changed
 
+    def own_path(self, path: str) -> str:
+        """Replace the old names of two reports, which SGLang 1.0.2 has removed and training frameworks still use."""
+        is_renamed = path.partition("?")[0] in {"/get_server_info", "/get_model_info"}
+        return path.replace("get_", "", 1) if is_renamed and self._release else path  # /server_info has answered
+
     def bypasses_cache_key(self, request: Members) -> bool:
         """Detect media. SGLang caches their embeddings by content alone, until the next flush."""
         return self.has_media(request)

@@ -526,7 +526,7 @@ class Proxy:
     async def _forward(self, exchange: ProxiedRequest) -> web.StreamResponse:
         assert self._session is not None, "enter the proxy's context first"
         request = exchange.request
-        path = request.raw_path
+        path = self._engine.own_path(request.raw_path)
         if request.path.endswith("/") and self._engine.routes.kind(request.path) in _RUNS_MODEL:
             # After a trailing slash, the engine would redirect the client to its own address.
             route, mark, query = path.partition("?")

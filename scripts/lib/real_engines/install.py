@@ -24,7 +24,7 @@ from pathlib import Path
 
 VERSIONS = {
     "vllm": os.environ.get("PATCHSWARM_VLLM_RELEASE") or "0.36.0",
-    "sglang": os.environ.get("PATCHSWARM_SGLANG_RELEASE") or "1.0.1",
+    "sglang": os.environ.get("PATCHSWARM_SGLANG_RELEASE") or "1.0.2",
 }
 """The releases to test: the newest supported ones, unless these variables name others."""
 RECIPES = {"vllm": 3, "sglang": 3}
@@ -227,7 +227,7 @@ def _install_sglang_for_cpu(venv: Path) -> None:
     _pip(venv, "torch==2.14.1", "torchvision==0.29.1", "dill", "jsonschema", *needed)
     (_site_packages(venv) / "sgl_kernel.py").write_text(SGL_KERNEL)
     updater = _site_packages(venv) / "sglang/srt/managers/scheduler_components/weight_updater.py"
-    _edit(updater, r"torch\.get_device_module\(\)\.synchronize", "torch.cpu.synchronize")  # after a memory release
+    updater.write_text(updater.read_text().replace("torch.get_device_module().synchronize", "torch.cpu.synchronize"))
     for path in (_site_packages(venv) / "sglang/srt/lora").rglob("*.py"):  # pinned memory needs a GPU driver
         path.write_text(path.read_text().replace("pin_memory=True", "pin_memory=False").replace(".pin_memory()", ""))
 

@@ -54,6 +54,8 @@ HANDLED = {
     r"vllm-0\.3[34]\.": r"on_target_weights_replaced|reload\.direct\._check",
     r"vllm-(?!0\.33\.)": r"mtp_validation|compute_hash",
     r"sglang-": r"get_tensor_model_parallel_|/get_model_info",
+    r"sglang-1\.0\.1$": r"Manager\.spec_worker",
+    r"sglang-(?!1\.0\.1$)": r"Manager\.draft_worker",
 }
 """What some releases lack, and the plugin does without. No module may import these when it loads."""
 

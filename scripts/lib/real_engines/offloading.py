@@ -42,7 +42,7 @@ def register_sglang() -> None:
     module._create_cpu_data = lambda data, **_: data.clone()  # noqa: SLF001 -- it would pin the memory
     module._CpuParamOffloader.create_device_tensor = lambda own: own._param.detach().clone()  # noqa: SLF001
 
-    def create() -> Any:
+    def create(*_: object) -> Any:
         if kind != "prefetch":
             return _on_device(module.OffloaderV1(1 << 30))
         return _on_device(  # only some large models say what to offload

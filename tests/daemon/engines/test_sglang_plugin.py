@@ -27,7 +27,7 @@ def peer():
 
 
 @pytest.fixture
-def manager(monkeypatch, peer, tmp_path):
+def manager(monkeypatch, peer, tmp_path, request):
     modules = {
         "sglang": {"__version__": "test"},
         "sglang.srt.runtime_context": {
@@ -48,7 +48,8 @@ def manager(monkeypatch, peer, tmp_path):
     runner = Mock(model=Model(0, checkpoint(0)), server_args=SimpleNamespace(load_format="dummy"))
     runner.weight_updater.weight_scope = contextlib.nullcontext
     runner.weight_updater.load_rejection.return_value = None
-    manager = Mock(tp_worker=SimpleNamespace(model_runner=runner), offload_tags=set(), draft_worker=None)
+    manager = SimpleNamespace(tp_worker=SimpleNamespace(model_runner=runner), offload_tags=set(), scheduler=Mock())
+    setattr(manager, getattr(request, "param", "spec_worker"), None)
     manager.scheduler.patchswarm_feeder = watchdog.Feeder(Mock(), None, 300, 0)
     command = msgspec.json.encode(Inspect(str(save(tmp_path / "new", checkpoint(1))))).decode()
     reply = sglang_plugin._handle(None, manager, SimpleNamespace(action=METHOD, names=[command]))
@@ -140,6 +141,56 @@ def test_an_optimization_that_forbids_reloads_is_named_before_the_first_load(man
     manager.tp_worker.model_runner.weight_updater.load_rejection.return_value = "Set SGLANG_K3_SHARDED_MOE=0."
     assert not send(manager, Describe()).error
     assert "SGLANG_K3_SHARDED_MOE=0" in send(manager, Inspect(str(tmp_path / "new"))).error
+
+
+@pytest.mark.parametrize("manager", ["draft_worker", "spec_worker"], indirect=True)
+def test_sglang_reloads_the_target_without_its_drafts(manager, tmp_path):
+    (field,) = (name for name in vars(manager) if name in {"draft_worker", "spec_worker"})
+    setattr(manager, field, drafts := object())
+    seen = []
+
+    def load(model):
+        seen.append(getattr(manager, field))
+        model.reload(checkpoint(1))
+
+    assert reload(manager, tmp_path / "new", load).success
+    assert (seen, getattr(manager, field)) == ([None], drafts)
+
+
+def test_what_is_derived_from_the_weights_is_refreshed_once_they_have_changed(manager, tmp_path):
+    model, seen = manager.tp_worker.model_runner.model, []
+
+    def note(who):
+        return lambda: seen.append((who, model.bits() == Model(0, checkpoint(1)).bits()))
+
+    model.packed._refresh_after_direct_weight_update = note("module")
+    manager.spec_worker = SimpleNamespace(weight_update_runners=tuple, refresh_weight_copies=note("drafts"))
+    del manager.tp_worker.patchswarm_worker
+    assert not send(manager, Inspect(str(tmp_path / "new"))).error
+    assert reload(manager, tmp_path / "new", lambda model: model.reload(checkpoint(1))).success
+    assert seen == [("module", True), ("drafts", True)]
+    manager.tp_worker.patchswarm_worker.plan_refresh()()  # as after a delta
+    assert seen[2:] == [("module", True)]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "remedy"),
+    [
+        ("quant_method", SimpleNamespace(_bi_state=object()), "FLASHINFER_BI_KERNELS=0"),
+        ("_tlx_decode_moe", object(), "unset SGLANG_USE_TLX_TP_MOE"),
+    ],
+)
+def test_kernels_with_state_that_no_update_reaches_are_refused(manager, tmp_path, name, value, remedy):
+    del manager.tp_worker.patchswarm_worker
+    setattr(manager.tp_worker.model_runner.model.packed, name, value)
+    assert remedy in send(manager, Inspect(str(tmp_path / "new"))).error
+
+
+@pytest.mark.parametrize(("precision", "is_refused"), [("FP8", True), ("nvfp4", True), ("bf16", False)])
+def test_a_checkpoint_with_row_scales_takes_no_deltas(manager, precision, is_refused):
+    del manager.tp_worker.patchswarm_worker
+    manager.tp_worker.model_runner.model_config.hf_config.ora_precision = precision
+    assert ("row scales" in send(manager, Describe()).relative_problem) == is_refused
 
 
 def test_a_scheduler_that_lacks_a_method_keeps_its_own_reload(manager, tmp_path):

@@ -78,7 +78,11 @@ async def test_a_sample_continues_in_its_format_and_names_all_that_it_used(monke
 
 
 LOGPROBS = {"output_token_logprobs": [[-2.0, 5, None], [-3.0, 6, None]]}
-STOCK = LOGPROBS | {"output_token_sampling_mask": [[5, 7], [6]], "output_token_sampling_logprobs": [-0.5, 0.0]}
+SAMPLED = LOGPROBS | {"output_token_sampling_logprobs": [-0.5, 0.0]}
+STOCK = {
+    "1.0.1": SAMPLED | {"output_token_sampling_mask": [[5, 7], [6]]},
+    "1.0.2": SAMPLED | {"output_sampling_mask_logprobs": [[[-0.5, 5], [-0.9, 7]], [[0.0, 6]]]},
+}
 PATCHED = LOGPROBS | {"top_p_token_ids": "BQAAAA==", "top_p_token_offsets": "AAAAAA=="}
 
 
@@ -91,7 +95,7 @@ def with_top_p(monkeypatch):
 
         async def post(_url, payload, headers):
             asked.append(payload.get("return_sampling_mask", False))
-            return {"meta_info": dict(LOGPROBS if meta is STOCK and not asked[-1] else meta)}
+            return {"meta_info": dict(LOGPROBS if meta in STOCK.values() and not asked[-1] else meta)}
 
         async def generate(_args, sample, parameters):
             sample.meta = (await rollout.post("url", {"sampling_params": parameters}, headers=None))["meta_info"]
@@ -106,8 +110,9 @@ def with_top_p(monkeypatch):
     return run
 
 
-async def test_stock_sglangs_masks_become_slimes_top_p_tokens(with_top_p):
-    asked, meta = await with_top_p(STOCK, 50, samples=2)
+@pytest.mark.parametrize("release", STOCK)
+async def test_stock_sglangs_masks_become_slimes_top_p_tokens(with_top_p, release):
+    asked, meta = await with_top_p(STOCK[release], 50, samples=2)
     assert asked == [False, True, True]
     assert (meta["top_p_token_ids"], meta["top_p_token_offsets"]) == ([5, 7, 6], [0, 2, 3])
     assert meta["output_token_logprobs"] == [[-0.5, 5, None], [0.0, 6, None]]

@@ -136,7 +136,8 @@ def _linear_kernel(module):
     if backend := getattr(method, "mxfp8_dense_backend", None):
         return backend.name.lower()
     if getattr(method, "block_quant", False):
-        return method.w8a8_block_fp8_linear.__name__.partition("_")[0]
+        kernel = method.w8a8_block_fp8_linear
+        return getattr(kernel, "func", kernel).__name__.partition("_")[0]
     if "Fp4" in name:
         return get_fp4_gemm_runner_backend().value
     if "Fp8" in name:  # `apply_fp8_linear` chooses by the scales
@@ -166,7 +167,7 @@ def start(folder, ranks=1):
     scheduler = SimpleNamespace(wait_for_launched_forward=_nothing)
     return SglangWorker(
         SimpleNamespace(
-            tp_worker=SimpleNamespace(model_runner=runner), scheduler=scheduler, draft_worker=None, offload_tags=set()
+            tp_worker=SimpleNamespace(model_runner=runner), scheduler=scheduler, spec_worker=None, offload_tags=set()
         )
     )
 

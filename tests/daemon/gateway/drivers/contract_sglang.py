@@ -33,7 +33,7 @@ class ContractSglang(ContractEngine):
         app.router.add_post("/unload_lora_adapter", self.unload_lora_adapter)
         app.router.add_get("/v1/models", self.models)
         app.router.add_route("*", "/echo/{rest:.*}", self.echo)
-        for path in ("/server_info", "/get_server_info", "/health_generate"):
+        for path in ("/server_info", "/health_generate"):
             app.router.add_get(path, self.server_info)
         app.router.add_get("/v1/loads", self.loads)
         app.router.add_post("/invocations", self.cached("choices", "extra_key"))
@@ -47,7 +47,7 @@ class ContractSglang(ContractEngine):
 
     async def server_info(self, _request: web.Request) -> web.StreamResponse:
         return web.json_response(
-            {"model_path": str(self.model), "served_model_name": "model", "tp_size": 1}
+            {"model_path": str(self.model), "served_model_name": "model", "tp_size": 1, "version": "1.0.2"}
             | {"max_host_loras": self.adapter_room, "max_lora_rank": self.max_lora_rank}
             | (self.options or {})
         )
