@@ -24,6 +24,9 @@ async def test_a_full_reload_equals_a_fresh_engine_and_keeps_its_name(rig):
     info = (await rig.ask("/server_info")).json()
     assert info["applied"]["version"] == 2
     assert ("vllm_config" if rig.engine.kind == "vllm" else "tp_size") in info
+    if rig.engine.kind == "sglang":  # 1.0.2 has removed these names
+        assert (await rig.ask("/get_server_info")).json()["tp_size"] == info["tp_size"]
+        assert (await rig.ask("/get_model_info?all=1")).json()["weight_version"] == "2"
 
 
 async def test_every_generation_route_honours_constraints_and_is_labelled(rig):

@@ -31,7 +31,7 @@ CASES = [
     _case("fp8_rounded", "b200", dispatcher="deepep", **DEEP_GEMM),
     _case("fp8", "b200", moe_a2a="deepep"),
     _case("mxfp8", "b200", DENSE, fp8_gemm="flashinfer_trtllm"),
-    _case("mxfp8", "b200", moe_runner="cutlass", fp8_gemm="flashinfer_cutlass"),
+    _case("mxfp8", "b200", DENSE, fp8_gemm="flashinfer_cutlass"),
     _case("nvfp4", "b200", moe_runner="flashinfer_cutlass", fp4_gemm="flashinfer_trtllm"),
     _case("int4", "b200", moe_runner="flashinfer_trtllm"),
 ]
@@ -59,6 +59,8 @@ _RELOADING = {
 
 def expectations(case):
     """Return what a case reports besides the defaults, and a part of its only cause of reloads."""
+    if (case.format, case.gpu, case.family) == ("mxfp8", "mi300", MOE):
+        return {"refused": "MXFP8 experts converted to block-FP8 at load"}, None
     if case.gpu == "mi300" and case.format in _REFUSED_ON_MI300:
         return {"refused": _REFUSED_ON_MI300[case.format]}, None
     if case.format == "mxfp8" and case.gpu != "b200":
