@@ -207,15 +207,19 @@ class FanOut:
 
     async def first(self, request: web.Request) -> Reply:
         """Ask one gateway after another, the listed ones first, until one answers. Raises NoGatewayError."""
-        targets = sorted(self._gateways().values(), key=lambda each: not each.listed)
+        targets, not_found = sorted(self._gateways().values(), key=lambda each: not each.listed), None
         for target in targets:
             try:
                 async with asyncio.timeout(STRAGGLER_S):
                     reply = await self.send(target, request, request.raw_path, {})
             except TimeoutError:
                 continue
-            if reply is not None and reply.status < 500:
+            if reply is not None and reply.status == 404:  # another host may run a release that has the route
+                not_found = reply
+            elif reply is not None and reply.status < 500:
                 return reply
+        if not_found is not None:
+            return not_found
         raise NoGatewayError(f"none of {len(targets)} gateways answered {request.path}")
 
     async def report(self, request: web.Request, path: str = "") -> Replies:

@@ -19,7 +19,7 @@ from typing import Any, Final
 import structlog
 
 from ..engines.refused_options import REFUSED, flattened, refused_option, setting_name
-from ..engines.sglang.releases import UPDATABLE, model_options, updatable_options
+from ..engines.sglang.releases import UPDATABLE, model_options, model_variables, updatable_options
 from ..engines.vllm.releases import needed_options, needed_variables
 from ..errors import BadInputError, reason
 from ..ipc.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
@@ -178,7 +178,8 @@ class EngineCommand:
             if options := model_options(folder, self._given, os.environ):
                 why = "SGLang's default on Blackwell needs input scales, which this model lacks"
                 _log.info("choosing the experts' kernel", flags=" ".join(options), reason=why)
-            return replace(self, arguments=(*options, *self.arguments))
+            variables = {**self.variables, **model_variables(self._support.release, folder)}
+            return replace(self, arguments=(*options, *self.arguments), variables=variables)
         if self._support.chooses_kernels:
             return self
         needed = needed_variables(self._support.release, folder)

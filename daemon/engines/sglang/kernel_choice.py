@@ -14,7 +14,7 @@ from ..placement.choice import (
     scheme_of,
     wants_rounded_scales,
 )
-from .releases import drops_packed_experts
+from .releases import INVARIANT_KERNELS, drops_packed_experts
 
 _DEEP_GEMM: Final = "SGLANG_ENABLE_JIT_DEEPGEMM"
 _OPTIONS: Final = {
@@ -82,8 +82,7 @@ def refusal(model: Any) -> str:
     layers = (each for each in model.modules() if not getattr(each, "is_fallback", False))
     methods = [getattr(each, "quant_method", None) for each in layers]
     if any(getattr(each, "_bi_state", None) is not None for each in methods):  # a trace would change that state
-        variable = "SGLANG_ENABLE_DETERMINISTIC_FLASHINFER_BI_KERNELS=0"
-        return f"the MoE runner flashinfer_batch_invariant cannot be updated; leave it out, and set {variable}"
+        return f"the MoE runner flashinfer_batch_invariant cannot be updated; leave it out, and set {INVARIANT_KERNELS}=0"
     if any("Humming" in type(each).__name__ for each in methods):
         options = "--quantization humming and --moe-runner-backend humming"
         return f"SGLang converts weights for Humming only at its start; leave out {options}"

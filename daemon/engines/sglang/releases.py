@@ -14,13 +14,14 @@ SUPPORTED: Final = ReleaseRange("SGLang", (1, 0, 1))
 """The supported releases. Earlier ones lack the request field that carries the gateway's commands."""
 
 UPDATABLE: Final = {
-    "SGLANG_ENABLE_DETERMINISTIC_FLASHINFER_BI_KERNELS": "0",
     "SGLANG_K3_SHARDED_MOE": "0",
     "SGLANG_OPT_DEEPGEMM_HC_PRENORM": "0",
     "SGLANG_OPT_HOPPER_BLOCK_FP8_BF16": "0",
     "SGLANG_QWEN35_PACKED_IN_PROJ": "0",
 }
-"""These variables turn off the default optimizations under which SGLang or the plugin rejects every update."""
+"""These variables turn off the default optimizations under which SGLang rejects every update."""
+INVARIANT_KERNELS: Final = "SGLANG_ENABLE_DETERMINISTIC_FLASHINFER_BI_KERNELS"
+"""With 0, deterministic inference does not use FlashInfer's kernels, whose MoE runner cannot be updated."""
 _INDEXER: Final = "enable-dsa-fused-indexer"
 _REPLICATED_Q: Final = "dcp-replicate-q-proj"
 """The option that replicates the Q projection.
@@ -63,10 +64,24 @@ def model_options(folder: Path, given: Collection[str], environment: Mapping[str
         config = json.loads((folder / "config.json").read_bytes())
         scheme = config["quantization_config"]
         is_dynamic = (scheme["quant_method"], scheme["activation_scheme"]) == ("fp8", "dynamic")
-        has_experts = any("experts" in key for key in config.get("text_config", config))
-        if is_dynamic and has_experts and not scheme.get("weight_block_size"):
+        if is_dynamic and _has_experts(config) and not scheme.get("weight_block_size"):
             return ["--moe-runner-backend", "triton"]
     return []
+
+
+def model_variables(release: str, folder: Path) -> dict[str, str]:
+    """Return the variables without which the model in `folder` may take no update.
+
+    They change the logprobs of deterministic inference, so dense models and earlier releases get none.
+    """
+    with contextlib.suppress(OSError, ValueError, AttributeError, TypeError):  # the engine reports a bad config
+        if numbers(release) >= (1, 0, 2) and _has_experts(json.loads((folder / "config.json").read_bytes())):
+            return {INVARIANT_KERNELS: "0"}
+    return {}
+
+
+def _has_experts(config: Mapping[str, Any]) -> bool:
+    return any("experts" in key for key in config.get("text_config", config))
 
 
 def setting(arguments: Any, name: str) -> object:

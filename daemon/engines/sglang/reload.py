@@ -74,12 +74,13 @@ def reload_problem(model: torch.nn.Module) -> str:
     return ""
 
 
-def delta_problem(model: torch.nn.Module, config: object) -> str:
-    """Return why a model with this `config.json` can only be reloaded in full, or ""."""
-    if str(getattr(config, "ora_precision", "")).lower() in {"fp8", "nvfp4"}:
+def delta_problem(model: torch.nn.Module, model_config: Any) -> str:
+    """Return why this model can only be reloaded in full, or ""."""
+    if str(getattr(model_config.hf_config, "ora_precision", "")).lower() in {"fp8", "nvfp4"}:
         return "SGLang expands this checkpoint's row scales only while it reads all files"
-    if type(getattr(model, "pooler", None)).__name__ == "JointSchemaPooler":
-        return "SGLang loads this model's joint head from a file outside the checkpoint's index"
+    has_joint_head = type(getattr(model, "pooler", None)).__name__ == "JointSchemaPooler"
+    if has_joint_head or isinstance(getattr(model_config, "decision_config", None), dict):
+        return "SGLang loads this model's head from a file outside the checkpoint's index"
     return ""
 
 

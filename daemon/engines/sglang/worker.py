@@ -56,7 +56,7 @@ class SglangWorker(Worker):
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
         self.refusal = "" if draft else refusal(partial(releases.setting, arguments))
-        self.unsupported = delta_problem(self.model, runner.model_config.hf_config)
+        self.unsupported = delta_problem(self.model, runner.model_config)
         problem = kernel_choice.refusal(self.model) or reload_problem(self.model)
         if rejection := self._updater.load_rejection("an update") or problem:
             self.forbidden = rejection.rstrip(".")  # it holds for full reloads too

@@ -131,7 +131,7 @@ class SglangEngine(PluginEngine):
         settings = await self.optional_table("GET", "/server_info")
         states = settings.get("internal_states")
         self.ranks = len(states) if isinstance(states, list) else 1
-        self._release = str(settings.get("version") or "")
+        self._release = str(settings.get("version") or ("" if settings else self._release))
         return settings
 
     async def reload_problem(self, tensors: Collection[str]) -> str:

@@ -193,6 +193,12 @@ def test_a_checkpoint_with_row_scales_takes_no_deltas(manager, precision, is_ref
     assert ("row scales" in send(manager, Describe()).relative_problem) == is_refused
 
 
+def test_a_model_with_a_decision_readout_takes_no_deltas(manager):
+    del manager.tp_worker.patchswarm_worker
+    manager.tp_worker.model_runner.model_config.decision_config = {"format_version": 1}
+    assert "outside the checkpoint's index" in send(manager, Describe()).relative_problem
+
+
 def test_a_scheduler_that_lacks_a_method_keeps_its_own_reload(manager, tmp_path):
     del manager.tp_worker.patchswarm_worker, manager.scheduler.wait_for_launched_forward
     assert "does not support this SGLang" in send(manager, Describe()).error

@@ -111,6 +111,13 @@ async def test_the_router_is_its_only_worker_whatever_is_registered(fleet):
     assert (await ask("/pause_generation", {})).json()["error"]["type"] == "NoGateway"
 
 
+async def test_the_engines_settings_come_from_a_host_that_has_the_route(fleet):
+    await fleet.join_with_adapter("vllm")
+    assert (await fleet.router.ask("/get_server_info")).status == 404
+    await fleet.join("sglang")
+    assert (await fleet.router.ask("/get_server_info")).json()["tp_size"] == 1
+
+
 async def test_an_abort_reaches_every_living_host_and_the_loads_add_up(fleet, monkeypatch):
     for limit in ("UNLISTED_S", "_REPORT_S"):
         monkeypatch.setattr(fan_out, limit, PATIENCE_S)

@@ -108,7 +108,6 @@ async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_i
         assert sorted(phases, key=serve.log.index) == list(phases)
         assert events(serve, "started")[0]["variables"] == [
             "SGLANG_ADMIN_API_KEY",
-            "SGLANG_ENABLE_DETERMINISTIC_FLASHINFER_BI_KERNELS",
             "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION",
             "SGLANG_EXPOSE_OWN_ENV_VARS",
             "SGLANG_K3_SHARDED_MOE",

@@ -148,3 +148,21 @@ def test_sglang_gets_triton_for_fp8_experts_without_input_scales(tmp_path, block
     (tmp_path / "config.json").write_text(f'{{"num_experts": 4, "quantization_config": {{{scheme}}}}}')
     command = installed(tmp_path, "sglang", "1.0.1", arguments=own)
     assert command.loading(tmp_path).arguments == ("--moe-runner-backend", "triton") * added + command.arguments
+
+
+@pytest.mark.parametrize(
+    ("release", "config", "own", "value"),
+    [
+        ("1.0.2", '{"text_config": {"num_experts": 4}}', None, "0"),
+        ("1.0.2", '{"num_experts": 4}', "1", "1"),
+        ("1.0.2", '{"hidden_size": 4}', None, None),
+        ("1.0.2", "[]", None, None),
+        ("1.0.1", '{"num_experts": 4}', None, None),
+    ],
+)
+def test_only_experts_lose_flashinfers_deterministic_kernels(tmp_path, monkeypatch, release, config, own, value):
+    variable = "SGLANG_ENABLE_DETERMINISTIC_FLASHINFER_BI_KERNELS"
+    if own:
+        monkeypatch.setenv(variable, own)
+    (tmp_path / "config.json").write_text(config)
+    assert installed(tmp_path, "sglang", release).loading(tmp_path).environment().get(variable) == value
