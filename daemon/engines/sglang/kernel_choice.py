@@ -82,7 +82,8 @@ def refusal(model: Any) -> str:
     layers = (each for each in model.modules() if not getattr(each, "is_fallback", False))
     methods = [getattr(each, "quant_method", None) for each in layers]
     if any(getattr(each, "_bi_state", None) is not None for each in methods):  # a trace would change that state
-        return f"the MoE runner flashinfer_batch_invariant cannot be updated; leave it out, and set {INVARIANT_KERNELS}=0"
+        remedy = f"choose another, and set {INVARIANT_KERNELS}=0"
+        return f"the MoE runner flashinfer_batch_invariant cannot be updated; {remedy}"
     if any("Humming" in type(each).__name__ for each in methods):
         options = "--quantization humming and --moe-runner-backend humming"
         return f"SGLang converts weights for Humming only at its start; leave out {options}"
