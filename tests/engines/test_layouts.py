@@ -46,7 +46,8 @@ def problem(case, result):
     if rescales and result.get("rescaled_without_plugin") == []:
         wrong["rescaled_without_plugin"] = "nothing, so the case tests nothing"
     texts = result["warnings"] + result["causes"]
-    if [remedy in text for text in texts] != [True, True] if remedy else texts:
+    parts = 2 * ((remedy,) if isinstance(remedy, str) else remedy or ())
+    if len(texts) != len(parts) or not all(map(str.__contains__, texts, parts)):
         wrong["causes"] = texts
     return wrong
 

@@ -11,6 +11,8 @@ def _case(number_format, gpu, family=MOE, dispatcher="", **backends):
     return Case("sglang", number_format, gpu, family, flags, dispatcher)
 
 
+FOLDING = _case("nvfp4", "b200", moe_runner="flashinfer_cutlass", fp4_gemm="flashinfer_trtllm")
+"""This runner multiplies block scales by the ratio of the gate's and the up projection's global scales."""
 CASES = [
     *defaults("sglang"),
     # Other checkpoints and models, on their default kernels
@@ -32,7 +34,7 @@ CASES = [
     _case("fp8", "b200", moe_a2a="deepep"),
     _case("mxfp8", "b200", DENSE, fp8_gemm="flashinfer_trtllm"),
     _case("mxfp8", "b200", DENSE, fp8_gemm="flashinfer_cutlass"),
-    _case("nvfp4", "b200", moe_runner="flashinfer_cutlass", fp4_gemm="flashinfer_trtllm"),
+    FOLDING,
     _case("int4", "b200", moe_runner="flashinfer_trtllm"),
 ]
 
@@ -47,6 +49,7 @@ _REFUSED_ON_MI300 = {
 }
 _RELOADING = {
     _case("mxfp4_stacked", "a100", "gpt_oss"): (0.52, 8, "--moe-runner-backend"),  # Triton gets the experts in BF16
+    FOLDING: (0.68, 64, (_MERGED, "without --moe-runner-backend")),
     _case("fp8", "b200", moe_a2a="deepep"): (0.75, 48, _ROUNDED),
     _case("fp8_mixed", "b200", MLA, **DEEP_GEMM): (0.62, 40, _ROUNDED),  # a `kv_b_proj` is patched beside a reload
     _case("fp8_tensor", "mi300"): (0.84, 60, "Publish with quantize_like"),
@@ -58,7 +61,7 @@ _RELOADING = {
 
 
 def expectations(case):
-    """Return what a case reports besides the defaults, and a part of its only cause of reloads."""
+    """Return what a case reports besides the defaults, and a part of each cause of reloads."""
     if (case.format, case.gpu, case.family) == ("mxfp8", "mi300", MOE):
         return {"refused": "MXFP8 experts converted to block-FP8 at load"}, None
     if case.gpu == "mi300" and case.format in _REFUSED_ON_MI300:
