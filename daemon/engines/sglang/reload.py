@@ -17,6 +17,7 @@ from . import absorbed
 
 _RECORD: Final = "_patchswarm_as_loaded"
 _UNSET: Final = "_patchswarm_unset"
+_EXPERT_BIASES: Final = frozenset({"w13_weight_bias", "w2_weight_bias"})
 _CONVERTED: Final = re.compile(r"is_\w+_converted")
 """Flags with which a module skips its next post-processing."""
 
@@ -68,6 +69,8 @@ def reload_problem(model: torch.nn.Module) -> str:
     """Return why a reload would destroy this model, or ""."""
     if any(map(_is_converted_once, model.modules())):
         return "SGLang converts MX formats to FNUZ only at its start; publish block FP8 (fp8_block=128) for this GPU"
+    if any(map(_has_dropped_bias, model.modules())):
+        return "Marlin has dropped the experts' biases, which are all zero; choose another --moe-runner-backend"
     if any(getattr(each, "_tlx_decode_moe", None) is not None for each in model.modules()):
         variables = "SGLANG_USE_TLX_TP_MOE and SGLANG_USE_TLX_ATTN_BOUNDARY_ROUTE"
         return f"the TLX kernels keep copies of weights that updates do not change; unset {variables}"
@@ -161,6 +164,13 @@ def _is_converted_once(module: torch.nn.Module) -> bool:
     recorded = vars(module).get(_RECORD, {}).items()
     casts = {(first.dtype, getattr(getattr(module, name, None), "dtype", first.dtype)) for name, first in recorded}
     return (torch.uint8, torch.float32) in casts and any(held == torch.float8_e4m3fnuz for _, held in casts)
+
+
+def _has_dropped_bias(module: torch.nn.Module) -> bool:
+    """Return whether Marlin runs these experts without a bias that the checkpoint has. A later version may need it."""
+    method, biases = getattr(module, "quant_method", None), vars(module).get(_RECORD, {}).keys() & _EXPERT_BIASES
+    is_biased_marlin = getattr(method, "use_marlin", False) and getattr(method, "with_bias", False)
+    return bool(is_biased_marlin) and not all(hasattr(module, name) for name in biases)
 
 
 def _unpack(module: torch.nn.Module, serving: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:

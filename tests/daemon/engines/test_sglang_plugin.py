@@ -16,6 +16,7 @@ from daemon.engines.sharded_model import Model, checkpoint, save  # noqa: E402
 from patchswarm.daemon.engines import sglang_plugin  # noqa: E402
 from patchswarm.daemon.engines.plugin_protocol import METHOD, Describe, Inspect, Loaded, Reply  # noqa: E402
 from patchswarm.daemon.engines.sglang import pipeline, watchdog  # noqa: E402
+from patchswarm.daemon.engines.sglang.reload import record_parameters, reload_problem  # noqa: E402
 
 WORKER = "patchswarm.daemon.engines.sglang.worker"
 
@@ -191,6 +192,17 @@ def test_a_checkpoint_with_row_scales_takes_no_deltas(manager, precision, is_ref
     del manager.tp_worker.patchswarm_worker
     manager.tp_worker.model_runner.model_config.hf_config.ora_precision = precision
     assert ("row scales" in send(manager, Describe()).relative_problem) == is_refused
+
+
+@pytest.mark.parametrize("with_bias", [False, True])
+def test_experts_whose_biases_marlin_has_dropped_are_refused(with_bias):
+    experts = torch.nn.Module()
+    experts.quant_method = SimpleNamespace(use_marlin=True, with_bias=with_bias)
+    experts.w2_weight_bias = torch.nn.Parameter(torch.zeros(2, 4))
+    record_parameters(experts)
+    assert reload_problem(experts) == ""
+    del experts.w2_weight_bias
+    assert ("all zero" in reload_problem(experts)) == with_bias
 
 
 def test_a_model_with_a_decision_readout_takes_no_deltas(manager):
