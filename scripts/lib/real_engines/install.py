@@ -27,7 +27,7 @@ VERSIONS = {
     "sglang": os.environ.get("PATCHSWARM_SGLANG_RELEASE") or "1.0.2",
 }
 """The releases to test: the newest supported ones, unless these variables name others."""
-RECIPES = {"vllm": 3, "sglang": 3}
+RECIPES = {"vllm": 3, "sglang": 4}
 """Increase when an engine's installation steps change, so that cached environments are rebuilt."""
 
 FLASHINFER = "0.7.6.post1"
@@ -225,7 +225,9 @@ def _install_sglang_for_cpu(venv: Path) -> None:
         if "extra ==" not in requirement and not requirement.lower().replace("_", "-").startswith(SGLANG_SKIPPED)
     ]
     _pip(venv, "torch==2.14.1", "torchvision==0.29.1", "dill", "jsonschema", *needed)
-    (_site_packages(venv) / "sgl_kernel.py").write_text(SGL_KERNEL)
+    (kernels := _site_packages(venv) / "sgl_kernel").mkdir()
+    for name in ("__init__", "mamba"):
+        (kernels / f"{name}.py").write_text(SGL_KERNEL)
     updater = _site_packages(venv) / "sglang/srt/managers/scheduler_components/weight_updater.py"
     updater.write_text(updater.read_text().replace("torch.get_device_module().synchronize", "torch.cpu.synchronize"))
     for path in (_site_packages(venv) / "sglang/srt/lora").rglob("*.py"):  # pinned memory needs a GPU driver

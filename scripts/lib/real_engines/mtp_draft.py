@@ -12,7 +12,6 @@ from typing import Any
 
 _SGLANG_KERNEL_SETUP = (
     "torch.cuda.synchronize",
-    "sglang.srt.layers.attention.linear.verify_scratch_writers.serves_target_verify",
     "sglang.srt.mem_cache.memory_pool.MHATokenToKVPool._init_kv_copy_and_warmup",
     "sglang.srt.speculative.draft_utils.DraftBackendFactory.create_decode_backend",
     "sglang.srt.speculative.draft_utils.DraftBackendFactory.create_draft_extend_backend",
