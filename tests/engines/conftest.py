@@ -87,7 +87,7 @@ FAMILIES = {
     "sglang": "llama gemma3_text mixtral glm4_moe",
 }
 ARGUMENTS |= {f"{kind}-{name}-family": "" for kind, names in FAMILIES.items() for name in names.split()}
-ARGUMENTS |= {"vllm-sessions": "", "sglang-sessions": ""}
+ARGUMENTS |= {"vllm-sessions": "", "sglang-sessions": "--max-total-tokens 16384"}
 ARGUMENTS |= {"vllm-storing": "", "sglang-storing": "--enable-response-store"}
 ARGUMENTS |= {f"{kind}-{name}-check": "" for kind in FAMILIES for name in ("dense", "faulty")}
 ARGUMENTS |= {"vllm-dense-tutorial": "", "vllm-dense-fp8-defaults": "", "sglang-dense-defaults": ""}
