@@ -187,7 +187,7 @@ class AdapterSwitch:
 
         If the served version had to be unloaded, the gate stays closed until `room` ends.
         """
-        cut = WeightVersionMovedError(f"the engine needs room for version {load.applied.version}; retry")
+        cut = WeightVersionMovedError(f"the engine needs room for version {load.applied.version}")
         while True:
             async with contextlib.AsyncExitStack() as attempt:
                 await attempt.enter_async_context(self._lock)

@@ -246,7 +246,7 @@ class VersionSwitch:
         # Nor can a label name two formats. A stream that is deleted may return in another one.
         leaves_format = load.before and load.before.format not in {"", load.applied.format}
         drain = Drain.ALL if goes_back or leaves_format or self._endangers_adapters else drain
-        cut = WeightVersionMovedError(f"the engine is updating to version {load.applied.version}; retry")
+        cut = WeightVersionMovedError(f"the engine is updating to version {load.applied.version}")
         load_s, guard = self._context.limits.load_s, partial(self.checked, load)
         gate.dispatch(events.stepped(load.stream, Event.HELD))
         async with gate.closed(
@@ -291,7 +291,7 @@ class VersionSwitch:
                 _log.warning("load failed", **about, attempt=attempt - 1, reason=str(failure))
             differs = isinstance(failure, FilesDifferError)
             if differs or full:  # the requests' tokens may be wrong, or the reset aborts them
-                self._gate.cut_all(WeightVersionMovedError(f"loading version {version.version} failed; retry"))
+                self._gate.cut_all(WeightVersionMovedError(f"loading version {version.version} failed"))
             if differs and await self._slots.finds_damage(follower, version):
                 break  # the leased files are damaged or unchecked
             try:
