@@ -35,6 +35,7 @@ from .kept import LinkedFile
 from .placement.formula import Derivation
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
+from .placement.offloaded import OffloadedLayers
 from .placement.parameter_patcher import Elements, WeightMap, write_all
 from .placement.repacker import Repacker
 from .placement.sums.sweep import Cursor
@@ -137,6 +138,7 @@ class Worker(ABC):
     def __init__(self, model: torch.nn.Module, origin: str = "") -> None:
         """`origin` is the checkpoint that the engine started with, if that is known."""
         self.model = model
+        self._offloaded = OffloadedLayers(model)
         self._device_kind = device_kind(model)
         self._origin = Origin(origin)
         self._manifest = ""
@@ -269,9 +271,13 @@ class Worker(ABC):
         except msgspec.DecodeError as error:  # a newer gateway may go on without it
             return Reply(error=f"the plugin does not know this command ({error})")
         try:
-            return self._run(command)
+            if self._offloaded.note():  # a staged delta would write to the old memory
+                self._staging = None
+            reply = self._run(command)
+            self._offloaded.note()  # a reload may have replaced parameters
         except Exception as error:  # the engine must survive whatever a loader raises
             return failure(command, error)
+        return reply
 
     def _run(self, command: Command) -> Reply:
         self._spent = None

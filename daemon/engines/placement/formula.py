@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 from .gains import Gain
-from .own_tensors import own_attribute
+from .offloaded import at_rest
 from .requantization import are_shared
 from .tracing import Placement, as_integers, storage_id
 
@@ -212,7 +212,7 @@ class Derivation:
         return found if len(found) == len(pairs) else []
 
     def _held(self, name: str, view: _View) -> torch.Tensor | None:
-        held = own_attribute(self.module, name)
+        held = at_rest(self.module, name, getattr(self.module, name, None))
         fits = isinstance(held, torch.Tensor) and (held.dtype, held.shape) == (view.dtype, view.shape)
         return held.data if held is not None and fits else None
 

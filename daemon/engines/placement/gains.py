@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 
 from ..slices import breathe
-from .own_tensors import own_attribute
+from .offloaded import at_rest
 from .tracing import Field, Indices, Placement, units
 
 _E4M3: Final = torch.arange(256, dtype=torch.uint8, device="cpu").view(torch.float8_e4m3fn)
@@ -70,7 +70,7 @@ class Gain:
     @property
     def held(self) -> torch.Tensor:
         """The bytes that the kernel reads."""
-        return units(own_attribute(self.module, self.attribute), UNSIGNED_E5M3)
+        return units(at_rest(self.module, self.attribute, getattr(self.module, self.attribute)), UNSIGNED_E5M3)
 
     def fit(self, checkpoint: Mapping[str, torch.Tensor]) -> None:
         """Compute the gain for a checkpoint. This reads all of the rank's scales for this parameter."""

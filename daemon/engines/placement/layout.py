@@ -28,7 +28,7 @@ from .causes import Cause, is_narrow, is_tensor_scale, of_post_processing, quant
 from .formula import Derivation
 from .gains import Gain, field_with
 from .module_state import held_tensors
-from .own_tensors import own_attribute
+from .offloaded import at_rest
 from .probe import Repacking, learn, storages
 from .rearrangement import IrregularError, Rearrangement
 from .repacker import EXPERT_INPUT_SCALES, Repacker, like
@@ -145,7 +145,8 @@ class Layout:
     def parameter(self, name: str) -> torch.Tensor:
         """Return the tensor that a placement names. Raises ValueError if its placements no longer hold."""
         module, _, attribute = name.rpartition(".")
-        tensor = self._on_host.get(name, own_attribute(self._modules[module], attribute))
+        owner = self._modules[module]
+        tensor = self._on_host.get(name, at_rest(owner, attribute, getattr(owner, attribute, None)))
         tensor = model_tensors(self._model).get(name) if tensor is None else tensor
         if not isinstance(tensor, torch.Tensor) or tensor_format(tensor) != self.formats[name]:
             raise ValueError(f"the engine changed the layout of {name}")

@@ -15,6 +15,7 @@ import torch
 from ....storage.limits import usable_threads
 from ....storage.parallel import for_each
 from .devices import Devices
+from .offloaded import at_rest
 from .sums.plan import ADDRESS, BEGIN, END, PLAN, SLOT, ReadPlan, ReadPlans, Sums
 from .tensor_search import Key, attributes, has_data, search
 from .tracing import Axis, Indices, tensor_format
@@ -137,7 +138,8 @@ class Addresses:
 
     def __init__(self, model: torch.nn.Module) -> None:
         modules = dict(model.named_modules())
-        self._places = [(modules[key.module], key.attribute, tensor) for key, tensor in search(model, 0)]
+        found = ((modules[key.module], key.attribute, tensor) for key, tensor in search(model, 0))
+        self._places = [(module, name, at_rest(module, name, tensor)) for module, name, tensor in found]
         self._tables = [_table(module, name) for module, name, _ in self._places]
         self._names = [name for _, name, _ in self._places]
         self._tensors = [tensor for _, _, tensor in self._places]

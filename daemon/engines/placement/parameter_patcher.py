@@ -24,7 +24,7 @@ from .devices import Devices
 from .formula import Derivation
 from .gains import outgrown
 from .layout import Checkpoint, Layout
-from .own_tensors import own_parameter
+from .offloaded import at_rest
 from .repacker import Repacker
 from .table import ConversionKind, PlacementTable
 from .tracing import INTEGERS, Indices, Placement, as_integers, encode, model_tensors, tensor_format
@@ -374,7 +374,7 @@ class WeightMap(Layout):
         found, listed = [], cache(partial(model_tensors, self._model))
         for name in names:
             path, _, attribute = name.rpartition(".")
-            tensor = own_parameter(module(path), attribute)
+            tensor = at_rest(module(path), attribute, getattr(module(path), "_parameters", {}).get(attribute))
             tensor = self._on_host.get(name) if tensor is None else tensor
             if tensor is None:  # a buffer, a plain attribute, or a name that the model makes up
                 tensor = getattr(module(path), attribute, None)

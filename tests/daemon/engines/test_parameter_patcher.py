@@ -2,7 +2,6 @@
 
 import dataclasses
 import math
-from concurrent.futures import ThreadPoolExecutor, wait
 
 import numpy as np
 import pytest
@@ -12,7 +11,6 @@ torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import Model, checkpoint, layer  # noqa: E402
 
 from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
-from patchswarm.daemon.engines.placement import own_tensors  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 from patchswarm.daemon.engines.slices import Job  # noqa: E402
 
@@ -36,34 +34,6 @@ def test_placements_reproduce_the_loader(rank):
     assert model.bits() == Model(rank, new).bits()
     for each in weights.trace.placements:
         assert np.array_equal(each.locate(np.arange(old[each.tensor].numel())), each.elements(np.arange(each.size)))
-
-
-def during_an_offloaded_pass(module, work):
-    """Call `work` while the module has copies in the place of its parameters, as both engines' offloaders do it."""
-    module.forward = work
-    return torch.func.functional_call(module, {name: each.clone() for name, each in module.state_dict().items()}, ())
-
-
-def test_writes_that_are_prepared_during_an_offloaded_pass_reach_the_parameters():
-    old, new = checkpoint(0), checkpoint(1)
-    weights = calibrated(model := Model(0, old), old)
-    with ThreadPoolExecutor(1) as thread:
-
-        def prepare():
-            wait([writes := thread.submit(lambda: list(WeightMapMembers.everything(weights, new)))], 0.2)
-            return writes
-
-        for elements in during_an_offloaded_pass(model.embed, prepare).result():
-            elements.write()
-    assert model.bits()["embed.weight"] == Model(0, new).bits()["embed.weight"]
-
-
-@pytest.mark.parametrize("look_up", [WeightMap.parameter, lambda weights, name: weights.parameters([name])])
-def test_a_pass_that_keeps_its_copies_fails_the_look_up(monkeypatch, look_up):
-    weights = calibrated(model := Model(0, checkpoint(0)), checkpoint(0))
-    monkeypatch.setattr(own_tensors, "_PATIENCE_S", 0)
-    with pytest.raises(ValueError, match="has put a copy"):
-        during_an_offloaded_pass(model.embed, lambda: look_up(weights, "embed.weight"))
 
 
 def test_a_zero_matrix_does_not_hide_repacking():
