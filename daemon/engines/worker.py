@@ -153,6 +153,8 @@ class Worker(ABC):
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
+        self._is_misdirected = False
+        """Whether an offloader has moved a parameter since the staging began, so that its writes would miss."""
         self._sampling: _Sampling | None = None
         self._kinds: LayerKinds | None = None
         """The layers grouped by kind. Computed in advance, so that the first delta does not wait for it."""
@@ -271,8 +273,7 @@ class Worker(ABC):
         except msgspec.DecodeError as error:  # a newer gateway may go on without it
             return Reply(error=f"the plugin does not know this command ({error})")
         try:
-            if self._offloaded.note():  # a staged delta would write to the old memory
-                self._staging = None
+            self._is_misdirected |= self._offloaded.note()
             reply = self._run(command)
             self._offloaded.note()  # a reload may have replaced parameters
         except Exception as error:  # the engine must survive whatever a loader raises
@@ -553,7 +554,7 @@ class Worker(ABC):
         if not self._map.direct:
             raise UpdateRefusedError("the engine has no tensor that can be patched in place")
         if self._staging is None or self._staging[0] != command:
-            self._sampling, self._full_check = None, command.full_check
+            self._sampling, self._full_check, self._is_misdirected = None, command.full_check, False
             self._retry_until_s = time.monotonic() + _RETRY_S * self._is_patient
             self._staging = command, self._begin_staging(self._map, self._check, command)
         future = self._staging[1]
@@ -738,7 +739,9 @@ class Worker(ABC):
             sample = resample(checkpoint)  # a reload may move parameters
         else:
             staged.refresh()
-        _refuse([*lost, *map(Elements.mismatch, sample)])  # only now, because a reload may use collectives
+        if self._is_misdirected:  # only now, because a reload may use collectives
+            raise UpdateRefusedError("the engine moved an offloaded parameter while the delta was staged")
+        _refuse([*lost, *map(Elements.mismatch, sample)])
         if wrong := next((each for each in staged.derivations if not each.holds()), None):
             raise UpdateRefusedError(
                 f"the engine post-processes the new value of {min(wrong.tensors)!r} differently from the old one"

@@ -15,10 +15,11 @@ _NOTED: Final[WeakKeyDictionary[torch.nn.Module, dict[str, torch.Tensor]]] = Wea
 
 
 class OffloadedLayers:
-    """The modules of a model's layers whose `forward` has been wrapped, as offloaders do."""
+    """The modules of a model's layers whose `forward` an offloader has wrapped."""
 
     def __init__(self, model: torch.nn.Module) -> None:
-        layers = (each for each in model.modules() if "forward" in vars(each))
+        wrappers = {each: vars(each).get("forward") for each in model.modules()}
+        layers = (each for each, wrapper in wrappers.items() if "offloader" in str(getattr(wrapper, "__module__", "")))
         self._modules = {module for layer in layers for module in layer.modules()}
 
     def note(self) -> bool:
