@@ -42,7 +42,8 @@ def children(monkeypatch):
     return started
 
 
-async def test_hosts_are_spread_over_the_cores_and_a_turn_is_compressed_both_ways(fleet, root, children):
+async def test_hosts_are_spread_over_the_cores_and_a_turn_is_compressed_both_ways(fleet, root, children, monkeypatch):
+    monkeypatch.setattr(dialer, "EXTRA_FROM_S", float("inf"))  # on a busy machine, loopback looks like a far link
     endpoint, routing = await fleet.router(), fleet.head.node._routing
     async with contextlib.AsyncExitStack() as stack:
         members = [await stack.enter_async_context(member_of(fleet.head, root, name)) for name in "xyz"]
