@@ -714,7 +714,8 @@ class Worker(ABC):
             if stale := stale_modules(patched, reloaded, weights.trace.sources) or (odd and {odd}):
                 raise UpdateRefusedError(f"the delta check found that a delta may leave {min(stale)!r} stale")  # noqa: TRY301
         except Exception:
-            check.distrust_samples(held)
+            if not self._is_misdirected:  # that refusal precedes the comparison, so it says nothing about the sample
+                check.distrust_samples(held)
             raise
         check.record(staged.uncompared, (), layers.kinds.derived, full=False)
         self._findings = check.report()

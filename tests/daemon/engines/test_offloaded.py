@@ -2,6 +2,7 @@
 
 import gc
 import weakref
+from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines.placement.module_state import Addresses  # noqa: E402
 from patchswarm.daemon.engines.placement.offloaded import OffloadedLayers  # noqa: E402
 from patchswarm.daemon.engines.plugin_protocol import Loaded  # noqa: E402
+from patchswarm.daemon.engines.worker import UpdateRefusedError  # noqa: E402
 from patchswarm.daemon.gateway.drivers.base import EngineError  # noqa: E402
 
 
@@ -65,6 +67,16 @@ async def test_a_copy_that_stays_in_a_module_with_two_names_becomes_the_target(r
         await rig.loader.apply_delta(rig.no_files(), plan)
     stayed = model.embed.weight
     assert during_a_pass(model, lambda: rig.workers[0]._map.parameter("embed.weight")) is stayed
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_moved_parameter_does_not_count_as_a_failed_sample(worker, has_moved):
+    worker._is_misdirected, check, sampling = has_moved, MagicMock(), MagicMock()
+    sampling.layers.kinds.checksums.return_value = {}, set()
+    worker._apply, worker.reload, worker.reloading = MagicMock(side_effect=UpdateRefusedError), MagicMock(), MagicMock()
+    with pytest.raises(UpdateRefusedError):
+        worker._apply_and_compare(worker._map, check, MagicMock(), "", sampling, reload=False)
+    assert (worker.reload.call_count, check.distrust_samples.called) == (1, not has_moved)
 
 
 def test_a_model_that_something_else_has_wrapped_is_left_alone():
