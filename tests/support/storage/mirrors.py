@@ -59,7 +59,7 @@ def seaweedfs(scratch: Path):
 
 
 class S3Front(http.server.ThreadingHTTPServer):
-    """A proxy that gives an S3 server the habits of other stores. It records each request's method."""
+    """A proxy that gives an S3 server the habits of other stores. It records the methods of all requests but pings."""
 
     request_queue_size = 64
 
@@ -89,7 +89,8 @@ class S3Front(http.server.ThreadingHTTPServer):
 class _Relay(_Quiet):
     def relay(self) -> None:
         front, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        front.requests.append(self.command)
+        if not (self.command == "HEAD" and self.path.endswith("/patchswarm-probe")):  # sent while a request is slow
+            front.requests.append(self.command)
         front.on_request(self.command)
         if refusal := front.refusal(self.command):
             return self.refuse(*refusal)

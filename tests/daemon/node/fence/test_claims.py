@@ -671,7 +671,8 @@ async def test_a_repeated_claim_whose_answer_was_lost_does_not_undo_a_takeover(s
 @pytest.mark.extended
 async def test_a_probe_whose_answer_was_lost_still_counts(served, front):
     def lose_second_write(method):
-        front.lost_answers = method == "PUT" and front.requests.count("PUT") == 2
+        if method == "PUT":
+            front.lost_answers = front.requests.count("PUT") == 2
 
     front.on_request, front.write_interval_s = lose_second_write, 0
     assert await gets(served.fence(served.first), 1)
