@@ -156,6 +156,8 @@ class Run:
 def internet(root):
     with Internet(root) as made:
         yield made
+    for log in sorted([*root.glob("*/output"), *root.glob("*/*.log"), *root.glob("*/.patchswarm/*.log")]):
+        print(f"== {log.relative_to(root)}\n{log.read_text(errors='replace')[-6000:]}")  # pytest shows it for a failure
 
 
 def test_with_stand_ins_the_run_outlives_its_head_and_a_site_shares_its_downloads(root, internet):
