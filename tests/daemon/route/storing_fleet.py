@@ -9,11 +9,12 @@ from aiohttp import web
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.route.routers import complete, router_of
-from support.timing import MS
+from support.timing import MS, PATIENCE_S
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.gateway.adapter_names import public_name
+from patchswarm.daemon.gateway.update.checks import monitor
 
 SIZES = (1, 200_000, 1_500_000)
 """For the endpoint's buffer, for the retry buffer, and for neither."""
@@ -58,7 +59,10 @@ class StoringEngine(ContractVllm):
 
 
 @pytest.fixture
-async def fleet(head, root):
+async def fleet(head, root, monkeypatch):
+    # The gateways share one event loop. If it runs late, they all refuse requests until they have checked the engines.
+    monkeypatch.setattr(monitor, "_LATE_S", PATIENCE_S)
+
     async def publish(stream, version):
         await head.publish(stream, write_weights(root / f"{stream}{version}", version))
 
