@@ -35,3 +35,6 @@ if __name__ == "__main__":
             except urllib.error.HTTPError as error:
                 if error.code not in {409, 503}:  # no host has the version yet
                     raise
+            except urllib.error.URLError as error:
+                if step or not isinstance(error.reason, ConnectionRefusedError):  # the router may still be starting
+                    raise

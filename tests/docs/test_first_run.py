@@ -105,10 +105,10 @@ class Run:
         """Wait for as long as engines take to start, while no machine fails."""
 
         def is_met():
+            time.sleep(0.1)
             for each in (self.trainer, *self.hosts):
                 is_idle = each.is_idle()
                 assert not (is_idle and each in busy), f"{each.folder.name} has ended:\n{each.output[-6000:]}"
-            time.sleep(0.1)
             return condition()
 
         wait_until(is_met, 900_000 * MS)

@@ -244,7 +244,13 @@ async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet
         """Lets generation run as far ahead as TRL allows, and east catch up, whatever the machine's load."""
 
         def on_step_begin(self, *_, **__):
-            wait_until(lambda: not loops[0]._rollouts_unqueued and not loops[0]._fits_token_allowance())
+            def is_ahead():
+                return not loops[0]._rollouts_unqueued and not loops[0]._fits_token_allowance()
+
+            wait_until(is_ahead)
+            # After one large step, TRL may generate nothing for as long as west lags. This adds a group to each step.
+            loops[0]._token_allowance.value = loops[0]._produced_tokens + 1
+            wait_until(is_ahead)
 
         def on_log(self, *_, **__):
             fleet.publisher.wait_fleet(hosts=1, timeout_s=120)
