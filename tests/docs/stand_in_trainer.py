@@ -26,6 +26,7 @@ if __name__ == "__main__":
         request = urllib.request.Request(
             "http://127.0.0.1:8100/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
         )
+        router_due_s = time.monotonic() + 120
         while True:
             time.sleep(1)
             try:
@@ -36,5 +37,6 @@ if __name__ == "__main__":
                 if error.code not in {409, 503}:  # no host has the version yet
                     raise
             except urllib.error.URLError as error:
-                if step or not isinstance(error.reason, ConnectionRefusedError):  # the router may still be starting
+                # Before the first answer, the router may still be starting.
+                if step or not isinstance(error.reason, ConnectionRefusedError) or time.monotonic() > router_due_s:
                     raise

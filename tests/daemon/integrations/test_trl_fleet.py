@@ -241,14 +241,14 @@ async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet
     monkeypatch.setattr(trl_async.FleetRolloutLoop, "setup", lambda loop: asyncio.sleep(0, loops.append(loop)))
 
     class Pace(transformers.TrainerCallback):
-        """Lets generation run as far ahead as TRL allows, and east catch up, whatever the machine's load."""
+        """Lets generation run one group further than TRL allows, and east catch up, whatever the machine's load."""
 
         def on_step_begin(self, *_, **__):
             def is_ahead():
-                return not loops[0]._rollouts_unqueued and not loops[0]._fits_token_allowance()
+                return not loops[0]._fits_token_allowance() and not loops[0]._rollouts_unqueued
 
             wait_until(is_ahead)
-            # After one large step, TRL may generate nothing for as long as west lags. This adds a group to each step.
+            # After a large step, TRL's allowance can stop generation until west's version is too old.
             loops[0]._token_allowance.value = loops[0]._produced_tokens + 1
             wait_until(is_ahead)
 
