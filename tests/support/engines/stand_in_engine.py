@@ -144,7 +144,8 @@ async def run(given):
         say(stopped=True)
 
 
-if __name__ == "__main__":
+def command_line():
+    """Return the parser of what `run` is given. The Kubernetes lab's engine uses it too."""
     parser = argparse.ArgumentParser(allow_abbrev=False)
     for name in ("kind", "command", "--model-path"):
         parser.add_argument(name)
@@ -161,7 +162,11 @@ if __name__ == "__main__":
     parser.add_argument("--stall", type=int)
     parser.add_argument("--hold", type=Path)
     parser.add_argument("--fail", type=Path)
-    arguments = parser.parse_known_args()[0]
+    return parser
+
+
+if __name__ == "__main__":
+    arguments = command_line().parse_known_args()[0]
     worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
     ours = ("PATCHSWARM", "NOTIFY", "WATCHDOG", "VLLM", "SGLANG")
     say(started=sys.argv[1:], worker=worker.pid, variables=sorted(name for name in os.environ if name.startswith(ours)))

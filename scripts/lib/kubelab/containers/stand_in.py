@@ -6,9 +6,9 @@ No start or request finishes while the file of `--hold` exists.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import importlib
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -27,17 +27,10 @@ def main() -> None:
     """Serve until SIGTERM. Unknown options are ignored."""
     program: Any = importlib.import_module("support.engines.stand_in_engine")
     engine = importlib.import_module("daemon.gateway.drivers.contract_vllm").ContractVllm
-    parser = argparse.ArgumentParser(allow_abbrev=False)
-    parser.add_argument("command")
-    parser.add_argument("model")
-    for name in ("--port", "--node-rank", "--nnodes", "--stall"):
-        parser.add_argument(name, type=int)
-    for name in ("--master-addr", "--master-port"):
-        parser.add_argument(name, default="")
-    parser.add_argument("--hold", type=Path, default="/tmp/hold")  # noqa: S108 - the pod's own
+    parser = program.command_line()
     parser.add_argument("--token-s", type=float, default=0)
-    parser.set_defaults(kind="vllm", nnodes=1, model_path=None, dist_init_addr="", logprobs_mode=None)
-    given, at_once = parser.parse_known_args()[0], engine.tokens
+    parser.set_defaults(hold=Path("/tmp/hold"))  # noqa: S108 - the pod's own
+    given, at_once = parser.parse_known_args(["vllm", *sys.argv[1:]])[0], engine.tokens
 
     async def tokens(*arguments: object) -> AsyncIterator[str]:
         async for token in at_once(*arguments):
