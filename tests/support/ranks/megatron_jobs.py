@@ -297,6 +297,7 @@ def update_as_protocol(job):
         with cpu_megatron.placeholders("miles"):
             importlib.import_module("patchswarm.integrations.miles").publish_from_shards(args)
         iterator = SimpleNamespace(args=args, model=job.chunks, model_name="qwen3moeconfig", quantization_config=None)
+        iterator.iter_hf_weights = mock.Mock(side_effect=AssertionError("this gathers the model"))
         job.updater = miles_protocol.WeightUpdater(module.UpdateWeightFromDiskDelta(), iterator)
     restore, (counter, counting) = as_transformer_engine(job), counting_gathers()
     with counting:
