@@ -29,7 +29,7 @@ from .checks import TIMEOUT_S, Checks
 from .cluster import STREAM, Cluster
 
 TOLERANCE: Final = 0.25
-"""How far vLLM in BF16 and transformers in FP32 may disagree on a log-probability. Unlikely tokens reach half of it."""
+"""How far vLLM may be from transformers in FP32 on a log-probability, beyond how far transformers in BF16 is."""
 MAX_STALENESS: Final = 3
 _LABELS: Final = itemgetter("weight_version", "weight_version_end", "gateway")
 _TRAINED: Final = "model.layers.1.self_attn.o_proj.weight"
@@ -45,6 +45,7 @@ class _ToolRun(transformers.TrainerCallback):
         output.mkdir()
         self._journal = output / "episodes.jsonl"
         self._reference = transformers.AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
+        self._rounded = transformers.AutoModelForCausalLM.from_pretrained(model, dtype=torch.bfloat16)
         self._versions: dict[int, torch.Tensor] = {}
         self._counts: Counter[str] = Counter()
         self._worst = 0.0
@@ -92,7 +93,7 @@ class _ToolRun(transformers.TrainerCallback):
         if [len(run) for run in runs] != [turn["tokens"] for turn in turns] or logprobs[mask == 0].any():
             self.failures.append(f"the mask or the log-probabilities do not match the turns {turns}")
             return
-        errors = {version: (self._logprobs(ids, version) - logprobs).abs() for version in self._versions}
+        errors = {version: self._errors(ids, logprobs, version) for version in self._versions}
         for run, turn in zip(runs, turns, strict=True):
             claimed = range(turn["weight_version"], turn["weight_version_end"] + 1)
             error = float(torch.stack([errors[version][run] for version in claimed]).amin(0).max())
@@ -108,10 +109,15 @@ class _ToolRun(transformers.TrainerCallback):
             spanning=int(turns[0]["weight_version"] != turns[-1]["weight_version_end"]),
         )
 
+    def _errors(self, ids: Any, logprobs: Any, version: int) -> Any:
+        """Return each token's error under a version, less what rounding to BF16 does to it, which varies widely."""
+        exact, rounded = (self._logprobs(model, ids, version) for model in (self._reference, self._rounded))
+        return (logprobs - exact).abs() - (rounded - exact).abs()
+
     @torch.no_grad()
-    def _logprobs(self, ids: Any, version: int) -> Any:
-        self._reference.get_parameter(_TRAINED).copy_(self._versions[version])
-        scores = self._reference(ids[None]).logits[0, :-1].log_softmax(-1)
+    def _logprobs(self, model: Any, ids: Any, version: int) -> Any:
+        model.get_parameter(_TRAINED).copy_(self._versions[version])
+        scores = model(ids[None]).logits[0, :-1].float().log_softmax(-1)
         return torch.nn.functional.pad(scores.gather(1, ids[1:, None])[:, 0], (1, 0))
 
     def _finish(self) -> None:
@@ -119,7 +125,7 @@ class _ToolRun(transformers.TrainerCallback):
         print(
             f"{counts['episodes']} episodes: {counts['several']} with several turns, {counts['moved']} changed host, "
             f"{counts['spanning']} spanned an update. {counts['turns']} turns match their labels within "
-            f"{self._worst:.3f}, and {counts['decisive']} of them match no other version",
+            f"{self._worst:.3f} beyond rounding, and {counts['decisive']} of them match no other version",
             flush=True,
         )
         if not counts["several"] or not counts["decisive"]:
