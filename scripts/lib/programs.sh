@@ -1,9 +1,8 @@
 # Install the programs that tests run beside our own code, on Debian. Sourced.
 
-# install_debian PACKAGE...: installs these packages, which needs root.
-install_debian() {
+_install() {
   apt-get update -qq
-  # RUNLEVEL=1: no service of a package is started.
+  # RUNLEVEL=1 keeps invoke-rc.d from starting services. A package that calls systemd itself may still start its own.
   RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
 }
 
@@ -26,12 +25,12 @@ install_programs() {
     tinyproxy:tinyproxy-bin nft:nftables varnishd:varnish slurmctld:slurmctld slurmd:slurmd sbatch:slurm-client; do
     command -v "${each%:*}" >/dev/null || beside+=("${each#*:}")
   done
-  if ((${#beside[@]})) && ! install_debian "${beside[@]}"; then
+  if ((${#beside[@]})) && ! _install "${beside[@]}"; then
     echo "warning: not installed: ${beside[*]}; tests that need them are skipped" >&2
   fi
   # vLLM's CPU kernels are compiled at its first install, and engines run on Debian's Python in a network namespace.
   if ! dpkg -s g++ python3-dev python3-venv iproute2 >/dev/null 2>&1; then
-    install_debian g++ python3-dev python3-venv iproute2
+    _install g++ python3-dev python3-venv iproute2
   fi
   _from_conda weed seaweedfs seaweedfs=4.18
   _from_conda helm helm kubernetes-helm=4.2

@@ -29,7 +29,7 @@ from .checks import TIMEOUT_S, Checks
 from .cluster import STREAM, Cluster
 
 TOLERANCE: Final = 0.25
-"""How far vLLM may be from transformers in FP32 on a log-probability, beyond how far transformers in BF16 is."""
+"""The limit on vLLM's error in a log-probability, after subtracting that of transformers in BF16. FP32 is the truth."""
 MAX_STALENESS: Final = 3
 _LABELS: Final = itemgetter("weight_version", "weight_version_end", "gateway")
 _TRAINED: Final = "model.layers.1.self_attn.o_proj.weight"

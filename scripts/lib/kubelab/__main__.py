@@ -8,23 +8,20 @@ import sys
 
 from . import images
 from .cluster import Cluster
-from .tools import LabError, missing_packages
+from .tools import LabError
 
 
 def main() -> None:
     """Run one action. Raises LabError."""
     parser = argparse.ArgumentParser(prog="python -m kubelab", description=__doc__)
     actions = parser.add_subparsers(dest="action", required=True)
-    actions.add_parser("missing", help="print the Debian packages that are not installed")
     actions.add_parser("start", help="start the cluster, and build the images that it lacks")
     actions.add_parser("images", help="build the images from the work tree, and load them")
     actions.add_parser("stop", help="end the cluster")
     run = actions.add_parser("run", help="run a command in the cluster's network, with kubectl and helm")
     run.add_argument("command", nargs=argparse.REMAINDER)
     given, cluster = parser.parse_args(), Cluster.attach()
-    if given.action == "missing":
-        print(*missing_packages())
-    elif given.action == "start":
+    if given.action == "start":
         images.provide(cluster or Cluster.start(), rebuild=False)
     elif cluster is None:
         raise LabError("the lab's cluster is not running; `python -m kubelab start` starts it")

@@ -44,16 +44,11 @@ class LabError(Exception):
     """The lab lacks something, or one of its commands failed."""
 
 
-def missing_packages() -> list[str]:
-    """Return the Debian packages that the lab needs and this machine lacks."""
-    return [package for program, package in _DEBIAN.items() if not shutil.which(program, path=PATH)]
-
-
 def install() -> None:
     """Install Kubernetes from conda-forge, once. Raises LabError, which names any missing system packages."""
     if os.geteuid():
         raise LabError("the Kubernetes lab needs root, to make namespaces and cgroups")
-    if missing := missing_packages():
+    if missing := [package for program, package in _DEBIAN.items() if not shutil.which(program, path=PATH)]:
         raise LabError(f"programs are missing; on Debian: apt-get install --no-install-recommends {' '.join(missing)}")
     with locked("tools"):
         if all((BIN / program).exists() for program in _CONDA):
