@@ -17,7 +17,7 @@ import msgspec
 from ...engines.adapter_format import common_problem, vllm_problem
 from ...engines.plugin_protocol import METHOD, Command, Reload, Reply
 from ...engines.refused_options import vllm_options
-from ...engines.vllm.releases import MONOKERNEL
+from ...engines.vllm.releases import MONOKERNEL, has_monokernel
 from ...ipc.actual_settings import ActualSettings
 from ..response_stamp import Members, encode
 from ..version_policy import Applied
@@ -284,9 +284,12 @@ class VllmEngine(PluginEngine):
         self._lora_options = config.get("lora_config") if isinstance(config, dict) else None
         return vllm_options(config)
 
-    async def _config(self, section: str) -> dict[str, Any]:
+    async def _whole_config(self) -> dict[str, Any]:
         config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
-        return (config.get(section) or {}) if isinstance(config, dict) else {}
+        return config if isinstance(config, dict) else {}
+
+    async def _config(self, section: str) -> dict[str, Any]:
+        return (await self._whole_config()).get(section) or {}
 
     async def _ping(self, timeout_s: float) -> None:
         """List the workers' methods. /health and /weight_info ask no worker."""
@@ -300,7 +303,8 @@ class VllmEngine(PluginEngine):
 
     async def reload_problem(self, tensors: Collection[str]) -> str:
         """Detect what vLLM is known to reload wrongly: monokernels, unquantized experts on a CPU, and gpt-oss's."""
-        if (await self._config("kernel_config")).get("monokernel"):
+        whole = await self._whole_config()
+        if has_monokernel((whole.get("kernel_config") or {}).get("monokernel"), whole.get("additional_config")):
             return f"without the plugin, {MONOKERNEL}"
         if not any(".experts." in name for name in tensors):
             return ""

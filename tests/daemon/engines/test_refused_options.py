@@ -62,13 +62,20 @@ def test_sglangs_defaults_are_not_taken_for_a_choice(settings, option):
 
 
 @pytest.mark.parametrize(
-    ("package", "is_on", "is_refused"),
-    [("kimi_k3.nvidia", True, False), ("kimi_k3.amd", True, True), ("glm5next.nvidia", False, False)],
+    ("flag", "backend", "is_on"), [(True, None, True), (False, "latency_specialized", True), (False, "auto", False)]
 )
-def test_a_monokernel_is_refused_unless_it_rebuilds_its_copies(package, is_on, is_refused):
-    layer = type("Layer", (), {"__module__": f"vllm.models.{package}.model"})()
-    config = SimpleNamespace(kernel_config=SimpleNamespace(monokernel=is_on))
-    assert ("--monokernel" in monokernel_refusal(SimpleNamespace(modules=lambda: [layer]), config)) == is_refused
+@pytest.mark.parametrize(
+    ("package", "has_hook", "rebuilds"),
+    [("kimi_k3.nvidia", True, True), ("kimi_k3.nvidia", False, False), ("kimi_k3.amd", True, False)],
+    ids=["Kimi K3", "Kimi K3 on 0.33", "another model"],
+)
+def test_a_monokernel_is_refused_unless_it_rebuilds_its_copies(package, has_hook, rebuilds, flag, backend, is_on):
+    module, hook = {"__module__": f"vllm.models.{package}.model"}, {"process_weights_after_loading": lambda _: None}
+    owner = type("Model", (), module | {"specialized_decode": None} | (hook if has_hook else {}))()
+    model = SimpleNamespace(modules=lambda: [owner, type("Attention", (), module | hook)()])
+    additional = {"decode_backend": backend} if backend else {}
+    config = SimpleNamespace(kernel_config=SimpleNamespace(monokernel=flag), additional_config=additional)
+    assert ("--monokernel" in monokernel_refusal(model, config)) == (is_on and not rebuilds)
 
 
 @pytest.fixture

@@ -207,8 +207,12 @@ async def test_a_single_vllm_rank_that_offloads_layers_is_refused(open_gateway, 
     assert vllm.count("/pause") == 0
 
 
-async def test_vllms_monokernel_is_not_reloaded_without_the_plugin(serve, head, root, vllm):
-    vllm.workers, vllm.config = (), {"kernel_config": {"monokernel": True}}
+@pytest.mark.parametrize(
+    "config",
+    [{"kernel_config": {"monokernel": True}}, {"additional_config": {"decode_backend": "latency_specialized"}}],
+)
+async def test_vllms_monokernel_is_not_reloaded_without_the_plugin(serve, head, root, vllm, config):
+    vllm.workers, vllm.config = (), config
     await head.publish(host.STREAM, save(root / "1", weights(1)))
     async with serve() as gateway:
         assert "--monokernel" in (await gateway.until(lambda status: status.last_error)).last_error
