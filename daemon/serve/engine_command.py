@@ -21,6 +21,7 @@ import structlog
 from ..engines.refused_options import REFUSED, flattened, refused_option, setting_name
 from ..engines.sglang.releases import UPDATABLE, model_options, model_variables, updatable_options
 from ..engines.vllm.releases import needed_options, needed_variables
+from ..engines.vllm.stale_copies import options_without_copies
 from ..errors import BadInputError, reason
 from ..ipc.engine_settings import OVERRIDES, SETTINGS, Spelling, Value, option_words, overrides_in, split_overrides
 from . import adapter_room
@@ -180,15 +181,23 @@ class EngineCommand:
                 _log.info("choosing the experts' kernel", flags=" ".join(options), reason=why)
             variables = {**self.variables, **model_variables(self._support.release, folder)}
             return replace(self, arguments=(*options, *self.arguments), variables=variables)
+        is_chosen = _has_any({name.partition(".")[0]: None for name in self._given}, "additional-config", "monokernel")
+        if options := [] if is_chosen else options_without_copies(self._support.release, folder):
+            why = "this model's default decode keeps copies of the weights that updates do not change"
+            _log.info("choosing the decode", flags=" ".join(options), reason=why)
+        variables = {**self.variables, **self._reload_variables(folder)}
+        return replace(self, arguments=(*options, *self.arguments), variables=variables)
+
+    def _reload_variables(self, folder: Path) -> dict[str, str]:
         if self._support.chooses_kernels:
-            return self
+            return {}
         needed = needed_variables(self._support.release, folder)
         added = {name: value for name, value in needed.items() if name not in os.environ}
         if not (added and self._may_run_humming()):  # vLLM's layerwise reload leaves a second copy of experts' scales
-            return self
+            return {}
         why = "the default reload fails on Humming's kernels, and the engine's plugin is too old to avoid them"
         _log.warning("changing how vLLM reloads", reason=why, **added)
-        return replace(self, variables={**self.variables, **added})
+        return added
 
     def _may_run_humming(self) -> bool:
         backends = {"".join(self._given.get(name, ["auto"])) for name in ("moe-backend", "linear-backend")}

@@ -27,12 +27,6 @@ _PACKED: Final = re.compile(r'(?i)pack-quantized"|"quant_(algo|method)":\s*"[^"]
 _NEED_THEIR_HOOK: Final = ("vllm.models.deepseek_v4.amd.", "vllm.models.dots3_note.")
 """Model packages that vLLM 0.33 reloads wrongly. Other models' hooks change no weights, or run in their loaders."""
 _MLA: Final = "vllm.model_executor.layers.attention.mla_attention"
-_REFRESHES_MONOKERNEL: Final = "vllm.models.kimi_k3.nvidia."
-"""The package whose post-load hook rebuilds its monokernel's copies. It has that hook from 0.34."""
-MONOKERNEL: Final = (
-    "--monokernel, or decode_backend=latency_specialized in --additional-config, decodes with copies of the weights "
-    "that updates do not change; leave it out"
-)
 
 
 def needed_options(release: str) -> list[str]:
@@ -107,23 +101,6 @@ def model_refusal(model: Any) -> str:
     if not reloads_parts(model) and (direct := _direct_problem(model)):
         return f"{direct}; leave out VLLM_RELOAD_MODE=direct"
     return ""
-
-
-def has_monokernel(flag: object, additional_config: object) -> bool:
-    """Return whether either switch for a specialized decode is on. Before 0.35, neither sets the other."""
-    backend = additional_config.get("decode_backend") if isinstance(additional_config, dict) else None
-    return flag is True or backend == "latency_specialized"
-
-
-def monokernel_refusal(model: Any, config: Any) -> str:
-    """Return why a model's specialized decode rules out updates, or "". Only one of them rebuilds its copies."""
-    flag = getattr(getattr(config, "kernel_config", None), "monokernel", None)
-    if not has_monokernel(flag, getattr(config, "additional_config", None)):
-        return ""
-    owners = (each for each in model.modules() if type(each).__module__.startswith(_REFRESHES_MONOKERNEL))
-    if any(hasattr(each, "specialized_decode") and hasattr(each, "process_weights_after_loading") for each in owners):
-        return ""
-    return MONOKERNEL
 
 
 def settings(config: Any, origin: str) -> str:

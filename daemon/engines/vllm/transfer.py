@@ -22,7 +22,8 @@ from ...errors import BadInputError
 from ..in_place import Move, move_in_place
 from ..placement.module_state import fixed_addresses
 from ..refused_options import refusal, vllm_options
-from .releases import hook_problem, model_refusal, monokernel_refusal, run_hooks, without_warm_ups
+from .releases import hook_problem, model_refusal, run_hooks, without_warm_ups
+from .stale_copies import copies_refusal
 
 _NOT_INITIALISED: Final = 'POST /init_weight_transfer_engine with {"init_info": {"stream": NAME}} first'
 
@@ -59,7 +60,7 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
 
     def init_transfer_engine(self, init_info: InitInfo) -> None:
         """Store the stream and the daemon's address. This backend needs no rendezvous."""
-        if problem := model_refusal(self.model) or monokernel_refusal(self.model, self.vllm_config):
+        if problem := model_refusal(self.model) or copies_refusal(self.model, self.vllm_config):
             raise BadInputError(problem)
         if problem := hook_problem(self.model):
             raise BadInputError(problem)

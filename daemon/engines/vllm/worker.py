@@ -23,6 +23,7 @@ from ..worker import Worker
 from . import humming, kernel_choice, releases
 from .kv_cache import addresses_of, borrowed
 from .reload import VllmRepacker, corrected_reload
+from .stale_copies import copies_refusal
 
 
 class VllmWorker(Worker):
@@ -45,7 +46,7 @@ class VllmWorker(Worker):
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
             self.identity = identity(f"vllm {vllm.__version__}", json.loads(releases.settings(config, origin)))
         self.refusal = refusal(vllm_options(config).get)
-        problem = releases.model_refusal(self.model) or releases.monokernel_refusal(worker.get_model(), config)
+        problem = releases.model_refusal(self.model) or copies_refusal(worker.get_model(), config)
         if problem := problem or humming.refusal(self.model, layerwise=self.reloads_parts()):
             self.forbidden = problem
         elif problem := releases.hook_problem(self.model):

@@ -17,7 +17,7 @@ import msgspec
 from ...engines.adapter_format import common_problem, vllm_problem
 from ...engines.plugin_protocol import METHOD, Command, Reload, Reply
 from ...engines.refused_options import vllm_options
-from ...engines.vllm.releases import MONOKERNEL, has_monokernel
+from ...engines.vllm.stale_copies import MONOKERNEL, has_monokernel
 from ...ipc.actual_settings import ActualSettings
 from ..response_stamp import Members, encode
 from ..version_policy import Applied

@@ -3,12 +3,10 @@
 import json
 import shlex
 from dataclasses import make_dataclass
-from types import SimpleNamespace
 
 import pytest
 
 from patchswarm.daemon.engines.refused_options import refused_option, vllm_options
-from patchswarm.daemon.engines.vllm.releases import monokernel_refusal
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.serve.engine_command import EngineCommand
 
@@ -59,23 +57,6 @@ def test_every_part_of_vllms_config_is_searched(form, config, option):
 )
 def test_sglangs_defaults_are_not_taken_for_a_choice(settings, option):
     assert refused_option(settings.get) == option
-
-
-@pytest.mark.parametrize(
-    ("flag", "backend", "is_on"), [(True, None, True), (False, "latency_specialized", True), (False, "auto", False)]
-)
-@pytest.mark.parametrize(
-    ("package", "has_hook", "rebuilds"),
-    [("kimi_k3.nvidia", True, True), ("kimi_k3.nvidia", False, False), ("kimi_k3.amd", True, False)],
-    ids=["Kimi K3", "Kimi K3 on 0.33", "another model"],
-)
-def test_a_monokernel_is_refused_unless_it_rebuilds_its_copies(package, has_hook, rebuilds, flag, backend, is_on):
-    module, hook = {"__module__": f"vllm.models.{package}.model"}, {"process_weights_after_loading": lambda _: None}
-    owner = type("Model", (), module | {"specialized_decode": None} | (hook if has_hook else {}))()
-    model = SimpleNamespace(modules=lambda: [owner, type("Attention", (), module | hook)()])
-    additional = {"decode_backend": backend} if backend else {}
-    config = SimpleNamespace(kernel_config=SimpleNamespace(monokernel=flag), additional_config=additional)
-    assert ("--monokernel" in monokernel_refusal(model, config)) == (is_on and not rebuilds)
 
 
 @pytest.fixture

@@ -151,6 +151,25 @@ def test_sglang_gets_triton_for_fp8_experts_without_input_scales(tmp_path, block
 
 
 @pytest.mark.parametrize(
+    ("release", "architectures", "own", "added"),
+    [
+        ("0.35.0", '["Glm5NextForConditionalGeneration"]', [], True),
+        ("0.36.0", '["Glm5NextForCausalLM"]', ["--tensor-parallel-size", "4"], True),
+        ("0.36.0", '["Glm5NextForCausalLM"]', ["--additional_config.policy={}"], False),
+        ("0.36.0", '["Glm5NextForCausalLM"]', ["--additional-config", "{}"], False),
+        ("0.34.0", '["Glm5NextForCausalLM"]', [], False),
+        ("0.36.0", '["KimiK3ForConditionalGeneration"]', [], False),
+        ("0.36.0", "null", [], False),
+    ],
+)
+def test_only_glm_gets_vllms_stock_decode(tmp_path, release, architectures, own, added):
+    (tmp_path / "config.json").write_text(f'{{"architectures": {architectures}}}')
+    command = installed(tmp_path, "vllm", release, arguments=own)
+    stock = "--additional-config", '{"decode_backend": "stock"}'
+    assert command.loading(tmp_path).arguments == stock * added + command.arguments
+
+
+@pytest.mark.parametrize(
     ("release", "config", "own", "value"),
     [
         ("1.0.2", '{"text_config": {"num_experts": 4}}', None, "0"),

@@ -1,0 +1,116 @@
+"""Find the kernels of vLLM's models that compute from copies of the weights which no update rebuilds.
+
+The delta check cannot find them, because a reload leaves them as stale as a delta does. Several are on by default, so
+the tests look at the loaded model and not only at its options. They run after vLLM's first forward pass, which makes
+some of the copies. This module imports neither vLLM nor torch.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from ..release_range import numbers
+
+MONOKERNEL: Final = (
+    "--monokernel, or decode_backend=latency_specialized in --additional-config, decodes with copies of the weights "
+    "that updates do not change; leave it out"
+)
+_STOCK_DECODE: Final = '{"decode_backend": "stock"}'
+"""Turns off GLM's specialized decode. Other models reject this value."""
+
+
+def _is_in(module: Any, package: str) -> bool:
+    return f"{type(module).__module__}.".startswith(f"vllm.models.{package}.")
+
+
+def _has(module: Any, name: str) -> bool:
+    return getattr(module, name, None) is not None
+
+
+def _copies_wo_a(module: Any) -> bool:
+    """A weight in BF16 gives only a view."""
+    copy = getattr(module, "_dsv4_wo_a_bf16", None)
+    return copy is not None and copy.data_ptr() != module.weight.data_ptr()
+
+
+def _uses_amd_kernels(module: Any) -> bool:
+    """The hook does rebuild their copies, but at addresses that the captured graphs do not read."""
+    hooks = sys.modules.get("vllm.models.deepseek_v41.amd.akr_hooks")
+    return _is_in(module, "deepseek_v41") and getattr(hooks, "loaded", False)
+
+
+_CASES: Final[dict[str, Callable[[Any], bool]]] = {
+    "GLM-5.3-Flash's default decode keeps copies of the weights that updates do not change; "
+    f"add --additional-config '{_STOCK_DECODE}'": lambda each: (
+        _is_in(each, "glm5next") and _has(each, "specialized_decode_config")
+    ),
+    "GLM-5.3-Flash keeps a copy of its convolutions that updates do not change; upgrade vLLM to 0.34": lambda each: (
+        _is_in(each, "glm5next") and hasattr(each, "_merged_conv_weight")
+    ),
+    "DeepSeek-V4 on this AMD GPU keeps a BF16 copy of its quantized wo_a that updates do not change; "
+    "serve wo_a in BF16": _copies_wo_a,
+    "amd_kernels keeps copies of DeepSeek-V4.1's weights that updates do not reach; "
+    """add --kernel-config '{"amd_kernels": {"enabled": false}}'""": _uses_amd_kernels,
+    "aiter_mega_moe shuffles the experts only at the first load; choose another --moe-backend": lambda each: (
+        _is_in(each, "deepseek_v4.amd.mega_moe") and hasattr(each, "_runtimes")
+    ),
+    "MiniMax-M3 on this AMD GPU keeps copies of its shared experts that updates do not change; "
+    "add --enable-expert-parallel": lambda each: _has(each, "m3_glue") and bool(each.m3_glue.shared),
+    "Muse Spark scales its routers only at the first load; upgrade vLLM to 0.34": lambda each: (
+        _is_in(each, "muse_spark.nvidia") and hasattr(each, "fold_router_output_multiplier")
+    ),
+    "Flint's NVFP4 kernel keeps the experts outside the parameters; use several GPUs, or BF16": lambda each: (
+        _is_in(each, "flint") and getattr(each, "use_flint_kernel", False)
+    ),
+    "Flint reads its first GGUF file again at each update; publish safetensors instead": lambda each: (
+        _is_in(each, "flint") and _has(each, "gguf_path")
+    ),
+    "ZAYA's kernels keep copies of the weights that updates do not change": lambda each: _is_in(each, "zaya"),
+}
+
+
+def copies_refusal(model: Any, config: Any) -> str:
+    """Return why a loaded model would go on computing from old weights after an update, or ""."""
+    modules = list(model.modules())
+    for problem, is_affected in _CASES.items():
+        if any(map(is_affected, modules)):
+            return problem
+    flag = getattr(getattr(config, "kernel_config", None), "monokernel", None)
+    is_specialized = has_monokernel(flag, getattr(config, "additional_config", None)) or any(
+        _has(each, "specialized_decode_config") for each in modules
+    )
+    return MONOKERNEL if is_specialized and not any(_rebuilds_decode(each, config) for each in modules) else ""
+
+
+def has_monokernel(flag: object, additional_config: object) -> bool:
+    """Return whether either switch for a specialized decode is on. Before 0.35, neither sets the other."""
+    backend = additional_config.get("decode_backend") if isinstance(additional_config, dict) else None
+    return flag is True or backend == "latency_specialized"
+
+
+def _rebuilds_decode(module: Any, config: Any) -> bool:
+    """Return whether this is Kimi K3 with its post-load hook, from 0.34, in a setup whose copies that hook covers."""
+    names = "specialized_decode", "process_weights_after_loading"
+    if not (_is_in(module, "kimi_k3.nvidia") and all(hasattr(module, name) for name in names)):
+        return False
+    parallel = config.parallel_config
+    return (
+        parallel.tensor_parallel_size > 1
+        and parallel.decode_context_parallel_size == 1
+        and not parallel.enable_expert_parallel
+        and config.speculative_config is None
+    )
+
+
+def options_without_copies(release: str, folder: Path) -> list[str]:
+    """Return the options that turn off such kernels where they are the default for the model in `folder`."""
+    with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):  # the engine reports a bad config
+        architectures = json.loads((folder / "config.json").read_bytes())["architectures"]
+        if numbers(release) >= (0, 35) and any(name.startswith("Glm5Next") for name in architectures):
+            return ["--additional-config", _STOCK_DECODE]
+    return []

@@ -1,0 +1,87 @@
+"""vLLM's kernels that compute from copies of the weights. They need GPUs, so these modules only have their marks."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from patchswarm.daemon.engines.vllm.stale_copies import MONOKERNEL, copies_refusal
+
+HOOK = {"process_weights_after_loading": None}
+KIMI = {"specialized_decode": None, **HOOK}
+
+
+def module(package, **attributes):
+    return type("Module", (), {"__module__": f"vllm.models.{package}", **attributes})()
+
+
+def at(address):
+    return SimpleNamespace(data_ptr=lambda: address)
+
+
+def refusal(*modules, flag=False, backend=None, draft=None, **parallel):
+    usual = {"tensor_parallel_size": 8, "decode_context_parallel_size": 1, "enable_expert_parallel": False}
+    config = SimpleNamespace(
+        kernel_config=SimpleNamespace(monokernel=flag),
+        additional_config={"decode_backend": backend} if backend else {},
+        parallel_config=SimpleNamespace(**usual | parallel),
+        speculative_config=draft,
+    )
+    return copies_refusal(SimpleNamespace(modules=lambda: iter((object(), *modules))), config)
+
+
+@pytest.mark.parametrize(
+    ("package", "stale", "sound", "remedy"),
+    [
+        ("glm5next.common.model", {"specialized_decode_config": 1}, {"specialized_decode_config": None}, '"stock"'),
+        ("ergo.nvidia.model", {"specialized_decode_config": 1}, {"specialized_decode_config": None}, "leave it out"),
+        ("glm5next.common.kda", {"_merged_conv_weight": None}, {}, "upgrade vLLM"),
+        ("x", {"_dsv4_wo_a_bf16": at(2), "weight": at(1)}, {"_dsv4_wo_a_bf16": at(1), "weight": at(1)}, "in BF16"),
+        ("deepseek_v4.amd.mega_moe", {"_runtimes": []}, {}, "--moe-backend"),
+        (
+            "minimax_m3.amd.model",
+            {"m3_glue": SimpleNamespace(shared={3: 1})},
+            {"m3_glue": SimpleNamespace(shared={})},
+            "--enable-expert-parallel",
+        ),
+        ("muse_spark.nvidia.model", {"fold_router_output_multiplier": None}, {}, "upgrade vLLM"),
+        ("flint.model", {"use_flint_kernel": True}, {"use_flint_kernel": False}, "several GPUs"),
+        ("flint.model", {"gguf_path": "a.gguf"}, {"gguf_path": None}, "safetensors"),
+    ],
+)
+def test_a_default_kernel_is_refused_only_where_it_has_made_copies(package, stale, sound, remedy):
+    assert remedy in refusal(module(package, **stale))
+    assert refusal(module(package, **sound)) == ""
+
+
+@pytest.mark.parametrize("is_loaded", [True, False])
+def test_amd_kernels_are_refused_once_they_have_packed_the_weights(monkeypatch, is_loaded):
+    monkeypatch.setitem(sys.modules, "vllm.models.deepseek_v41.amd.akr_hooks", SimpleNamespace(loaded=is_loaded))
+    assert ("amd_kernels" in refusal(module("deepseek_v41.amd.model"))) == is_loaded
+    assert refusal(module("deepseek_v4.amd.model")) == ""
+
+
+def test_zaya_is_refused():
+    assert "ZAYA" in refusal(module("zaya.nvidia.model"))
+
+
+@pytest.mark.parametrize("switch", [{"flag": True}, {"backend": "latency_specialized"}])
+def test_either_switch_is_refused_unless_kimis_hook_rebuilds_all_copies(switch):
+    kimi = module("kimi_k3.nvidia.model", **KIMI)
+    assert refusal(kimi, **switch) == ""
+    assert refusal(module("kimi_k3.amd.model", **KIMI), **switch) == MONOKERNEL
+    of_0_33 = module("kimi_k3.nvidia.model", specialized_decode=None), module("kimi_k3.nvidia.mla", **HOOK)
+    assert refusal(*of_0_33, **switch) == MONOKERNEL
+    uncovered = {
+        "tensor_parallel_size": 1,
+        "decode_context_parallel_size": 2,
+        "enable_expert_parallel": True,
+        "draft": 1,
+    }
+    for name, value in uncovered.items():
+        assert refusal(kimi, **switch, **{name: value}) == MONOKERNEL
+
+
+@pytest.mark.parametrize("backend", [None, "auto", "stock"])
+def test_the_stock_decode_is_accepted(backend):
+    assert refusal(module("kimi_k3.amd.model", **KIMI), backend=backend) == ""
