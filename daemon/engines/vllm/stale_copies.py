@@ -11,6 +11,7 @@ import json
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,8 +21,7 @@ MONOKERNEL: Final = (
     "--monokernel, or decode_backend=latency_specialized in --additional-config, decodes with copies of the weights "
     "that updates do not change; leave it out"
 )
-_STOCK_DECODE: Final = '{"decode_backend": "stock"}'
-"""Turns off GLM's specialized decode. Other models reject this value."""
+_ZAYA: Final = "one of ZAYA's kernels keeps copies of the weights that updates do not change"
 
 
 def _is_in(module: Any, package: str) -> bool:
@@ -44,18 +44,28 @@ def _uses_amd_kernels(module: Any) -> bool:
     return _is_in(module, "deepseek_v41") and getattr(hooks, "loaded", False)
 
 
+def _is_zaya_with(kernel: str, module: Any) -> bool:
+    return _is_in(module, "zaya") and _has(module, kernel) and getattr(module, kernel) is not False
+
+
+def _may_copy_zaya_scales(module: Any) -> bool:
+    """The kernel is chosen at the first small batch, which may not have run yet. Hopper's keeps no copy."""
+    is_on = type(module).__name__ == "ZayaLowRowMoE" and module.max_rows > 0
+    return is_on and type(module.kernel).__name__ != "SmallBatchExperts"
+
+
 _CASES: Final[dict[str, Callable[[Any], bool]]] = {
     "GLM-5.3-Flash's default decode keeps copies of the weights that updates do not change; "
-    f"add --additional-config '{_STOCK_DECODE}'": lambda each: (
+    'set "decode_backend": "stock" in --additional-config': lambda each: (
         _is_in(each, "glm5next") and _has(each, "specialized_decode_config")
     ),
     "GLM-5.3-Flash keeps a copy of its convolutions that updates do not change; upgrade vLLM to 0.34": lambda each: (
         _is_in(each, "glm5next") and hasattr(each, "_merged_conv_weight")
     ),
     "DeepSeek-V4 on this AMD GPU keeps a BF16 copy of its quantized wo_a that updates do not change; "
-    "serve wo_a in BF16": _copies_wo_a,
+    "publish a checkpoint that leaves wo_a unquantized": _copies_wo_a,
     "amd_kernels keeps copies of DeepSeek-V4.1's weights that updates do not reach; "
-    """add --kernel-config '{"amd_kernels": {"enabled": false}}'""": _uses_amd_kernels,
+    'set "amd_kernels": {"enabled": false} in --kernel-config': _uses_amd_kernels,
     "aiter_mega_moe shuffles the experts only at the first load; choose another --moe-backend": lambda each: (
         _is_in(each, "deepseek_v4.amd.mega_moe") and hasattr(each, "_runtimes")
     ),
@@ -70,7 +80,11 @@ _CASES: Final[dict[str, Callable[[Any], bool]]] = {
     "Flint reads its first GGUF file again at each update; publish safetensors instead": lambda each: (
         _is_in(each, "flint") and _has(each, "gguf_path")
     ),
-    "ZAYA's kernels keep copies of the weights that updates do not change": lambda each: _is_in(each, "zaya"),
+    f'{_ZAYA}; set "zaya_router_fold": false in --additional-config': partial(_is_zaya_with, "router_fold"),
+    f'{_ZAYA}; set "zaya_hip_moe": false in --additional-config': partial(_is_zaya_with, "hip_moe"),
+    f'{_ZAYA}; set "zaya_fp8_lm_head": false in --additional-config': partial(_is_zaya_with, "fp8_lm_head"),
+    f'{_ZAYA}; set "zaya_lowrow_moe_rows": 0 in --additional-config': _may_copy_zaya_scales,
+    f"{_ZAYA}; choose another --moe-backend": partial(_is_zaya_with, "megamoe"),
 }
 
 
@@ -112,5 +126,5 @@ def options_without_copies(release: str, folder: Path) -> list[str]:
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):  # the engine reports a bad config
         architectures = json.loads((folder / "config.json").read_bytes())["architectures"]
         if numbers(release) >= (0, 35) and any(name.startswith("Glm5Next") for name in architectures):
-            return ["--additional-config", _STOCK_DECODE]
+            return ["--additional-config", '{"decode_backend": "stock"}']  # other models reject this value
     return []

@@ -36,7 +36,7 @@ def refusal(*modules, flag=False, backend=None, draft=None, **parallel):
         ("glm5next.common.model", {"specialized_decode_config": 1}, {"specialized_decode_config": None}, '"stock"'),
         ("ergo.nvidia.model", {"specialized_decode_config": 1}, {"specialized_decode_config": None}, "leave it out"),
         ("glm5next.common.kda", {"_merged_conv_weight": None}, {}, "upgrade vLLM"),
-        ("x", {"_dsv4_wo_a_bf16": at(2), "weight": at(1)}, {"_dsv4_wo_a_bf16": at(1), "weight": at(1)}, "in BF16"),
+        ("x", {"_dsv4_wo_a_bf16": at(2), "weight": at(1)}, {"_dsv4_wo_a_bf16": at(1), "weight": at(1)}, "wo_a"),
         ("deepseek_v4.amd.mega_moe", {"_runtimes": []}, {}, "--moe-backend"),
         (
             "minimax_m3.amd.model",
@@ -47,6 +47,10 @@ def refusal(*modules, flag=False, backend=None, draft=None, **parallel):
         ("muse_spark.nvidia.model", {"fold_router_output_multiplier": None}, {}, "upgrade vLLM"),
         ("flint.model", {"use_flint_kernel": True}, {"use_flint_kernel": False}, "several GPUs"),
         ("flint.model", {"gguf_path": "a.gguf"}, {"gguf_path": None}, "safetensors"),
+        ("zaya.nvidia.model", {"router_fold": object()}, {"router_fold": None}, "zaya_router_fold"),
+        ("zaya.nvidia.model", {"fp8_lm_head": True}, {"fp8_lm_head": False}, "zaya_fp8_lm_head"),
+        ("zaya.nvidia.moe", {"hip_moe": object()}, {"hip_moe": None}, "zaya_hip_moe"),
+        ("zaya.nvidia.moe", {"megamoe": object()}, {"megamoe": None}, "--moe-backend"),
     ],
 )
 def test_a_default_kernel_is_refused_only_where_it_has_made_copies(package, stale, sound, remedy):
@@ -61,8 +65,13 @@ def test_amd_kernels_are_refused_once_they_have_packed_the_weights(monkeypatch, 
     assert refusal(module("deepseek_v4.amd.model")) == ""
 
 
-def test_zaya_is_refused():
-    assert "ZAYA" in refusal(module("zaya.nvidia.model"))
+@pytest.mark.parametrize(
+    ("rows", "kernel", "is_refused"),
+    [(8, "LowRowExperts", True), (8, None, True), (8, "SmallBatchExperts", False), (0, None, False)],
+)
+def test_zayas_kernel_for_small_batches_is_refused_unless_it_is_hoppers(rows, kernel, is_refused):
+    experts = type("ZayaLowRowMoE", (), {"max_rows": rows, "kernel": kernel and type(kernel, (), {})()})()
+    assert ("zaya_lowrow_moe_rows" in refusal(experts)) == is_refused
 
 
 @pytest.mark.parametrize("switch", [{"flag": True}, {"backend": "latency_specialized"}])
