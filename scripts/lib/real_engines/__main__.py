@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 
 import pytest
-from local_fleet import termination_as_exit
 
 from .install import VERSIONS, InstallError, device, install, library_sources
 from .launch import ROOT, isolate, quick_start
@@ -36,8 +36,10 @@ def main() -> int:
     isolate()
     short = [f"{name}-{setup}" for name in engines for setup in ("dense", "gpt_oss")]
     os.environ["PATCHSWARM_TEST_ENGINES"] = " ".join(short if options.short else engines)
-    with termination_as_exit():
-        return pytest.main([str(ROOT / "tests/engines"), "--timeout=1200", *rest])
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        # pytest then stops the engines and ends. A SystemExit would fail only the running test.
+        signal.signal(number, signal.default_int_handler)
+    return pytest.main([str(ROOT / "tests/engines"), "--timeout=1200", *rest])
 
 
 if __name__ == "__main__":
