@@ -74,7 +74,15 @@ def reload_problem(model: torch.nn.Module) -> str:
     if any(getattr(each, "_tlx_decode_moe", None) is not None for each in model.modules()):
         variables = "SGLANG_USE_TLX_TP_MOE and SGLANG_USE_TLX_ATTN_BOUNDARY_ROUTE"
         return f"the TLX kernels keep copies of weights that updates do not change; unset {variables}"
+    if any(map(_packs_mix_weights, model.modules())):
+        return "Qwen4-Exp's FlyDSL kernels keep copies of weights that updates do not change; uninstall flydsl"
+    if any(getattr(each, "_fused_qkv_index", None) is not None for each in model.modules()):
+        return "MiniMax-M3 has merged its QKV and index projections, and SGLang cannot load them again; use vLLM"
     return ""
+
+
+def _packs_mix_weights(module: Any) -> bool:
+    return getattr(module, "_fused_hc_ok", False) or (hasattr(module, "_mix_flydsl_ok") and module._flydsl_mix_ok())  # noqa: SLF001
 
 
 def delta_problem(model: torch.nn.Module, model_config: Any) -> str:

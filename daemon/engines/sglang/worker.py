@@ -161,7 +161,7 @@ class SglangWorker(Worker):
             self.plan_refresh()()
 
     def refresh(self) -> None:
-        """Run the model's hooks for direct writes. SGLang's reload derives all other tensors inside `load_weights`."""
+        """Run the model's `refreshers`. SGLang's reload derives all other tensors inside `load_weights`."""
         for hook in self._refreshers:
             hook()
 

@@ -50,7 +50,7 @@ def _is_zaya_with(kernel: str, module: Any) -> bool:
 
 def _may_copy_zaya_scales(module: Any) -> bool:
     """The kernel is chosen at the first small batch, which may not have run yet. Hopper's keeps no copy."""
-    is_on = type(module).__name__ == "ZayaLowRowMoE" and module.max_rows > 0
+    is_on = type(module).__name__ == "ZayaLowRowMoE" and module.max_rows > 0 and module.kernel is not False
     return is_on and type(module.kernel).__name__ != "SmallBatchExperts"
 
 
@@ -84,16 +84,24 @@ _CASES: Final[dict[str, Callable[[Any], bool]]] = {
     f'{_ZAYA}; set "zaya_hip_moe": false in --additional-config': partial(_is_zaya_with, "hip_moe"),
     f'{_ZAYA}; set "zaya_fp8_lm_head": false in --additional-config': partial(_is_zaya_with, "fp8_lm_head"),
     f'{_ZAYA}; set "zaya_lowrow_moe_rows": 0 in --additional-config': _may_copy_zaya_scales,
-    f"{_ZAYA}; choose another --moe-backend": partial(_is_zaya_with, "megamoe"),
+    f'{_ZAYA}; use --moe-backend deep_gemm with "zaya_lowrow_moe_rows": 0': partial(_is_zaya_with, "megamoe"),
+    "openPangu writes its learned attention sinks into the KV cache only once": lambda each: hasattr(
+        each, "sink_populated"
+    ),
+    "FlashInfer's Mamba prefill keeps a copy of D that updates do not change; leave out --mamba-prefill-backend": (
+        lambda each: hasattr(each, "D_bf16_cache") and each.use_flashinfer_prefill and each.D.element_size() != 2
+    ),
+    "the router is merged with the shared expert's gate only once; upgrade vLLM to 0.34": lambda each: (
+        hasattr(each, "_maybe_fuse_gate_weights") and getattr(each, "_fse_fuse_gate", False)
+    ),
 }
 
 
 def copies_refusal(model: Any, config: Any) -> str:
     """Return why a loaded model would go on computing from old weights after an update, or ""."""
     modules = list(model.modules())
-    for problem, is_affected in _CASES.items():
-        if any(map(is_affected, modules)):
-            return problem
+    if problems := [problem for problem, is_affected in _CASES.items() if any(map(is_affected, modules))]:
+        return ". Also, ".join(problems)  # or the user would learn of each in a start of its own
     flag = getattr(getattr(config, "kernel_config", None), "monokernel", None)
     is_specialized = has_monokernel(flag, getattr(config, "additional_config", None)) or any(
         _has(each, "specialized_decode_config") for each in modules

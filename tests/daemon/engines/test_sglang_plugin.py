@@ -179,6 +179,8 @@ def test_what_is_derived_from_the_weights_is_refreshed_once_they_have_changed(ma
     [
         ("quant_method", SimpleNamespace(_bi_state=object()), "FLASHINFER_BI_KERNELS=0"),
         ("_tlx_decode_moe", object(), "unset SGLANG_USE_TLX_TP_MOE"),
+        ("_fused_hc_ok", True, "uninstall flydsl"),
+        ("_fused_qkv_index", object(), "MiniMax-M3"),
     ],
 )
 def test_kernels_with_state_that_no_update_reaches_are_refused(manager, tmp_path, name, value, remedy):

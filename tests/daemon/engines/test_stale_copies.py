@@ -9,6 +9,7 @@ from patchswarm.daemon.engines.vllm.stale_copies import MONOKERNEL, copies_refus
 
 HOOK = {"process_weights_after_loading": None}
 KIMI = {"specialized_decode": None, **HOOK}
+MAMBA = {"D_bf16_cache": None, "D": SimpleNamespace(element_size=lambda: 4)}
 
 
 def module(package, **attributes):
@@ -51,11 +52,20 @@ def refusal(*modules, flag=False, backend=None, draft=None, **parallel):
         ("zaya.nvidia.model", {"fp8_lm_head": True}, {"fp8_lm_head": False}, "zaya_fp8_lm_head"),
         ("zaya.nvidia.moe", {"hip_moe": object()}, {"hip_moe": None}, "zaya_hip_moe"),
         ("zaya.nvidia.moe", {"megamoe": object()}, {"megamoe": None}, "--moe-backend"),
+        ("x", {"sink_populated": True}, {}, "openPangu"),
+        ("x", MAMBA | {"use_flashinfer_prefill": True}, MAMBA | {"use_flashinfer_prefill": False}, "--mamba-prefill"),
+        ("x", {"_maybe_fuse_gate_weights": None, "_fse_fuse_gate": True}, {"_fse_fuse_gate": True}, "upgrade vLLM"),
     ],
 )
 def test_a_default_kernel_is_refused_only_where_it_has_made_copies(package, stale, sound, remedy):
     assert remedy in refusal(module(package, **stale))
     assert refusal(module(package, **sound)) == ""
+
+
+def test_one_refusal_names_every_remedy():
+    problem = refusal(module("zaya.nvidia.model", router_fold=object()), module("zaya.nvidia.moe", hip_moe=object()))
+    assert "zaya_router_fold" in problem
+    assert "zaya_hip_moe" in problem
 
 
 @pytest.mark.parametrize("is_loaded", [True, False])
@@ -67,7 +77,7 @@ def test_amd_kernels_are_refused_once_they_have_packed_the_weights(monkeypatch, 
 
 @pytest.mark.parametrize(
     ("rows", "kernel", "is_refused"),
-    [(8, "LowRowExperts", True), (8, None, True), (8, "SmallBatchExperts", False), (0, None, False)],
+    [(8, "LowRowExperts", True), (8, None, True), (8, False, False), (8, "SmallBatchExperts", False), (0, None, False)],
 )
 def test_zayas_kernel_for_small_batches_is_refused_unless_it_is_hoppers(rows, kernel, is_refused):
     experts = type("ZayaLowRowMoE", (), {"max_rows": rows, "kernel": kernel and type(kernel, (), {})()})()
