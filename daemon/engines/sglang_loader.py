@@ -17,7 +17,7 @@ import torch
 
 from ..errors import BadInputError
 from .in_place import Move, move_in_place
-from .sglang.derived import refreshers
+from .sglang.derived import copies_problem, refreshers
 from .sglang.releases import tensor_parallel_place
 
 LOADER: Final = f"{__name__}.load"
@@ -57,6 +57,8 @@ def load(model: torch.nn.Module, named_tensors: Iterable[tuple[str, torch.Tensor
         raise BadInputError(
             f"the loader received an invalid request: {error}", remedy="use sglang_loader.request"
         ) from None
+    if problem := copies_problem(model):
+        raise BadInputError(problem)
     rank, world = tensor_parallel_place()
     move_in_place(model, move, rank=rank, world=world)
     for refresh in refreshers(model):

@@ -24,13 +24,19 @@ def _refreshers_of(module: Any) -> Iterator[Callable[[], None]]:
     if hook := getattr(module, "_refresh_after_direct_weight_update", None):
         yield hook
     if type(module).__name__ == "Gemma4Router":
-        yield torch.no_grad()(module.fuse_scale)
+        yield partial(_fuse_scale, module)
     if hasattr(module, "_mix_up_weight_padded"):
         yield partial(_pad_mix, module)
     if hasattr(module, "_hpc_q_norm_w_fp32"):
         yield partial(_widen_norms, module)
     if getattr(getattr(module, "topk_config", None), "correction_bias", None) is not None:
         yield partial(_widen_bias, module.topk_config)
+
+
+def _fuse_scale(router: Any) -> None:
+    """Gemma 4. Its own method needs `scale` on the GPU, where an offloaded layer has it only in a forward pass."""
+    if router._scale_fused:  # noqa: SLF001
+        _refill(router.norm.weight, router.scale.detach().to(router.root_size.device) * router.root_size)
 
 
 def _pad_mix(module: Any) -> None:
@@ -57,6 +63,22 @@ def _widen_bias(config: Any) -> None:
 def _refill(copy: torch.Tensor, source: torch.Tensor) -> None:
     with torch.inference_mode():  # a forward pass may have made the copy in that mode
         copy.copy_(source)
+
+
+def copies_problem(model: torch.nn.Module) -> str:
+    """Return which copies of the weights neither an update nor `refreshers` can change, or ""."""
+    if any(getattr(each, "_tlx_decode_moe", None) is not None for each in model.modules()):
+        variables = "SGLANG_USE_TLX_TP_MOE and SGLANG_USE_TLX_ATTN_BOUNDARY_ROUTE"
+        return f"the TLX kernels keep copies of weights that updates do not change; unset {variables}"
+    if any(map(_packs_mix_weights, model.modules())):
+        return "Qwen4-Exp's FlyDSL kernels keep copies of weights that updates do not change; uninstall flydsl"
+    if any(getattr(each, "_fused_qkv_index", None) is not None for each in model.modules()):
+        return "MiniMax-M3 has merged its QKV and index projections, and SGLang cannot load them again; use vLLM"
+    return ""
+
+
+def _packs_mix_weights(module: Any) -> bool:
+    return getattr(module, "_fused_hc_ok", False) or (hasattr(module, "_mix_flydsl_ok") and module._flydsl_mix_ok())  # noqa: SLF001
 
 
 def drop_vision_graphs(model: torch.nn.Module) -> None:

@@ -14,6 +14,7 @@ from ..placement.module_state import fixed_addresses
 from ..placement.repacker import EXPERT_INPUT_SCALES, Repacker, like, replaced
 from ..placement.tracing import extent, tensor_format
 from . import absorbed
+from .derived import copies_problem
 
 _RECORD: Final = "_patchswarm_as_loaded"
 _UNSET: Final = "_patchswarm_unset"
@@ -71,18 +72,7 @@ def reload_problem(model: torch.nn.Module) -> str:
         return "SGLang converts MX formats to FNUZ only at its start; publish block FP8 (fp8_block=128) for this GPU"
     if any(map(_has_dropped_bias, model.modules())):
         return "Marlin has dropped the experts' biases, which are all zero; choose another --moe-runner-backend"
-    if any(getattr(each, "_tlx_decode_moe", None) is not None for each in model.modules()):
-        variables = "SGLANG_USE_TLX_TP_MOE and SGLANG_USE_TLX_ATTN_BOUNDARY_ROUTE"
-        return f"the TLX kernels keep copies of weights that updates do not change; unset {variables}"
-    if any(map(_packs_mix_weights, model.modules())):
-        return "Qwen4-Exp's FlyDSL kernels keep copies of weights that updates do not change; uninstall flydsl"
-    if any(getattr(each, "_fused_qkv_index", None) is not None for each in model.modules()):
-        return "MiniMax-M3 has merged its QKV and index projections, and SGLang cannot load them again; use vLLM"
-    return ""
-
-
-def _packs_mix_weights(module: Any) -> bool:
-    return getattr(module, "_fused_hc_ok", False) or (hasattr(module, "_mix_flydsl_ok") and module._flydsl_mix_ok())  # noqa: SLF001
+    return copies_problem(model)
 
 
 def delta_problem(model: torch.nn.Module, model_config: Any) -> str:

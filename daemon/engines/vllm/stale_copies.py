@@ -88,9 +88,6 @@ _CASES: Final[dict[str, Callable[[Any], bool]]] = {
     "openPangu writes its learned attention sinks into the KV cache only once": lambda each: hasattr(
         each, "sink_populated"
     ),
-    "FlashInfer's Mamba prefill keeps a copy of D that updates do not change; leave out --mamba-prefill-backend": (
-        lambda each: hasattr(each, "D_bf16_cache") and each.use_flashinfer_prefill and each.D.element_size() != 2
-    ),
     "the router is merged with the shared expert's gate only once; upgrade vLLM to 0.34": lambda each: (
         hasattr(each, "_maybe_fuse_gate_weights") and getattr(each, "_fse_fuse_gate", False)
     ),
@@ -127,6 +124,33 @@ def _rebuilds_decode(module: Any, config: Any) -> bool:
         and not parallel.enable_expert_parallel
         and config.speculative_config is None
     )
+
+
+class KvScales:
+    """Notices new scales of a quantized KV cache in layers whose FlashInfer kernels have kept the first ones."""
+
+    def __init__(self, model: Any) -> None:
+        self._layers = [each for each in model.modules() if hasattr(getattr(each, "impl", None), "bmm1_scale")]
+        self._kept: dict[int, tuple[object, ...]] = {}
+
+    def note(self) -> None:
+        """Record the scales of the layers that have run. Call this before any update."""
+        for index, layer in enumerate(self._layers):
+            if layer.impl.bmm1_scale is not None and layer.impl.kv_cache_dtype not in {"auto", "float16", "bfloat16"}:
+                self._kept.setdefault(index, self._of(layer))
+
+    def problem(self) -> str:
+        """Return why the model would compute wrongly with the scales that it has now, or ""."""
+        if all(self._of(self._layers[index]) == kept for index, kept in self._kept.items()):
+            return ""
+        return (
+            "this version changes the KV cache's scales, but FlashInfer's attention keeps its first ones; "
+            "restart the engine, and keep the scales constant or use --kv-cache-dtype bfloat16"
+        )
+
+    @staticmethod
+    def _of(layer: Any) -> tuple[object, ...]:
+        return tuple(getattr(layer, f"_{name}_scale_float", None) for name in "qkv")
 
 
 def options_without_copies(release: str, folder: Path) -> list[str]:

@@ -19,11 +19,11 @@ from ..drafts import Draft, Drafts
 from ..placement.module_state import Addresses, fixed_addresses
 from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
 from ..refused_options import refusal, vllm_options
-from ..worker import Worker
+from ..worker import UpdateRefusedError, Worker
 from . import humming, kernel_choice, releases
 from .kv_cache import addresses_of, borrowed
 from .reload import VllmRepacker, corrected_reload
-from .stale_copies import copies_refusal
+from .stale_copies import KvScales, copies_refusal
 
 
 class VllmWorker(Worker):
@@ -41,6 +41,7 @@ class VllmWorker(Worker):
             self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(config)
         self._humming = humming.variants(self.model)
         self._captured_locks = humming.locks(self.model) if self._humming else []
+        self._kv_scales = KvScales(self.model)
         self.kv_addresses = addresses_of(worker)
         self.text_only = not worker.model_config.is_multimodal_model
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
@@ -61,7 +62,16 @@ class VllmWorker(Worker):
         ):
             return self._drafts.handle(message, partial(super().handle, message))
 
-    def working(self, command: Command) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def working(self, command: Command) -> Iterator[None]:
+        """Lend memory to a command. Raises UpdateRefusedError after an update that the kernels would not follow."""
+        self._kv_scales.note()
+        with self._borrowing(command):
+            yield
+        if isinstance(command, Reload | Loaded | Commit) and (problem := self._kv_scales.problem()):
+            raise UpdateRefusedError(problem)
+
+    def _borrowing(self, command: Command) -> contextlib.AbstractContextManager[None]:
         """Borrow the KV cache's memory for a command that reloads or probes in the pause."""
         if isinstance(command, Reload | Loaded) or (isinstance(command, Commit) and (command.reload or command.check)):
             workers = self._drafts.workers

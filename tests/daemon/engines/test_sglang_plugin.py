@@ -16,6 +16,7 @@ from daemon.engines.sharded_model import Model, checkpoint, save  # noqa: E402
 from patchswarm.daemon.engines import sglang_plugin  # noqa: E402
 from patchswarm.daemon.engines.plugin_protocol import METHOD, Describe, Inspect, Loaded, Reply  # noqa: E402
 from patchswarm.daemon.engines.sglang import pipeline, watchdog  # noqa: E402
+from patchswarm.daemon.engines.sglang.derived import refreshers  # noqa: E402
 from patchswarm.daemon.engines.sglang.reload import record_parameters, reload_problem  # noqa: E402
 
 WORKER = "patchswarm.daemon.engines.sglang.worker"
@@ -172,6 +173,32 @@ def test_what_is_derived_from_the_weights_is_refreshed_once_they_have_changed(ma
     assert seen == [("module", True), ("drafts", True)]
     manager.tp_worker.patchswarm_worker.plan_refresh()()  # as after a delta
     assert seen[2:] == [("module", True)]
+
+
+def test_copies_from_a_forward_pass_are_refilled_in_place():
+    router, attention, topk = type("Gemma4Router", (torch.nn.Module,), {})(), torch.nn.Module(), torch.nn.Module()
+    weight = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
+    with torch.inference_mode():
+        copies = [torch.ones(2) for _ in range(4)]
+    router.scale, router.root_size, router._scale_fused = weight, torch.tensor(0.5), False
+    router.norm = SimpleNamespace(weight=copies[0])
+    attention.q_norm = attention.k_norm = SimpleNamespace(weight=weight)
+    attention._hpc_q_norm_w_fp32 = attention._hpc_k_norm_w_fp32 = None
+    topk.topk_config = SimpleNamespace(correction_bias=weight)
+    hooks = refreshers(torch.nn.ModuleList([router, attention, topk]))
+
+    def update(value):
+        weight.data.fill_(value)
+        for hook in hooks:
+            hook()
+        return [each[0].item() for each in copies]
+
+    assert update(4) == [1, 1, 1, 1]  # nothing has run yet
+    router._scale_fused = True
+    attention._hpc_q_norm_w_fp32, attention._hpc_k_norm_w_fp32, topk.topk_config._correction_bias_dtype_cache = copies[
+        1:
+    ]
+    assert update(6) == [3, 6, 6, 6]
 
 
 @pytest.mark.parametrize(

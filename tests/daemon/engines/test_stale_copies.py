@@ -5,11 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from patchswarm.daemon.engines.vllm.stale_copies import MONOKERNEL, copies_refusal
+from patchswarm.daemon.engines.vllm.stale_copies import MONOKERNEL, KvScales, copies_refusal
 
 HOOK = {"process_weights_after_loading": None}
 KIMI = {"specialized_decode": None, **HOOK}
-MAMBA = {"D_bf16_cache": None, "D": SimpleNamespace(element_size=lambda: 4)}
 
 
 def module(package, **attributes):
@@ -53,7 +52,6 @@ def refusal(*modules, flag=False, backend=None, draft=None, **parallel):
         ("zaya.nvidia.moe", {"hip_moe": object()}, {"hip_moe": None}, "zaya_hip_moe"),
         ("zaya.nvidia.moe", {"megamoe": object()}, {"megamoe": None}, "--moe-backend"),
         ("x", {"sink_populated": True}, {}, "openPangu"),
-        ("x", MAMBA | {"use_flashinfer_prefill": True}, MAMBA | {"use_flashinfer_prefill": False}, "--mamba-prefill"),
         ("x", {"_maybe_fuse_gate_weights": None, "_fse_fuse_gate": True}, {"_fse_fuse_gate": True}, "upgrade vLLM"),
     ],
 )
@@ -104,3 +102,15 @@ def test_either_switch_is_refused_unless_kimis_hook_rebuilds_all_copies(switch):
 @pytest.mark.parametrize("backend", [None, "auto", "stock"])
 def test_the_stock_decode_is_accepted(backend):
     assert refusal(module("kimi_k3.amd.model", **KIMI), backend=backend) == ""
+
+
+@pytest.mark.parametrize(
+    ("dtype", "bmm1_scale", "is_refused"), [("fp8", 0.1, True), ("fp8", None, False), ("auto", 0.1, False)]
+)
+def test_new_kv_scales_are_refused_while_flashinfer_keeps_other_ones(dtype, bmm1_scale, is_refused):
+    layer = SimpleNamespace(impl=SimpleNamespace(bmm1_scale=bmm1_scale, kv_cache_dtype=dtype), _k_scale_float=1.0)
+    scales = KvScales(SimpleNamespace(modules=lambda: [object(), layer]))
+    for scale, differs in (1.0, False), (2.0, True), (2.0, True), (1.0, False):
+        scales.note()
+        layer._k_scale_float = scale
+        assert bool(scales.problem()) == (differs and is_refused)
