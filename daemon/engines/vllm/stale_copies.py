@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -129,8 +129,8 @@ def _rebuilds_decode(module: Any, config: Any) -> bool:
 class KvScales:
     """Notices new scales of a quantized KV cache in layers whose FlashInfer kernels have kept the first ones."""
 
-    def __init__(self, model: Any) -> None:
-        self._layers = [each for each in model.modules() if hasattr(getattr(each, "impl", None), "bmm1_scale")]
+    def __init__(self, modules: Iterable[Any]) -> None:
+        self._layers = [each for each in modules if hasattr(getattr(each, "impl", None), "bmm1_scale")]
         self._kept: dict[int, tuple[object, ...]] = {}
 
     def note(self) -> None:
@@ -150,7 +150,8 @@ class KvScales:
 
     @staticmethod
     def _of(layer: Any) -> tuple[object, ...]:
-        return tuple(getattr(layer, f"_{name}_scale_float", None) for name in "qkv")
+        names = "qk" if hasattr(layer, "kv_lora_rank") else "qkv"  # MLA has no values of its own
+        return tuple(getattr(layer, f"_{name}_scale_float", None) for name in names)
 
 
 def options_without_copies(release: str, folder: Path) -> list[str]:

@@ -41,7 +41,7 @@ class VllmWorker(Worker):
             self.repacker.flags, self.repacker.rounding_flags = kernel_choice.remedies(config)
         self._humming = humming.variants(self.model)
         self._captured_locks = humming.locks(self.model) if self._humming else []
-        self._kv_scales = KvScales(self.model)
+        self._kv_scales = KvScales(self.model.modules() if model is None else ())  # a draft changes no answer
         self.kv_addresses = addresses_of(worker)
         self.text_only = not worker.model_config.is_multimodal_model
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start

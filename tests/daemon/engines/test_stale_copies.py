@@ -109,7 +109,7 @@ def test_the_stock_decode_is_accepted(backend):
 )
 def test_new_kv_scales_are_refused_while_flashinfer_keeps_other_ones(dtype, bmm1_scale, is_refused):
     layer = SimpleNamespace(impl=SimpleNamespace(bmm1_scale=bmm1_scale, kv_cache_dtype=dtype), _k_scale_float=1.0)
-    scales = KvScales(SimpleNamespace(modules=lambda: [object(), layer]))
+    scales = KvScales([object(), layer])
     for scale, differs in (1.0, False), (2.0, True), (2.0, True), (1.0, False):
         scales.note()
         layer._k_scale_float = scale
