@@ -127,16 +127,17 @@ def _rebuilds_decode(module: Any, config: Any) -> bool:
 
 
 class KvScales:
-    """Notices new scales of a quantized KV cache in layers whose FlashInfer kernels have kept the first ones."""
+    """Notices new scales of a quantized KV cache in layers whose attention kernels have kept the first ones."""
 
     def __init__(self, modules: Iterable[Any]) -> None:
-        self._layers = [each for each in modules if hasattr(getattr(each, "impl", None), "bmm1_scale")]
+        self._layers = [each for each in modules if hasattr(impl := getattr(each, "impl", None), _kept_scale(impl))]
         self._kept: dict[int, tuple[object, ...]] = {}
 
     def note(self) -> None:
         """Record the scales of the layers that have run. Call this before any update."""
         for index, layer in enumerate(self._layers):
-            if layer.impl.bmm1_scale is not None and layer.impl.kv_cache_dtype not in {"auto", "float16", "bfloat16"}:
+            has_run = getattr(layer.impl, _kept_scale(layer.impl)) is not None
+            if has_run and layer.impl.kv_cache_dtype not in {"auto", "float16", "bfloat16"}:
                 self._kept.setdefault(index, self._of(layer))
 
     def problem(self) -> str:
@@ -144,7 +145,7 @@ class KvScales:
         if all(self._of(self._layers[index]) == kept for index, kept in self._kept.items()):
             return ""
         return (
-            "this version changes the KV cache's scales, but FlashInfer's attention keeps its first ones; "
+            "this version changes the KV cache's scales, but the attention kernel keeps its first ones; "
             "restart the engine, and keep the scales constant or use --kv-cache-dtype bfloat16"
         )
 
@@ -152,6 +153,11 @@ class KvScales:
     def _of(layer: Any) -> tuple[object, ...]:
         names = "qk" if hasattr(layer, "kv_lora_rank") else "qkv"  # MLA has no values of its own
         return tuple(getattr(layer, f"_{name}_scale_float", None) for name in names)
+
+
+def _kept_scale(impl: Any) -> str:
+    """Return the attribute that TokenSpeed's or FlashInfer's attention sets from the scales in its first pass."""
+    return "output_scale" if type(impl).__name__ == "TokenspeedMLAImpl" else "bmm1_scale"
 
 
 def options_without_copies(release: str, folder: Path) -> list[str]:

@@ -105,10 +105,11 @@ def test_the_stock_decode_is_accepted(backend):
 
 
 @pytest.mark.parametrize(
-    ("dtype", "bmm1_scale", "is_refused"), [("fp8", 0.1, True), ("fp8", None, False), ("auto", 0.1, False)]
+    ("dtype", "kept", "is_refused"), [("fp8", 0.1, True), ("fp8", None, False), ("auto", 0.1, False)]
 )
-def test_new_kv_scales_are_refused_while_flashinfer_keeps_other_ones(dtype, bmm1_scale, is_refused):
-    layer = SimpleNamespace(impl=SimpleNamespace(bmm1_scale=bmm1_scale, kv_cache_dtype=dtype), _k_scale_float=1.0)
+@pytest.mark.parametrize(("kernel", "name"), [("FlashInferImpl", "bmm1_scale"), ("TokenspeedMLAImpl", "output_scale")])
+def test_new_kv_scales_are_refused_while_a_kernel_keeps_other_ones(kernel, name, dtype, kept, is_refused):
+    layer = SimpleNamespace(impl=type(kernel, (), {name: kept, "kv_cache_dtype": dtype})(), _k_scale_float=1.0)
     scales = KvScales([object(), layer])
     for scale, differs in (1.0, False), (2.0, True), (2.0, True), (1.0, False):
         scales.note()
