@@ -49,8 +49,8 @@ def _is_zaya_with(kernel: str, module: Any) -> bool:
 
 
 def _may_copy_zaya_scales(module: Any) -> bool:
-    """The kernel is chosen at the first small batch, which may not have run yet. Hopper's keeps no copy."""
-    is_on = type(module).__name__ == "ZayaLowRowMoE" and module.max_rows > 0 and module.kernel is not False
+    """Hopper's kernel keeps no copy. Before a small batch has chosen it, only its limit of over 32 rows shows it."""
+    is_on = type(module).__name__ == "ZayaLowRowMoE" and 0 < module.max_rows <= 32 and module.kernel is not False
     return is_on and type(module.kernel).__name__ != "SmallBatchExperts"
 
 

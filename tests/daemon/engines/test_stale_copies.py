@@ -75,7 +75,14 @@ def test_amd_kernels_are_refused_once_they_have_packed_the_weights(monkeypatch, 
 
 @pytest.mark.parametrize(
     ("rows", "kernel", "is_refused"),
-    [(8, "LowRowExperts", True), (8, None, True), (8, False, False), (8, "SmallBatchExperts", False), (0, None, False)],
+    [
+        (8, "LowRowExperts", True),
+        (8, None, True),
+        (8, False, False),
+        (1280, None, False),
+        (8, "SmallBatchExperts", False),
+        (0, None, False),
+    ],
 )
 def test_zayas_kernel_for_small_batches_is_refused_unless_it_is_hoppers(rows, kernel, is_refused):
     experts = type("ZayaLowRowMoE", (), {"max_rows": rows, "kernel": kernel and type(kernel, (), {})()})()
