@@ -27,6 +27,8 @@ class ErrorKind(StrEnum):
     """A restart with the same options and release would be refused again."""
     FILES_DIFFER = "files_differ"
     """After a delta, the engine and the version's files disagree. Either may be damaged."""
+    RESTART_NEEDED = "restart_needed"
+    """The engine can serve this version only if it starts on it."""
     OTHER = "other"
 
 
@@ -337,5 +339,5 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 def decisive_failure(replies: Sequence[Reply]) -> int | None:
     """Return the index of the failure to act on, or None. A specific one goes first, since it may cause the others."""
     kinds = [reply.failure for reply in replies]
-    order = ErrorKind.UPDATES_FORBIDDEN, ErrorKind.FILES_DIFFER, *filter(None, kinds)
+    order = ErrorKind.UPDATES_FORBIDDEN, ErrorKind.FILES_DIFFER, ErrorKind.RESTART_NEEDED, *filter(None, kinds)
     return next((kinds.index(kind) for kind in order if kind in kinds), None)

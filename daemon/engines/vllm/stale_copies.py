@@ -146,7 +146,7 @@ class KvScales:
             return ""
         return (
             "this version changes the KV cache's scales, but the attention kernel keeps its first ones; "
-            "restart the engine, and keep the scales constant or use --kv-cache-dtype bfloat16"
+            "keep the scales constant, or use --kv-cache-dtype bfloat16"
         )
 
     @staticmethod

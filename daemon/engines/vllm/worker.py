@@ -17,7 +17,7 @@ from ..checkpoint import MappedCheckpoint
 from ..checks.identity import identity
 from ..drafts import Draft, Drafts
 from ..placement.module_state import Addresses, fixed_addresses
-from ..plugin_protocol import Command, Commit, Loaded, Reload, Reply
+from ..plugin_protocol import Command, Commit, ErrorKind, Loaded, Reload, Reply
 from ..refused_options import refusal, vllm_options
 from ..worker import UpdateRefusedError, Worker
 from . import humming, kernel_choice, releases
@@ -69,7 +69,7 @@ class VllmWorker(Worker):
         with self._borrowing(command):
             yield
         if isinstance(command, Reload | Loaded | Commit) and (problem := self._kv_scales.problem()):
-            raise UpdateRefusedError(problem)
+            raise UpdateRefusedError(problem, kind=ErrorKind.RESTART_NEEDED)
 
     def _borrowing(self, command: Command) -> contextlib.AbstractContextManager[None]:
         """Borrow the KV cache's memory for a command that reloads or probes in the pause."""

@@ -83,6 +83,12 @@ class FilesDifferError(EngineAnswerError):
     """After a delta, the engine and the version's files disagree. Either may be damaged."""
 
 
+class RestartNeededError(EngineAnswerError):
+    """The engine cannot serve the version that it has just loaded, unless it starts on that version."""
+
+    remedy = "restart the engine"
+
+
 class UpdatesForbiddenError(EngineAnswerError):
     """The engine takes no update, and would take none after a restart with the same options."""
 
@@ -372,6 +378,8 @@ def checked_replies(results: object) -> list[Reply]:
         return replies
     if replies[rank].failure == ErrorKind.UPDATES_FORBIDDEN:
         raise UpdatesForbiddenError(replies[rank].error)
+    if replies[rank].failure == ErrorKind.RESTART_NEEDED:
+        raise RestartNeededError(replies[rank].error)
     kind = FilesDifferError if replies[rank].failure == ErrorKind.FILES_DIFFER else EngineAnswerError
     raise kind(f"rank {rank}: {replies[rank].error}")
 

@@ -25,9 +25,11 @@ from ...client.aio_client import AsyncLease
 from ...client.lease import REATTACH_S
 from ...ipc.errors import LocalError
 from ...ipc.schemas import VersionInfo
+from ...runtime.threads import first
 from ..core import events
 from ..core.state import Fault
-from ..drivers.base import EngineError, EngineGoneError, Load
+from ..drivers.base import EngineError, EngineGoneError, Load, RestartNeededError
+from ..errors import GroupNotReadyError
 from ..version_policy import Applied, identity
 from .group_lease import DAEMON_DOWN
 from .loader import VersionRefusedError
@@ -47,6 +49,7 @@ class SupervisedUpdater(Updater):
         super().__init__(*arguments, **settings)
         self.loader.vet = self._vet
         self._files: StartupFiles | None = None
+        self._unusable, self._why_unusable = asyncio.Event(), ""
         self.engine_stopped("it has not been started yet")
 
     def engine_stopped(self, why: str, *, planned: bool = False) -> None:
@@ -69,6 +72,7 @@ class SupervisedUpdater(Updater):
             began_s, model = time.monotonic(), self.context.model
             self.gate.dispatch(events.started(self.state.why(Fault.DOWN) or "it is starting"))
             self._files, self.limits.stopped = files, ""
+            self._unusable.clear()
             try:
                 with contextlib.suppress(*DAEMON_DOWN):
                     lease.check()
@@ -97,18 +101,33 @@ class SupervisedUpdater(Updater):
     async def wait_outdated(self) -> str:
         """Wait until a version needs a restart and it is this engine's turn, then drain for `drain_s`.
 
-        Return the reason.
+        Return the reason. An engine that can serve nothing until it restarts waits for no turn.
         """
+        return await first(self._drain_in_turn(), self._drain_once_unusable())
+
+    async def _drain(self, why: str) -> str:
+        _log.info("draining the engine", reason=why, requests=self.gate.active)
+        await self.gate.take_down(why, self.switch.drain_s)
+        return why
+
+    async def _drain_in_turn(self) -> str:
         while True:
             await self.turns.wait()
             until_s = time.monotonic() + _TURN_S
             async with self.context.model_lock:  # an update that is running may make the restart needless
                 if time.monotonic() < until_s and (restart := self.state.needed_restart()):
                     break
-        why = f"version {restart.order[1]} needs a restart: {restart.change}"
-        _log.info("draining the engine", reason=why, requests=self.gate.active)
-        await self.gate.take_down(why, self.switch.drain_s)
-        return why
+        return await self._drain(f"version {restart.order[1]} needs a restart: {restart.change}")
+
+    async def _drain_once_unusable(self) -> str:
+        await self._unusable.wait()
+        return await self._drain(self._why_unusable)
+
+    def _note_failure(self, version: VersionInfo, error: EngineError | GroupNotReadyError | LocalError) -> None:
+        super()._note_failure(version, error)
+        if isinstance(error, RestartNeededError):
+            self._why_unusable = f"version {version.version} needs a restart: {error.args[0]}"
+            self._unusable.set()
 
     async def may_restart_with(self, flags: str, rank: str = "") -> bool:
         """Return whether to restart now for these declared flags or for an adapter's `rank`. Call this repeatedly.

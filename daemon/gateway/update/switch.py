@@ -34,7 +34,15 @@ from ..core import events, planning
 from ..core.profile import LoadPlan
 from ..core.state import Fault
 from ..core.transitions import Event
-from ..drivers.base import EngineAnswerError, EngineError, EngineGoneError, EngineRefusedError, FilesDifferError, Load
+from ..drivers.base import (
+    EngineAnswerError,
+    EngineError,
+    EngineGoneError,
+    EngineRefusedError,
+    FilesDifferError,
+    Load,
+    RestartNeededError,
+)
 from ..errors import GroupNotReadyError, WeightVersionMovedError
 from ..version_policy import identity
 from .checks.monitor import EngineMonitor
@@ -283,7 +291,7 @@ class VersionSwitch:
         for attempt, full in enumerate(LOADS, start=1):
             if attempt > 1:
                 # A sample fails on all equal engines at once, so its requests would have nowhere else to go.
-                if isinstance(failure, EngineGoneError | ConnectionLostError) or (
+                if isinstance(failure, EngineGoneError | ConnectionLostError | RestartNeededError) or (
                     lease is None and follower.view.on_demand and not plan.sample
                 ):
                     break  # requests are refused, and not held, until the engine, the daemon or the files are there

@@ -236,8 +236,11 @@ class Updater:
             return self.gate.dispatch(events.refused(version, str(error)))
         except (EngineError, GroupNotReadyError, LocalError) as error:
             self.turns.end_reload(stream.name, goes_on=isinstance(error, UnknownVersionError))
-            return self.gate.dispatch(events.failed(version, error))
+            return self._note_failure(version, error)
         return self.gate.dispatch(events.ended(stream.name))
+
+    def _note_failure(self, version: VersionInfo, error: EngineError | GroupNotReadyError | LocalError) -> None:
+        self.gate.dispatch(events.failed(version, error))
 
     async def _prepare_model(self, version: VersionInfo) -> VersionInfo | None:
         """Do the checks that are due. Return older files if an engine without weights should catch up from them."""

@@ -13,6 +13,7 @@ from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.gateway.plugin_host import supervised_gateway
 from support.timing import MS, PATIENCE_S, until
 
+from patchswarm.daemon.engines.plugin_protocol import Command, Commit, ErrorKind, Reload, Reply
 from patchswarm.daemon.gateway.core import events
 from patchswarm.daemon.gateway.update import supervised
 from patchswarm.daemon.gateway.update.loader import VersionRefusedError
@@ -116,6 +117,31 @@ async def test_a_new_template_of_the_same_size_is_not_slipped_in_by_a_delta(host
     await host.publish(3, chat_template="two")
     assert await host.updater.wait_outdated() == "version 3 needs a restart: it changes the chat template"
     assert (host.vllm.label, host.updater.served) == ("2", None)
+
+
+@pytest.mark.extended
+async def test_an_engine_that_can_serve_a_version_only_from_its_start_is_restarted_at_once(host):
+    await host.begin()
+    handle, writes = host.vllm.workers[1].handle, []
+
+    def refusing(message):
+        reply = handle(message)
+        if isinstance(command := msgspec.json.decode(message, type=Command), Commit | Reload):
+            writes.append(type(command))
+            return Reply(error="new KV scales", error_kind=ErrorKind.RESTART_NEEDED.value)
+        return reply
+
+    host.vllm.workers[1].handle = refusing
+    await host.publish(2)
+    why = await host.updater.wait_outdated()
+    assert (why, writes, host.updater.served) == ("version 2 needs a restart: new KV scales", [Commit], None)
+
+    host.updater.engine_stopped(why, planned=True)
+    await host.start(weights(2))
+    await host.hand_over()
+    await host.publish(3)
+    assert (await host.methods_until(3))[-2:] == ["start", "delta"]
+    assert not host.updater._unusable.is_set()
 
 
 # time limits, and the pause that a full GPU needs at its start
