@@ -175,6 +175,12 @@ def restart_needed(state: GatewayState, restart: Restart) -> None:
 
 
 @_event
+def out_of_reach(state: GatewayState) -> None:
+    """No update takes the engine to the newest version, so its next start must not be on older files."""
+    state.model.missed_goal = True
+
+
+@_event
 def postponed(state: GatewayState, version: VersionInfo) -> None:
     """An adapter's version is postponed until the engine has restarted with other options."""
     state.postponed.append(version.manifest)

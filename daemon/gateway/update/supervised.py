@@ -127,6 +127,7 @@ class SupervisedUpdater(Updater):
         super()._note_failure(version, error)
         if isinstance(error, RestartNeededError):
             self._why_unusable = f"version {version.version} needs a restart: {error.args[0]}"
+            self.gate.dispatch(events.out_of_reach())
             self._unusable.set()
 
     async def may_restart_with(self, flags: str, rank: str = "") -> bool:

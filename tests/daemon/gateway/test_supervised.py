@@ -137,11 +137,13 @@ async def test_an_engine_that_can_serve_a_version_only_from_its_start_is_restart
     assert (why, writes, host.updater.served) == ("version 2 needs a restart: new KV scales", [Commit], None)
 
     host.updater.engine_stopped(why, planned=True)
+    assert host.updater.state.model.missed_goal  # so serve does not start it on version 1 again
     await host.start(weights(2))
     await host.hand_over()
     await host.publish(3)
     assert (await host.methods_until(3))[-2:] == ["start", "delta"]
     assert not host.updater._unusable.is_set()
+    assert not host.updater.state.model.missed_goal
 
 
 # time limits, and the pause that a full GPU needs at its start
