@@ -2,7 +2,7 @@
 
 The delta check cannot find them, because a reload leaves them as stale as a delta does. Several are on by default, so
 the tests look at the loaded model and not only at its options. They run after vLLM's first forward pass, which makes
-some of the copies. This module imports neither vLLM nor torch.
+some of the copies. `serve` and the gateway can import this module without vLLM or torch.
 """
 
 from __future__ import annotations
@@ -49,9 +49,12 @@ def _is_zaya_with(kernel: str, module: Any) -> bool:
 
 
 def _may_copy_zaya_scales(module: Any) -> bool:
-    """Hopper's kernel keeps no copy. Before a small batch has chosen it, only its limit of over 32 rows shows it."""
-    is_on = type(module).__name__ == "ZayaLowRowMoE" and 0 < module.max_rows <= 32 and module.kernel is not False
-    return is_on and type(module.kernel).__name__ != "SmallBatchExperts"
+    """The kernel is built at the first small batch, which may not have run yet. Hopper's keeps no copy."""
+    if type(module).__name__ != "ZayaLowRowMoE" or not module.max_rows or module.kernel is False:
+        return False
+    from vllm.platforms import current_platform
+
+    return not current_platform.is_device_capability(90)
 
 
 _CASES: Final[dict[str, Callable[[Any], bool]]] = {

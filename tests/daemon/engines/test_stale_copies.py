@@ -74,18 +74,19 @@ def test_amd_kernels_are_refused_once_they_have_packed_the_weights(monkeypatch, 
 
 
 @pytest.mark.parametrize(
-    ("rows", "kernel", "is_refused"),
+    ("rows", "kernel", "gpu", "is_refused"),
     [
-        (8, "LowRowExperts", True),
-        (8, None, True),
-        (8, False, False),
-        (1280, None, False),
-        (8, "SmallBatchExperts", False),
-        (0, None, False),
+        (8, object(), 100, True),
+        (8, None, 100, True),
+        (8, False, 100, False),
+        (0, None, 100, False),
+        (8, None, 90, False),
     ],
 )
-def test_zayas_kernel_for_small_batches_is_refused_unless_it_is_hoppers(rows, kernel, is_refused):
-    experts = type("ZayaLowRowMoE", (), {"max_rows": rows, "kernel": kernel and type(kernel, (), {})()})()
+def test_zayas_kernel_for_small_batches_is_refused_unless_it_is_hoppers(monkeypatch, rows, kernel, gpu, is_refused):
+    platform = SimpleNamespace(is_device_capability=lambda wanted: wanted == gpu)
+    monkeypatch.setitem(sys.modules, "vllm.platforms", SimpleNamespace(current_platform=platform))
+    experts = type("ZayaLowRowMoE", (), {"max_rows": rows, "kernel": kernel})()
     assert ("zaya_lowrow_moe_rows" in refusal(experts)) == is_refused
 
 
