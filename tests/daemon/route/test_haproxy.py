@@ -198,8 +198,10 @@ async def test_small_requests_do_not_take_large_buffers(stub):
         status = Path(f"/proc/{stub.haproxy._process.pid}/status").read_text()
         return 1024 * int(re.search(r"VmRSS:\s*(\d+)", status)[1])
 
-    before, held = resident_bytes(), [asyncio.create_task(stub.post("/hold", 100)) for _ in range(200)]
-    await until(lambda: len(stub.seen) == 200)
+    before, held = resident_bytes(), []
+    for count in range(50, 201, 50):  # the stub's listen queue holds 128, and HAProxy waits only 3 s for a place
+        held += [asyncio.create_task(stub.post("/hold", 100)) for _ in range(50)]
+        await until(lambda count=count: len(stub.seen) == count)
     assert resident_bytes() - before < 200 * 128 * 1024
     stub.release.set()
     assert set(await asyncio.gather(*held)) == {200}
