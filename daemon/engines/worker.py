@@ -141,6 +141,8 @@ class Worker(ABC):
         self._offloaded = OffloadedLayers(model)
         self._device_kind = device_kind(model)
         self._origin = Origin(origin)
+        self._frozen: dict[str, bytes] | None = None
+        """The values of the frozen tensors at the last full load. See `why_frozen`."""
         self._manifest = ""
         self._map: WeightMap | None = None
         self._check: DeltaCheck | None = None
@@ -191,6 +193,10 @@ class Worker(ABC):
     def reloads_parts(self) -> bool:
         """Return whether `reload` accepts a folder that has only the named tensors."""
         return True
+
+    def why_frozen(self, name: str) -> str:  # noqa: ARG002
+        """Return why only a restart makes the engine use a new value of this checkpoint tensor, or ""."""
+        return ""
 
     def open(self, path: str) -> MappedCheckpoint:
         """Map this worker's part of a checkpoint folder."""
@@ -377,12 +383,22 @@ class Worker(ABC):
     def _report(self, path: str) -> Reply:
         with aside():
             checkpoint = self.open(path)
+            if self._frozen is not None:
+                self._refuse_frozen(name for name, _ in self._frozen.items() ^ self._read_frozen(checkpoint).items())
         weights = self._inspect(checkpoint)
         with aside():
             weights.compile()
             self._traced = self._traced or (holdings.report(self.model, weights, {}),)
         complete = not (weights.trace.unfilled or weights.trace.opaque)
         return Reply(complete=complete, missing=weights.missing(), starved=bool(weights.starved), holdings=self._traced)
+
+    def _read_frozen(self, checkpoint: Checkpoint) -> dict[str, bytes]:
+        names = filter(self.why_frozen, checkpoint)
+        return {name: checkpoint[name].reshape(-1).view(torch.uint8).numpy().tobytes() for name in names}
+
+    def _refuse_frozen(self, changed: Iterable[str]) -> None:
+        if name := min(filter(self.why_frozen, changed), default=""):
+            raise UpdateRefusedError(f"it changes {name!r}, but {self.why_frozen(name)}", kind=ErrorKind.RESTART_NEEDED)
 
     def _inspect(self, checkpoint: Checkpoint) -> WeightMap:
         if self._inspected is None or not self._inspected.fits(checkpoint):
@@ -453,7 +469,7 @@ class Worker(ABC):
                         self._kinds = LayerKinds(self.model, weights, self.kv_addresses)
                 with aside():
                     weights.compile()
-                    self._findings = self._check.report()
+                    self._findings, self._frozen = self._check.report(), self._read_frozen(checkpoint)
                     if causes or weights is not self._inspected or not self._traced:
                         self._holdings = (holdings.report(self.model, weights, causes, reloads_parts=in_parts),)
                     else:
@@ -477,6 +493,7 @@ class Worker(ABC):
             raise UpdateRefusedError(f"the daemon's delta {command.start} to {command.end} belongs to another epoch")
         if delta.relative != command.relative:
             raise UpdateRefusedError("the daemon sent another kind of delta than the worker asked for")
+        self._refuse_frozen(self._frozen.keys() & delta if self._frozen else ())
         try:
             if command.relative:
                 return Stepping(self._prepared(), delta, cursor)

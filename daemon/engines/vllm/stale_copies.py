@@ -8,6 +8,7 @@ some of the copies. `serve` and the gateway can import this module without vLLM 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -20,6 +21,13 @@ from ..release_range import numbers
 MONOKERNEL: Final = (
     "--monokernel, or decode_backend=latency_specialized in --additional-config, decodes with copies of the weights "
     "that updates do not change; leave it out"
+)
+_KV_SCALE: Final = re.compile(
+    r"\.(([qkv]|kv)_(scale|proj\.output_scale|fake_quantizer\.qscale_act)|self_attn\.(q|[kv]_cache)\.scale)$"
+)
+"""The names under which checkpoints store the scales of attention."""
+_KEEPS_SCALES: Final = (
+    "the attention kernel keeps the KV cache's first scales; keep them constant, or use --kv-cache-dtype bfloat16"
 )
 _ZAYA: Final = "one of ZAYA's kernels keeps copies of the weights that updates do not change"
 
@@ -130,32 +138,40 @@ def _rebuilds_decode(module: Any, config: Any) -> bool:
 
 
 class KvScales:
-    """Notices new scales of a quantized KV cache in layers whose attention kernels have kept the first ones."""
+    """Notices new scales of a quantized KV cache in layers whose attention kernels keep the first ones.
+
+    `why_frozen` goes by name, before anything is written. `problem` looks at the layers afterwards, for a first load
+    and for scales under other names.
+    """
 
     def __init__(self, modules: Iterable[Any]) -> None:
-        self._layers = [each for each in modules if hasattr(impl := getattr(each, "impl", None), _kept_scale(impl))]
+        self._layers = [each for each in modules if _keeps_scales(getattr(each, "impl", None))]
         self._kept: dict[int, tuple[object, ...]] = {}
+
+    def why_frozen(self, name: str) -> str:
+        """Return why the kernels would ignore a new value of this checkpoint tensor, or ""."""
+        return _KEEPS_SCALES if self._layers and _KV_SCALE.search(name) else ""
 
     def note(self) -> None:
         """Record the scales of the layers that have run. Call this before any update."""
         for index, layer in enumerate(self._layers):
-            has_run = getattr(layer.impl, _kept_scale(layer.impl)) is not None
-            if has_run and layer.impl.kv_cache_dtype not in {"auto", "float16", "bfloat16"}:
+            if getattr(layer.impl, _kept_scale(layer.impl)) is not None:
                 self._kept.setdefault(index, self._of(layer))
 
     def problem(self) -> str:
         """Return why the model would compute wrongly with the scales that it has now, or ""."""
         if all(self._of(self._layers[index]) == kept for index, kept in self._kept.items()):
             return ""
-        return (
-            "this version changes the KV cache's scales, but the attention kernel keeps its first ones; "
-            "keep the scales constant, or use --kv-cache-dtype bfloat16"
-        )
+        return f"this version has new scales, but {_KEEPS_SCALES}"
 
     @staticmethod
     def _of(layer: Any) -> tuple[object, ...]:
         names = "qk" if hasattr(layer, "kv_lora_rank") else "qkv"  # MLA has no values of its own
         return tuple(getattr(layer, f"_{name}_scale_float", None) for name in names)
+
+
+def _keeps_scales(impl: Any) -> bool:
+    return hasattr(impl, _kept_scale(impl)) and impl.kv_cache_dtype not in {"auto", "float16", "bfloat16"}
 
 
 def _kept_scale(impl: Any) -> str:

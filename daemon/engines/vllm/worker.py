@@ -71,6 +71,10 @@ class VllmWorker(Worker):
         if isinstance(command, Reload | Loaded | Commit) and (problem := self._kv_scales.problem()):
             raise UpdateRefusedError(problem, kind=ErrorKind.RESTART_NEEDED)
 
+    def why_frozen(self, name: str) -> str:
+        """Return why the attention kernels would ignore a new value of this tensor, or ""."""
+        return self._kv_scales.why_frozen(name)
+
     def _borrowing(self, command: Command) -> contextlib.AbstractContextManager[None]:
         """Borrow the KV cache's memory for a command that reloads or probes in the pause."""
         if isinstance(command, Reload | Loaded) or (isinstance(command, Commit) and (command.reload or command.check)):

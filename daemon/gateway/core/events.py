@@ -169,7 +169,7 @@ def started(state: GatewayState, why: str) -> Effects:
 
 @_event
 def restart_needed(state: GatewayState, restart: Restart) -> None:
-    """A version changes a file that the engine reads only at its start."""
+    """A version changes a file or a tensor that the engine reads only at its start."""
     state.restarts.need(restart)
     state.postponed.append(restart.manifest)
 

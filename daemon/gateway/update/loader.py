@@ -39,6 +39,7 @@ from ..drivers.base import (
     EngineRefusedError,
     HttpEngine,
     Load,
+    RestartNeededError,
     UpdatesForbiddenError,
 )
 from ..version_policy import Applied
@@ -102,10 +103,10 @@ class Loader:
         address = find_daemon(socket)
         self._socket = address if isinstance(address, str) else str(address.absolute())
         self._timeout_s = timeout_s
-        self.vet: Callable[[Load], Awaitable[None]] | None = None
-        """A callback for each model version whose files are needed, called before planning.
+        self.vet: Callable[[Load, str], Awaitable[None]] | None = None
+        """A callback for each model version whose files are needed, called with "" before planning.
 
-        It may raise EngineError.
+        It is called again with the workers' reason if they need a restart for the version. It may raise EngineError.
         """
         self._combine = lru_cache(2)(coverage.combine)
         self._base: tensor_names.Shapes = {}
@@ -183,7 +184,7 @@ class Loader:
             await self._check_adapter(load)
             return LoadPlan("adapter")
         if self.vet:
-            await self.vet(load)
+            await self.vet(load, "")
         if load.before is None:
             await self._probe()
         settings = await asyncio.to_thread(model_config.read_settings, Path(load.path), self._settings)
@@ -405,6 +406,10 @@ class Loader:
                 [] if self.profile.plugin_problem else await self._engine.call_plugin(Inspect(load.path, sliced=True))
             )
             replies = await self._finish(replies)
+        except RestartNeededError as error:
+            if self.vet:
+                await self.vet(load, error.args[0])
+            raise VersionRefusedError(f"{refused}: {error.args[0]}", remedy=_restart_on(load)) from error
         except (BadInputError, EngineAnswerError) as error:
             kind = ForbiddenSetupError if isinstance(error, UpdatesForbiddenError) else VersionRefusedError
             raise kind(f"{refused}: {error.args[0]}") from error

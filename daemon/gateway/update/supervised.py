@@ -147,15 +147,17 @@ class SupervisedUpdater(Updater):
         """The version of the model that requests get now."""
         return None if self.state.blocked else self.state.model.applied
 
-    async def _vet(self, load: Load) -> None:
+    async def _vet(self, load: Load, found: str) -> None:
         if not self.state.why(Fault.DOWN) and self._files is not None:
             try:
                 change, setup = await asyncio.to_thread(self._files.compare, Path(load.path))
             except OSError as error:
                 raise LocalError(f"version {load.applied.version} cannot be read: {error}", remedy="") from None
-            if change and not self.state.why(Fault.DOWN):
+            if (change := change or found) and not self.state.why(Fault.DOWN):
                 restart = Restart(load.applied.order, load.applied.manifest, setup, change)
                 self.gate.dispatch(events.restart_needed(restart))
+                if found:  # a backlog shows changed files, but not such tensors
+                    self.gate.dispatch(events.out_of_reach())
                 self.turns.end_reload(load.stream)
                 raise PutOffError
         if self.state.why(Fault.DOWN):

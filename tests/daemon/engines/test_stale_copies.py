@@ -123,3 +123,13 @@ def test_new_kv_scales_are_refused_while_a_kernel_keeps_other_ones(kernel, name,
         scales.note()
         layer._k_scale_float = scale
         assert bool(scales.problem()) == (differs and is_refused)
+
+
+@pytest.mark.parametrize("dtype", ["fp8", "auto"])
+def test_kv_scales_are_known_by_name_before_a_kernel_has_run(dtype):
+    scales = KvScales([SimpleNamespace(impl=SimpleNamespace(bmm1_scale=None, kv_cache_dtype=dtype))])
+    frozen = ["k_scale", "kv_scale", "attn.q_scale", "v_proj.v_scale", "k_proj.output_scale"]
+    frozen += ["q.scale", "v_cache.scale", "k_fake_quantizer.qscale_act"]
+    others = ["k_proj.weight", "k_proj.weight_scale", "k_proj.input_scale", "o_proj.output_scale", "qk_scale"]
+    found = [name for name in frozen + others if scales.why_frozen(f"model.layers.0.self_attn.{name}")]
+    assert found == (frozen if dtype == "fp8" else [])

@@ -7,6 +7,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+from daemon.engines.sharded_model import ModelWorker
 from daemon.gateway.plugin_host import PluginHost
 from msgspec.structs import replace
 from safetensors.torch import save_file
@@ -63,6 +64,25 @@ async def test_rearranged_files_cost_no_reload_but_a_new_tokenizer_or_config_is_
         await fleet.publish(7, {"config.json": {"rms_norm_eps": 0.25}})
         assert "rms_norm_eps" in (await fleet.gateway.until(lambda status: status.last_error)).last_error
         fleet.assert_holds(6)
+
+
+@pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
+async def test_a_version_that_changes_a_frozen_tensor_is_refused_before_any_write(root, vllm, rebuild, monkeypatch):
+    """Version 5 changes `packed`, and only the last rank keeps its first value."""
+
+    def why_frozen(worker, name):
+        return "it is kept" if (worker, name) == (vllm.workers[1], "packed") else ""
+
+    monkeypatch.setattr(ModelWorker, "why_frozen", why_frozen)
+    async with fleet_of(root, vllm, rebuild) as fleet:
+        assert (await fleet.step(4)).method == "delta"
+        await fleet.publish(5)
+        status = await fleet.gateway.until(lambda status: status.last_error)
+        assert "it changes 'packed', but it is kept" in status.last_error
+        assert status.ready
+        fleet.assert_holds(4)
+        fleet.weights = lambda _version: Rearranging.weights(3)
+        await fleet.step(6)
 
 
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])

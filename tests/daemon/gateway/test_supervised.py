@@ -120,6 +120,30 @@ async def test_a_new_template_of_the_same_size_is_not_slipped_in_by_a_delta(host
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("chosen_storage", [{}, EACH_STEP], ids=["on demand", "each step"])
+async def test_an_engine_serves_until_its_turn_if_a_version_changes_a_frozen_tensor(host, monkeypatch):
+    monkeypatch.setattr(ModelWorker, "why_frozen", lambda _self, name: "a kernel keeps it" * (name == "q"))
+    await host.begin()
+    await host.publish(2)
+    assert await host.methods_until(2) == ["start", "delta"]
+    pauses, changed = host.vllm.count("/pause"), {"q": checkpoint(2)["q"]}
+    await host.publish(3, weights(3) | changed)
+    await until(host.updater.state.needed_restart)
+    assert await host.methods_until(2) == ["start", "delta"]
+    assert (host.updater.served.version, host.vllm.count("/pause")) == (2, pauses)
+    why = await host.updater.wait_outdated()
+    assert why == "version 3 needs a restart: it changes 'q', but a kernel keeps it"
+
+    host.updater.engine_stopped(why, planned=True)
+    assert host.updater.state.model.missed_goal  # so serve starts it on the newest files
+    await host.start(weights(3) | changed)
+    await host.hand_over()
+    await host.publish(4, weights(4) | changed)
+    await until(lambda: host.updater.served and host.updater.served.version == 4)
+    assert [move.method for move in host.updater.switch.reports][-2:] == ["start", "delta"]
+
+
+@pytest.mark.extended
 async def test_an_engine_that_can_serve_a_version_only_from_its_start_is_restarted_at_once(host):
     await host.begin()
     handle, writes = host.vllm.workers[1].handle, []
