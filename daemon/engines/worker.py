@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import msgspec
+import numpy as np
 import torch
 
 from ...protocol.text import shorten
@@ -493,7 +494,8 @@ class Worker(ABC):
             raise UpdateRefusedError(f"the daemon's delta {command.start} to {command.end} belongs to another epoch")
         if delta.relative != command.relative:
             raise UpdateRefusedError("the daemon sent another kind of delta than the worker asked for")
-        self._refuse_frozen(self._frozen.keys() & delta if self._frozen else ())
+        if frozen := self._frozen:
+            self._refuse_frozen(name for name in frozen.keys() & delta if _changes(delta, name, frozen[name]))
         try:
             if command.relative:
                 return Stepping(self._prepared(), delta, cursor)
@@ -843,6 +845,15 @@ def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap
         return str(error)
     except OSError as error:
         return f"a worker cannot keep its copy of some tensors ({error})"
+
+
+def _changes(delta: Delta, name: str, old: bytes) -> bool:
+    """Return whether a tensor ends up with other bytes. A delta over several steps also lists changes that cancel."""
+    listed = delta[name]
+    if listed.size_bytes != len(old):
+        return True
+    unchanged = 0 if delta.relative else np.frombuffer(old, listed.values.dtype)[listed.indices]
+    return bool((listed.values != unchanged).any())
 
 
 def _found_wrong(future: Future[_Staged | Stepping]) -> bool:

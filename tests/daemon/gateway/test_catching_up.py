@@ -82,7 +82,7 @@ async def test_a_version_that_changes_a_frozen_tensor_is_refused_before_any_writ
         assert status.ready
         fleet.assert_holds(4)
         fleet.weights = lambda _version: Rearranging.weights(3)
-        await fleet.step(6)
+        assert (await fleet.step(6)).method == "delta"
 
 
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
