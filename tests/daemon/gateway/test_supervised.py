@@ -139,7 +139,7 @@ async def test_an_engine_serves_until_its_turn_if_a_version_changes_a_frozen_ten
     await host.start(weights(3) | changed)
     await host.hand_over()
     await host.publish(4, weights(4) | changed)
-    await until(lambda: host.updater.served and host.updater.served.version == 4)
+    await until(lambda: host.updater.switch.reports[-1].version == 4)
     assert [move.method for move in host.updater.switch.reports][-2:] == ["start", "delta"]
 
 
