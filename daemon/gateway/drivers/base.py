@@ -84,7 +84,7 @@ class FilesDifferError(EngineAnswerError):
 
 
 class RestartNeededError(EngineAnswerError):
-    """The engine cannot serve the version that it has just loaded, unless it starts on that version."""
+    """The engine can serve a version only if it starts on it. A worker may find that before or after the write."""
 
     remedy = "restart the engine"
 
