@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from patchswarm.daemon.compat import aliases as _aliases
 from patchswarm.daemon.compat import renamed as _renamed
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "AmbiguousTensorError",
